@@ -222,7 +222,9 @@ class LoaderPasses:
             if hasattr(part, "set_epoch"):
                 part.set_epoch(number)
             if isinstance(part, Sampler) and hasattr(part, "generator"):
-                part.generator = torch.Generator().manual_seed(hash((self._seed, number)))
+                is_trl = _package_of(type(part)) == "trl"  # its loader has no generator
+                seed = getattr(part, "seed", 0) or 0 if is_trl else self._seed
+                part.generator = torch.Generator().manual_seed(hash((seed, number)))
 
     def read(self, skipped: int) -> Iterator[Any]:
         """One pass without its first batches. They are loaded only if there is no other way."""

@@ -8,6 +8,7 @@ So a learner takes over what a slow, late or dead neighbour leaves.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 from decodiloco.integrations.data import PASSES_PER_SLOT, ResumableBatches, warn
@@ -15,11 +16,15 @@ from decodiloco.learner.data_start import first_window
 
 
 class Deal(NamedTuple):
-    """`learners` are those that the run began with; `run_passes` are its completed passes."""
+    """`learners` are those that the run began with; `run_passes` are its completed passes.
+
+    A loader that yields each batch `repeats` times in a row gives them all to one learner.
+    """
 
     slot: int
     learners: int
     run_passes: Callable[[], int]
+    repeats: int = 1
 
 
 def dealt_order(slot: int, learners: int, batches: int) -> list[int]:
@@ -35,6 +40,7 @@ class DealtBatches(ResumableBatches):
     def __init__(self, loader: Any, deal: Deal, cursor: Any, use_state: bool = False) -> None:
         super().__init__(loader, 0, cursor, use_state)
         self._deal = deal
+        self._repeated: list[Any] = []
         if deal.slot >= deal.learners and not self._passes.can_choose:
             self._first_pass = deal.slot * PASSES_PER_SLOT
             warn(
@@ -44,10 +50,14 @@ class DealtBatches(ResumableBatches):
             )
 
     def __next__(self) -> Any:
-        slot, learners, run_passes = self._deal
+        self._repeated = self._repeated or [self._next_distinct()] * self._deal.repeats
+        return self._repeated.pop()
+
+    def _next_distinct(self) -> Any:
+        slot, learners, run_passes, repeats = self._deal
         if not self._passes.can_choose:
             read = super().__next__
-            return [read() for _ in range(learners)][slot % learners]
+            return [read() for _ in range(learners * repeats)][slot % learners * repeats]
         if run_passes() > self.passes:
             self.seek(run_passes(), 0)
             self._batches = None
@@ -57,6 +67,6 @@ class DealtBatches(ResumableBatches):
         if not self._passes.can_choose:
             return super()._open_pass()
         self._passes.shuffle(self.passes)
-        batches = list(self.loader.batch_sampler)
+        batches = list(islice(self.loader.batch_sampler, 0, None, self._deal.repeats))
         order = dealt_order(self._deal.slot, self._deal.learners, len(batches))
         return self._passes.choose([batches[place] for place in order], self._at.batches)

@@ -222,7 +222,7 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._resumed_batches = 0 if self._shared else at.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
-        elif not (progress.steps or self._shared):
+        elif not (progress.steps or progress.data or self._shared):
             self._feed.seek(at)
         progress.restore()
         for each in trainer.early_stopping_callbacks if progress.steps else ():

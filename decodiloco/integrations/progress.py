@@ -120,7 +120,8 @@ class TrainerProgress:
     """Writes a trainer's state into cursors, and restores it from one.
 
     A cursor is `{"steps", "data", "trainer"}`; released versions wrote no "trainer". In that entry
-    a state of None was not kept. `not_resumed` names what may start over.
+    a state of None was not kept. `not_resumed` names what may start over. A fork that skips data
+    replaces "data" (`decodiloco.protocol.fork_point`).
     """
 
     def __init__(

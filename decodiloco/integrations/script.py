@@ -70,14 +70,20 @@ class ScriptSession(Session):
         """Also when a later end has put the run back into an earlier one."""
         return self._was_extended or self._epoch_from(epoch) > epoch
 
-    def deal(self, data: DataSource, cursor: Any, use_state: bool = False) -> ResumableBatches:
+    def deal(
+        self, data: DataSource, cursor: Any, use_state: bool = False, repeats: int = 1
+    ) -> ResumableBatches:
         """This learner's batches, without end. A function gives each slot its own loader."""
         if not isinstance(data, Iterable):
             return ResumableBatches(data, self.slot, cursor, use_state)
         tokens = round(self.length.pass_batches * self.length.batch_tokens) or math.inf
         learners = max(self._member.opened.learners_min, self._member.opened.quorum)
-        deal = Deal(self.slot, learners, lambda: int(self._member.view.run_tokens // tokens))
-        return DealtBatches(data, deal, cursor, use_state)
+
+        def run_passes() -> int:
+            view = self._member.view
+            return int((view.run_tokens + view.skipped_tokens) // tokens)
+
+        return DealtBatches(data, Deal(self.slot, learners, run_passes, repeats), cursor, use_state)
 
     def warn_if_resumed(self, checkpoint_steps: int) -> None:
         if checkpoint_steps and not self.progress:
@@ -109,7 +115,7 @@ class ScriptSession(Session):
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
         if not self._steps and (self.slot or self._member.view.run_tokens):
-            _reseed(self.incarnation)
+            reseed(self)  # this late, a random split of the data is the same for all
         self._steps += 1
         if self._steps == 1:
             self._launch.mark("stepped")
@@ -147,12 +153,12 @@ def report_loss(metrics: Mapping[str, Any], report: Callable[[float], None], usu
         warn(f"the run gets no held-out loss, since the evaluation has no metric like {usual}")
 
 
-def _reseed(incarnation: int) -> None:
+def reseed(session: Session) -> None:
     """A script that fixes its seed would draw the same batches on each learner and at each start.
 
-    This comes after the first step, so that a random split of the data is the same for all. Each
-    new seed depends on the old state, so ranks that drew alike or differently still do.
+    Each new seed depends on the old state, so ranks that drew alike or differently still do.
     """
-    torch.manual_seed(int(torch.randint(2**31, (), device="cpu")) + incarnation)
-    np.random.seed(np.random.randint(2**31) + incarnation % 2**31)
-    random.seed(random.getrandbits(31) + incarnation)
+    offset = session.incarnation + 65_537 * session.clock.step  # a fork's positions begin anew
+    torch.manual_seed(int(torch.randint(2**31, (), device="cpu")) + offset)
+    np.random.seed(np.random.randint(2**31) + offset % 2**31)
+    random.seed(random.getrandbits(31) + offset)

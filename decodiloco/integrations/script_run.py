@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -48,8 +49,13 @@ def join_script(
     length: ScriptLength,
     places: Backends | None = None,
     group: dist.ProcessGroup | None = None,
+    *,
+    defaults: Mapping[str, Any] | None = None,
 ) -> tuple[Member, ScriptLength]:
-    """Without a config, run and id are the launcher's. Also returns the length over all ranks."""
+    """Without a config, run and id are the launcher's. Also returns the length over all ranks.
+
+    `defaults` are further settings with which the script opens the run.
+    """
     launch, is_first_rank = Launch.read(), True
     is_launched, parameter = config is None, next(trained.module.parameters(), None)
     if is_launched and any(x.view.is_finished or own is not parameter for x, own in _launched):
@@ -63,6 +69,7 @@ def join_script(
         dist.all_gather_object(tokens, length.batch_tokens, group)
         length, is_first_rank = length._replace(batch_tokens=sum(tokens)), not dist.get_rank(group)
     run = config.run if config.here.fork_of else fitted_run(config.run, trained, length)
+    run = with_defaults(run, defaults) if defaults else run
     with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
         fitted = config.model_copy(update={"run": run})
         open_run(fitted, trained.module, places, exist_ok=True, group=group)

@@ -28,6 +28,7 @@ from decodiloco.integrations.progress import (
     warn_if_replaced,
 )
 from decodiloco.integrations.transformers_script import SharedTrainer
+from decodiloco.integrations.trl import Generations, state_of_trl
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.learner.step_hook import Loss, SkippedSteps
@@ -81,6 +82,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._has_stepped = self._is_skipped = self._is_starting = self._is_after_step = False
         self._lacks_first_step = self._ignores_data_skip = False
         self._shared = SharedTrainer(trainer) if config is None else None
+        self._generations = Generations.of(trainer)
+        if self._generations and count_tokens is tokens_in:
+            self._count_tokens = self._generations.limit if self._shared else self._generations.used
         wrappers: dict[str, Callable[..., Any]] = {
             "train": self._train,
             "set_initial_training_values": self._plan,
@@ -99,7 +103,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         # First in line, so that the others see the right `state.epoch`.
         handler.callbacks = [self, *(each for each in handler.callbacks if each is not self)]
         stateful = [each for each in handler.callbacks if isinstance(each, ExportableState)]
-        parts = [_state_of(each) for each in (state, *stateful)]
+        parts = [_state_of(each) for each in (state, *stateful)] + state_of_trl(trainer)
         schedule = self._schedule or Schedule([given["optimizer"]], [given["lr_scheduler"]])
         self._progress = TrainerProgress(schedule, parts, self.not_resumed)
         self._progress.check()
@@ -181,18 +185,21 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         data = loader if self._data is None else self._data
         if self._shared:
             self._at = TrainerCounters(self._shared.session.next_epoch(0), 0, length)
-            self._batches = self._shared.session.deal(data, progress.data, self._use_state)
+            repeats = self._generations.repeats if self._generations and self._data is None else 1
+            self._batches = self._shared.session.deal(data, progress.data, self._use_state, repeats)
             self._shared.set_place()
         else:
             self._batches = ResumableBatches(
                 data, self.session.slot, progress.data, self._use_state
             )
-            if not progress.steps and not self._ignores_data_skip:
+            if not (progress.steps or progress.data or self._ignores_data_skip):
                 self._batches.seek(self._at.epochs, self._at.batches)
         if progress.steps and progress.counters is None:
             progress.restore_from_counts([progress.steps])
         if progress.steps:
             self._change(args, "eval_on_start", False)  # it would count against the patience
+        if self._generations:
+            self._generations.begin(self.session)
         self._restore(state)
         self._is_starting = True
 
@@ -272,8 +279,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return get(self._batches, count, *args)
 
     def _training_step(self, step: Callable[..., Any], model: Any, batch: Any, *args: Any) -> Any:
-        self._tokens += self._count_tokens(batch)
+        self._tokens += 0 if self._generations else self._count_tokens(batch)
         share = step(model, batch, *args)  # the shares of a step add up to its mean loss
+        self._tokens += self._count_tokens(batch) if self._generations else 0
         self._loss = self._loss + share.detach().float()
         return share
 
@@ -281,6 +289,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         """Follows each step, and then each epoch. So the cursor has what the step has caused."""
         is_after_step, self._is_after_step = self._is_after_step, False
         evaluate(*args, **kwargs)
+        if self._generations:
+            self._generations.forget_sent_weights()
         control = self._trainer.control
         if control.should_epoch_stop:
             if is_after_step:

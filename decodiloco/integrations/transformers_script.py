@@ -19,6 +19,7 @@ from decodiloco.integrations.length import ScriptLength
 from decodiloco.integrations.rates import FollowedSchedule, followable
 from decodiloco.integrations.script import ScriptSession, report_loss
 from decodiloco.integrations.script_run import join_script
+from decodiloco.integrations.trl import compare_reference, run_defaults
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
 
@@ -30,6 +31,7 @@ class SharedTrainer:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self._defaults = run_defaults(trainer)
         self._schedules: list[FollowedSchedule] = []
         self._start = 0, 0.0  # step and progress of this incarnation
         trainer._evaluate = partial(self._evaluate, trainer._evaluate)
@@ -53,7 +55,9 @@ class SharedTrainer:
         for schedule in self._schedules:
             schedule.total = steps
         trained = UserModel(trainer.model_wrapped, as_optimizers(optimizer), {}, None)
-        self.session = ScriptSession(*join_script(None, learner, trained, length), trained)
+        joined = join_script(None, learner, trained, length, defaults=self._defaults)
+        self.session = ScriptSession(*joined, trained)
+        compare_reference(joined[0].opened, self._defaults)
         self.session.warn_if_resumed(trainer.state.global_step)
         self._start = -1, 0.0
         return self.session
@@ -94,5 +98,8 @@ class SharedTrainer:
     def _evaluate(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.session.merged_weights() as report:
             metrics = evaluate(*args, **kwargs)
-            report_loss(metrics, report, "eval_loss")
+            if "eval_reward" in metrics:  # the loss of a policy gradient is noise around zero
+                report(-metrics["eval_reward"])
+            else:
+                report_loss(metrics, report, "eval_loss")
         return metrics

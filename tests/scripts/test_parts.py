@@ -56,6 +56,19 @@ def test_dealt_batches_resume_at_their_cursor_and_follow_the_run_into_its_next_p
     assert resumed.cursor[:2] == (2, 1)
 
 
+@pytest.mark.parametrize("make_loader", [list, lambda rows: DataLoader(rows, 1)])
+def test_the_repeats_of_a_batch_go_to_one_learner_also_after_a_restart(make_loader):
+    loader = make_loader([number for number in range(8) for _ in range(3)])
+    a, b = (DealtBatches(loader, Deal(slot, 2, int, repeats=3), None) for slot in range(2))
+
+    taken = [*islice(a, 12), *islice(b, 6)]
+    taken += islice(DealtBatches(loader, Deal(1, 2, int, repeats=3), b.cursor), 6)
+
+    numbers = [int(each) for each in taken]
+    assert numbers[::3] == numbers[1::3] == numbers[2::3]
+    assert sorted(numbers[::3]) == [*range(8)]
+
+
 def test_a_stream_is_dealt_in_turn_and_a_further_learner_is_warned():
     dealt = [[*islice(DealtBatches(range(8), Deal(n, 2, int), None), 4)] for n in range(2)]
 

@@ -20,6 +20,8 @@ from tests.tidy.repository import ROOT
 LIBRARIES = (
     "transformers.models.gpt2.modeling_gpt2",
     "streams.nats.provision",
+    "trl.trainer.dpo_trainer",
+    "trl.trainer.grpo_trainer",
     "tests.trainers.lightning_set_ups",
     "tests.trainers.transformers_set_ups",
 )

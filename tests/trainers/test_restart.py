@@ -9,7 +9,8 @@ import pytest
 import torch
 
 import decodiloco
-from streams.events import LearnerJoined, LearnerLeft
+from streams.events import DeltaOffered, FragmentMerged, LearnerJoined, LearnerLeft
+from tests.support.forked import decodiloco as command
 from tests.support.progress import Progress
 from tests.trainers.observed import Example
 
@@ -56,6 +57,14 @@ class Starts:
         text = json.dumps({"trainer": trainer, "set_up": set_up, **options})
         Example(self._pipe, folder, 1, SCRIPT, text).wait(-signal.SIGKILL * ("kill_from" in given))
         return Records(map(json.loads, (folder / "records").read_text().splitlines()))
+
+    def fork(self, *options):
+        """Later starts are in the fork."""
+        folder, name = self._run.folder / "back", f"{self._run.config.run.name}-back"
+        forked = command("fork", self._run.path, "--name", name, "--dir", folder, *options)
+        assert forked.returncode == 0, forked.stderr
+        self._run.path = str(folder / "run.toml")
+        self._run.start_syncer()
 
     def saved(self):
         return {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
@@ -125,6 +134,27 @@ def test_a_checkpoint_begins_a_run_and_never_replaces_its_weights(run, starts, t
     assert newer.weights("start") != alone.weights("end")
     assert any("continues from the run's weights" in text for text in newer.texts())
     assert kept and kept.items() <= starts.saved().items()
+
+
+@pytest.mark.parametrize(
+    ("trainer", "set_up"), [("lightning", "one_cycle"), ("transformers", "cosine")]
+)
+def test_a_fork_that_skips_data_makes_up_the_steps_at_their_rates(run, starts, trainer, set_up):
+    starts.new_run()
+    whole = starts.train(trainer, set_up, folder=str(run.folder / "whole"))
+    starts.new_run()
+    starts.train(trainer, set_up, kill_from=12)
+    read = run.events_of(DeltaOffered)[-1].learner_step
+    assert run.events_of(FragmentMerged)[1:]
+
+    starts.fork("--at-merge", 1, "--skip-data-until", "end")
+    fork = starts.train(trainer, set_up)
+
+    first = fork.steps()[0]["step"]
+    samples = [[each["samples"] for each in records.of("batch")] for records in (whole, fork)]
+    assert first < read and fork.texts() == []
+    assert without_samples(fork.steps()) == without_samples(whole.steps(first))
+    assert any(samples[1][:3] == samples[0][at : at + 3] for at in range(read, read + 5))
 
 
 def test_transformers_keeps_checkpoints_of_steps_that_it_trains_again(starts):

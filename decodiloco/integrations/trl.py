@@ -1,0 +1,107 @@
+"""What a `TransformersLearner` does for the trainers of TRL. It does not import TRL."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from blake3 import blake3
+
+from decodiloco.config import RunConfig
+from decodiloco.fragments.part import local_tensor
+from decodiloco.integrations.data import warn
+from decodiloco.integrations.progress import StatePart
+from decodiloco.integrations.script import reseed
+from decodiloco.learner.session import Session
+from decodiloco.learner.tensors.outside import mark_kept
+
+DIGESTED_ELEMENTS = 4096  # of each tensor; training changes all of them
+_ENTROPY_CONTROL = ("entropy_coef", "_last_world_entropy")
+
+
+class Generations:
+    """Of a trainer that samples its own completions, as GRPO does.
+
+    Its loader yields each batch of prompts `repeats` times. It generates for the first of them, and
+    trains on one slice of those completions for each.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._args = trainer, trainer.args
+        self.repeats: int = self._args.steps_per_generation * self._args.num_iterations
+
+    @classmethod
+    def of(cls, trainer: Any) -> Generations | None:
+        is_generating = hasattr(trainer.args, "steps_per_generation")
+        return cls(trainer) if is_generating and hasattr(trainer, "_buffered_inputs") else None
+
+    def begin(self, session: Session) -> None:
+        """Starts a whole generation, with other samples than any learner has drawn."""
+        self._trainer._step, self._trainer._buffered_inputs = 0, []  # with None, TRL sets `_step`
+        reseed(session)
+
+    def used(self, prompts: Any) -> int:
+        """The completion tokens of the slice that was trained last."""
+        slices = self._trainer._buffered_inputs
+        return int(slices[(self._trainer._step - 1) % len(slices)]["completion_mask"].sum())
+
+    def limit(self, prompts: Any) -> int:
+        """The completion tokens of a slice, padded to `max_completion_length`.
+
+        Training makes completions longer or shorter, so only this count tells when learners have
+        trained the script's epochs or steps.
+        """
+        completions = len(prompts) // self._args.steps_per_generation
+        return int(completions * (self._args.max_completion_length or 1))
+
+    def forget_sent_weights(self) -> None:
+        """TRL sends vLLM the weights once a step, but an evaluation is of other weights."""
+        self._trainer._last_loaded_step = -1
+
+
+def run_defaults(trainer: Any) -> dict[str, Any]:
+    """The settings with which the trainer opens a run. Call it before training."""
+    is_generating = Generations.of(trainer) is not None
+    return {"reference_digest": _reference_digest(trainer), "evaluates_reward": is_generating}
+
+
+def compare_reference(run: RunConfig, defaults: dict[str, Any]) -> None:
+    """A join replaces the trained weights, but not a reference that was copied from them."""
+    if len({run.reference_digest, defaults["reference_digest"]} - {None}) > 1:
+        warn(
+            f"this script's reference model is not that of the script which opened run {run.name}; "
+            "start every learner from the same weights, never from a checkpoint of this run"
+        )
+
+
+def _reference_digest(trainer: Any) -> str | None:
+    """None for an adapter's base, which the join compares, and for shards.
+
+    Values are rounded to bfloat16, so that machines with and without it agree.
+    """
+    reference = getattr(trainer, "ref_model", None)
+    if reference is None and getattr(trainer.args, "precompute_ref_log_probs", False):
+        reference = None if hasattr(trainer.model, "peft_config") else trainer.model
+    if reference is None or trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+        return None
+    digest = blake3()
+    for parameter in reference.parameters():
+        values = local_tensor(parameter.detach()).flatten()[:DIGESTED_ELEMENTS]
+        digest.update(values.bfloat16().float().cpu().numpy().tobytes())
+    return digest.hexdigest(16)
+
+
+def state_of_trl(trainer: Any) -> list[StatePart]:
+    """What TRL changes beside the model. Warns of what does not fit a cursor."""
+    if getattr(trainer.args, "sync_ref_model", False):
+        mark_kept(trainer.ref_model)  # this warning replaces the general one
+        warn(
+            "sync_ref_model: the reference model follows this learner's own weights, and is the "
+            "initial model again after a restart; turn it off to have one reference for the run"
+        )
+    if not getattr(trainer, "use_adaptive_entropy", False):
+        return []
+
+    def get() -> dict[str, Any]:
+        return {name: getattr(trainer, name) for name in _ENTROPY_CONTROL}
+
+    return [StatePart("use_adaptive_entropy", get, vars(trainer).update)]
