@@ -15,7 +15,8 @@ def diffs_in(page):
 
 def ordinary_script(name):
     text, before = (EXAMPLES / name).read_text(), ""
-    for line in dict(zip(CHANGED_LINES, diffs_in("README.md"), strict=True))[name]:
+    diffs = dict(zip(CHANGED_LINES, diffs_in("README.md"), strict=True))
+    for line in diffs.get(name, diffs["train_transformers.py"]):  # TRL's trainers need no more
         assert line.startswith("-") or line[1:] in text, line
         if line.startswith("+"):
             text = text.replace(line[1:], before)

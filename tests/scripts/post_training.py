@@ -1,0 +1,67 @@
+"""DPO and GRPO beside plain TRL: `python -m tests.scripts.post_training NEW_FOLDER [SEEDS]`.
+
+It gives the table of docs/how-to/trainers.md. The control is the example without its two lines.
+"""
+
+import json
+import os
+import sys
+from itertools import product
+from pathlib import Path
+
+import torch
+
+from replay import open_tape
+from streams.events import LearnerLost
+from tests.scripts.__main__ import timed
+from tests.scripts.ordinary import EXAMPLES, REPOSITORY, ordinary_script
+from tests.scripts.sorting import scores, write_base
+
+BASE_STEPS = 60
+KILL_AT = {"grpo": 50, "dpo": 75}  # a quarter of a learner's batches
+
+
+def trained(folder, base, method):
+    lines = [json.loads(x) for log in folder.glob("*.jsonl") for x in log.read_text().splitlines()]
+    result = {name: round(value, 3) for name, value in scores(folder / method, base).items()}
+    processes = len({line["pid"] for line in lines})
+    return result | {"samples": sum(line["samples"] for line in lines), "processes": processes}
+
+
+def compare(folder, method, seed, base):
+    name, alone, two = f"train_{method}.py", folder / "alone", folder / "two"
+    watched = ("-m", "tests.scripts.watched", str(KILL_AT[method]))
+    options = ("--model", base, "--lr", "3e-4", "--seed", seed)
+    alone.mkdir(parents=True)
+    (alone / name).write_text(ordinary_script(name))
+    timed(alone, *watched, name, *options)
+    print(f"{method} seed {seed} alone: {trained(alone, base, method)}", flush=True)
+    two.mkdir()
+    up = ("-m", "decodiloco", "up", "--learners", "2", "--dir", "run", "--no-page", "--")
+    output, _ = timed(two, *up, sys.executable, *watched, EXAMPLES / name, *options)
+    verdict, _ = timed(two, "-m", "decodiloco", "verify", "run", "--invariants")
+    status, _ = timed(two, "-m", "decodiloco", "status", "run", "--json")
+    events = [each.event for each in open_tape(two / "run/run.tape")]
+    checks = {
+        "kills": output.count("was ended by SIGKILL"),
+        "quarantines": [x.reason for x in events if isinstance(x, LearnerLost)].count(
+            "quarantined"
+        ),
+        "spikes": len(json.loads(status)["spikes"]),
+        "verified": "agreed" in verdict,
+    }
+    print(f"{method} seed {seed} two:   {trained(two, base, method) | checks}", flush=True)
+
+
+def main(folder, seeds="012"):
+    os.environ.update(OMP_NUM_THREADS="1", PYTHONPATH=str(REPOSITORY))
+    torch.set_num_threads(1)
+    for seed, method in product(seeds, KILL_AT):
+        if not (base := Path(folder, f"base-{seed}").resolve()).exists():
+            write_base(base, int(seed), BASE_STEPS)
+            print(f"seed {seed} base: reward {scores(base, base)['reward']:.3f}", flush=True)
+        compare(Path(folder, f"{method}-{seed}"), method, seed, base)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
