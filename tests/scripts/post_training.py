@@ -18,7 +18,7 @@ from tests.scripts.ordinary import EXAMPLES, REPOSITORY, ordinary_script
 from tests.scripts.sorting import scores, write_base
 
 BASE_STEPS = 60
-KILL_AT = {"grpo": 50, "dpo": 75}  # a quarter of a learner's batches
+KILL_AT = {"grpo": 50, "dpo": 75}  # an eighth of the script's steps
 
 
 def trained(folder, base, method):
