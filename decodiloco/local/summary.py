@@ -40,6 +40,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "loss_last": report["loss_last"],
         "loss_best": best.loss if best else None,
         "loss_best_step": best.step if best else None,
+        **({"evaluates_reward": True} if state.config.evaluates_reward else {}),
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
         "learner_shares": {each["learner"]: {k: each[k] for k in SHARE_KEYS} for each in learners},
@@ -122,6 +123,8 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     first, last = summary["loss_first"], summary["loss_last"]
     if first is None:
         return ["the merged model was not evaluated"]
+    if summary.get("evaluates_reward"):  # sampled, so its best value is partly luck
+        return [f"held-out reward of the merged model: {-first:.3f} -> {-last:.3f}"]
     if first == last:
         return [f"held-out loss of the merged model: {last:.3f}"]
     if last is None or not math.isfinite(last):
@@ -131,7 +134,7 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
         result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
     line = f"held-out loss of the merged model: {first:.3f} -> {result}"
     best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
-    if best is None or last <= best * (1.0 + LOSS_RISE_MIN):
+    if best is None or last <= best + LOSS_RISE_MIN * abs(best):
         return [line]
     return [
         f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "

@@ -183,7 +183,7 @@ groups:
           summary: "Run {{ $labels.run }}: the loss of learner {{ $labels.learner }} is NaN"
           runbook: docs/how-to/status.md#lossnotanumber
       - alert: EvaluationWorse
-        expr: decodiloco_evaluation_loss > 1.1 * decodiloco_evaluation_loss_best
+        expr: decodiloco_evaluation_loss > 1.1 * (decodiloco_evaluation_loss_best > 0)
         for: 30m
         labels: {severity: ticket}
         annotations:

@@ -210,6 +210,17 @@ def test_a_loss_that_rose_again_is_not_called_lower():
     assert "% lower" not in text and "decodiloco export runs/demo --best" in text
 
 
+def test_a_negative_loss_that_fell_and_a_noisy_reward_are_not_said_to_diverge():
+    _, progress = run_of_two()
+    for step, loss in enumerate((-0.2, -0.4)):
+        progress.view.evaluations.append(evaluated(step=step, loss=loss))
+    summary = summarize(progress, "runs/demo")
+    noisy = summary | {"evaluates_reward": True, "loss_best": -0.45}
+
+    assert "ROSE" not in "".join(summary_lines(summary) + summary_lines(noisy))
+    assert "held-out reward of the merged model: 0.200 -> 0.400" in summary_lines(noisy)
+
+
 def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():
     driver, progress = run_of_two()
     driver.join("b")
