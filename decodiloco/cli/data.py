@@ -28,7 +28,7 @@ def show_data(
     ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Show the files, records and tokens that a new run would train on, and one sample.
+    """Show the files and tokens that a new run would train on, its unused fields and a sample.
 
     The sample is what the model sees, with the trained tokens marked. This needs no server and
     loads no weights. Counts of more than a few megabytes are estimated.
@@ -46,17 +46,18 @@ def show_data(
     typer.echo(report.encode(encoding, "backslashreplace").decode(encoding))
 
 
-def loss_lines(survey: Survey) -> Iterator[str]:
+def warning_lines(survey: Survey) -> Iterator[str]:
     """How many chats are not trained on as they are, a line for each cause."""
-    from decodiloco.training.text.sample import LOSSES
+    from decodiloco.training.text.losses import loss_lines
 
     about = "about " if survey.is_estimate else ""
-    for key, what in LOSSES.items():
-        if survey.counts.get(key):
-            yield f"{about}{survey.counts[key]:,} chats {what.format(survey.context)}"
+    yield from (about + line for line in loss_lines(survey.counts, survey.context))
+    yield from survey.warnings
 
 
 def _lines(survey: Survey) -> Iterator[str]:
+    from decodiloco.training.text.losses import COLUMNS_ADVICE, unused_lines
+
     counts, about = survey.counts, "about " if survey.is_estimate else ""
     rows = {
         "trained on": survey.files,
@@ -71,7 +72,12 @@ def _lines(survey: Survey) -> Iterator[str]:
     for key in ("records", "tokens", "trained_tokens"):
         if key in counts:
             yield f"{key.replace('_', ' '):16}{about}{counts[key]:,}"
-    yield from (f"{'':16}{line}" for line in loss_lines(survey))
+    yield from (f"{'':16}{line}" for line in warning_lines(survey))
+    if unused := unused_lines(survey.unused_fields, survey.checked_records):
+        for number, line in enumerate([*unused, COLUMNS_ADVICE]):
+            yield f"{'' if number else 'unused fields':16}{line}"
+    if survey.kind == "chats":
+        yield f"{'stops at':16}{sanitize(', '.join(survey.stop_tokens))}"
     if survey.is_estimate:
         yield f"{'':16}--all reads every record"
     yield "\nA sample as the model sees it; ⟦these tokens⟧ are trained:\n"

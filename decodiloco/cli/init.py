@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import re
 import shlex
+from contextlib import chdir
 from importlib.resources import files
 from pathlib import Path
-from string import Template
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decodiloco.cli.data import NAMES_SHOWN, loss_lines
+from decodiloco.cli.data import NAMES_SHOWN, warning_lines
 from streams.errors import AskedWrongly, Trouble
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
+if TYPE_CHECKING:
+    from decodiloco.training.text.survey import Survey
+
 PASSES, ONE_PASS_TOKENS_MIN = 3, 10**7
 # H and P by the least steps of the whole run. The closing pass adds about H for each learner.
 SCHEDULES = {96: (12, 4), 48: (6, 2), 0: (2, 2)}
-_LORA_TABLE = """
-[run.model.lora]  # without this table, the whole model is trained
+_SCHEDULE_AS_WRITTEN = ("\ninner_steps = 12 ", "\nfragments = 4 ", "inner_steps_max = 96 ")
+_NO_END = re.compile(r'(?m)^tokens = "to be set by decodiloco init".*')
+_LORA_HEAD = "[run.model.lora]"
+_LORA_TABLE = f"""
+{_LORA_HEAD}  # without this table, the whole model is trained
 # rank = 16
 # alpha = 32
 # targets = ["q_proj", "v_proj"]  # left out: every linear layer but the head
+# load_in_4bit = true  # QLoRA: hold the frozen model in 4 bits
 """
 
 
@@ -43,16 +51,24 @@ def init(
     lora: Annotated[
         bool, typer.Option("--lora", help="Train a LoRA adapter instead of the whole model.")
     ] = False,
+    load_in_4bit: Annotated[
+        bool,
+        typer.Option(
+            "--load-in-4bit", help="With --lora: hold the frozen model in 4 bits (QLoRA)."
+        ),
+    ] = False,
 ) -> None:
     """Write a commented run.toml that `decodiloco up` runs as it is, and its JSON schema.
 
-    With --model, it reads the tokenizer and counts the data, to set the run's end. No file is
-    overwritten.
+    With --model, it reads the tokenizer and counts the data, to set the run's end. If it
+    cannot, follow its advice in run.toml and run it again. No other file is overwritten.
     """
     from decodiloco.config.schema import config_schema
 
     config, schema = folder / "run.toml", folder / "run.schema.json"
     exists = AskedWrongly(f"{config} exists already; edit it, or name another folder")
+    if load_in_4bit and not lora:
+        raise AskedWrongly("--load-in-4bit needs --lora: quantized weights cannot be trained")
     if lora and model is None:
         raise AskedWrongly("--lora needs --model, the model to adapt")
     if model is not None and data is None:
@@ -63,59 +79,103 @@ def init(
         if data not in (None, "stdlib") and "://" not in data and not data.startswith("~"):
             data = str(Path(data).absolute())
     try:
-        if config.exists():
+        earlier = config.read_text("utf-8-sig", "replace") if config.exists() else None
+        if earlier is not None and not _NO_END.search(earlier):
             raise exists
-        text = _first_run(data) if model is None else _fine_tuning(model, str(data), lora)
+        text = earlier or _template("first_run" if model is None else "fine_tuning")
+        text = _with_options(text, model, data, lora, load_in_4bit)
         folder.mkdir(parents=True, exist_ok=True)
-        if not _create(config, text):
+        if earlier is not None:
+            _replace(config, text)
+        elif not _create(config, text):
             raise exists
-        if not _create(schema, to_json(config_schema(), indent=1) + "\n"):
+        if not _create(schema, to_json(config_schema(), indent=1) + "\n") and earlier is None:
             typer.echo(f"kept {schema}; `decodiloco config --schema` prints the current one")
+        if _NO_END.search(text):
+            _replace(config, _with_end(text, config))
     except OSError as error:
         raise Trouble(
             f"cannot write into {folder}: {error.strerror}; name another folder"
         ) from None
-    change_folder = "" if folder == Path() else f"cd {shlex.quote(str(folder))} && "
-    typer.echo(f"wrote {config}; start the run with: {change_folder}decodiloco up")
+    typer.echo(f"wrote {config}; start the run with: {_change_folder(folder)}decodiloco up")
 
 
-def _first_run(data: str | None) -> str:
+def _change_folder(folder: Path) -> str:
+    return "" if folder == Path() else f"cd {shlex.quote(str(folder))} && "
+
+
+def _template(name: str) -> str:
+    return files("decodiloco.cli").joinpath(f"{name}.toml").read_text("utf-8")
+
+
+def _with_options(
+    text: str, model: str | None, data: str | None, lora: bool, load_in_4bit: bool
+) -> str:
     from decodiloco.local.settings import toml_literal
 
-    text = files("decodiloco.cli").joinpath("first_run.toml").read_text("utf-8")
-    return text.replace('data = "stdlib"', f"data = {toml_literal(data or 'stdlib')}")
+    for key, value in (("from", model), ("data", data)):
+        if value is not None:
+            text = _with_value(text, key, toml_literal(value), r"\".*?(?<!\\)\"|'.*?'")
+    if lora and _LORA_HEAD not in text:
+        text = text.replace("\n[run.training]", _LORA_TABLE + "\n[run.training]", 1)
+        text = text.replace("# lr = 5e-5", "# lr = 2e-4")
+    if load_in_4bit:
+        text = text.replace("# load_in_4bit = true", "load_in_4bit = true")
+    return text
 
 
-def _fine_tuning(model: str, data: str, lora: bool) -> str:
-    from decodiloco.config import parse_config
-    from decodiloco.local.settings import toml_literal
-    from decodiloco.training.text.survey import survey_data
+def _with_value(text: str, key: str, value: object, old: str) -> str:
+    pattern = rf"(?m)^{re.escape(key)} = (?:{old})"
+    return re.sub(pattern, lambda _: f"{key} = {value}", text, count=1)
 
-    run = {"name": "first", "model": {"from": model}, "training": {"data": data}}
-    here = {"store": "unused", "device": "auto"}
-    survey = survey_data(parse_config({"run": run, "here": here}, "decodiloco init"))
-    if left_out := [f"{name} ({reason})" for name, reason in survey.left_out_files.items()]:
-        names = sanitize(", ".join(left_out[:NAMES_SHOWN]))
-        typer.echo(f"WARNING: {len(left_out):,} files are left out: {names}", err=True)
-    for line in loss_lines(survey):
-        typer.echo(f"WARNING: {line}", err=True)
+
+def _with_end(text: str, path: Path) -> str:
+    """The file with an end and a schedule that fit its data."""
+    survey = _survey(path)
     tokens = survey.counts["trained_tokens"]
     passes = PASSES if tokens < ONE_PASS_TOKENS_MIN else 1
     steps = passes * (survey.steps or 0)
     inner_steps, fragments = SCHEDULES[max(least for least in SCHEDULES if least <= steps)]
-    template = files("decodiloco.cli").joinpath("fine_tuning.toml").read_text("utf-8")
-    return Template(template).substitute(
-        inner_steps=inner_steps,
-        fragments=fragments,
-        inner_steps_max=8 * inner_steps,
-        model=toml_literal(model),
-        data=toml_literal(data),
-        lora=_LORA_TABLE if lora else "",
-        lr="2e-4" if lora else "5e-5",
-        tokens=f"{passes * tokens:_}",
-        passes="one pass" if passes == 1 else f"{passes} passes",
-        pass_tokens=f"{tokens:,}",
-    )
+    if all(line in text for line in _SCHEDULE_AS_WRITTEN):
+        text = _with_value(text, "inner_steps", inner_steps, r"\d+")
+        text = _with_value(text, "fragments", fragments, r"\d+")
+        text = _with_value(text, "adapt.inner_steps_max", 8 * inner_steps, r"\d+")
+    over = "one pass" if passes == 1 else f"{passes} passes"
+    comment = f"of all learners: {over} over the data's {tokens:,} trained tokens"
+    return _NO_END.sub(f"tokens = {passes * tokens:_}  # {comment}", text)
+
+
+def _survey(path: Path) -> Survey:
+    """Prints what is not trained. A refusal says where to follow its advice."""
+    from decodiloco.config.loading import read_tables
+    from decodiloco.local.local_config import local_config
+    from decodiloco.training.text.losses import unused_warning
+    from decodiloco.training.text.survey import survey_data
+
+    tables = read_tables(path)
+    tables.get("run", {}).get("end", {}).pop("tokens", None)
+    try:
+        with chdir(path.parent):  # paths in the file are relative to it
+            survey = survey_data(local_config(tables, str(path), (), None)[0])
+    except AskedWrongly as error:
+        again = f"{_change_folder(path.parent)}decodiloco init"
+        raise AskedWrongly(f"{error}. Edit {path}, and complete it with: {again}") from None
+    lines = [*warning_lines(survey)]
+    if left_out := [f"{name} ({reason})" for name, reason in survey.left_out_files.items()]:
+        names = sanitize(", ".join(left_out[:NAMES_SHOWN]))
+        lines.insert(0, f"{len(left_out):,} files are left out: {names}")
+    if survey.unused_fields:
+        lines.append(unused_warning(survey.unused_fields, survey.checked_records))
+    for line in lines:
+        typer.echo(f"WARNING: {line}", err=True)
+    return survey
+
+
+def _replace(path: Path, text: str) -> None:
+    """A full disk must not cost the user's edits."""
+    new = path.with_name(f".{path.name}.new")
+    new.write_text(text, "utf-8")
+    new.replace(path)
 
 
 def _create(path: Path, text: str) -> bool:

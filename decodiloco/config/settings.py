@@ -365,6 +365,8 @@ class RunConfig(ConfigTable):
         training = self.training
         if training.tokenizer and not self.model.source:
             raise ValueError("training.tokenizer needs model.from; the byte decoder has none")
+        if any(training.columns.model_dump().values()) and not self.model.source:
+            raise ValueError("training.columns needs model.from; the byte decoder reads no chats")
         if self.model.source and (training.shards, training.reader) != ("auto", "documents"):
             raise ValueError("with model.from, leave out training.shards and training.reader")
         return self

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
+from decodiloco.config.columns import ColumnsConfig
 from decodiloco.config.lora import LoraConfig
 from decodiloco.config.table import (
     FLOAT32_MAX,
@@ -123,6 +124,14 @@ class TrainingConfig(ConfigTable):
         "text",
         description="Field or column that has the text, or a list of messages. If it is left "
         "out, records that are chats are recognized by their fields.",
+    )
+    columns: ColumnsConfig = Field(
+        ColumnsConfig(), description="With `model.from`: which fields are which part of a chat."
+    )
+    accept_omissions: bool = Field(
+        False,
+        description="Open a run although the chat template leaves out tools, messages or a part "
+        "of an answer.",
     )
     chat_template: str | None = Field(
         None,

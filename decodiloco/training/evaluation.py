@@ -48,7 +48,7 @@ def mean_loss(model: nn.Module, windows: NDArray[Any], sequences: int) -> float:
 
 def is_packed(windows: torch.Tensor) -> bool:
     """Whether windows have records that must not attend to one another. Waits for the device."""
-    return bool((windows[:, 0] & RECORD_START).any())
+    return bool((windows & RECORD_START).any())
 
 
 def predict(model: nn.Module, windows: torch.Tensor, packed: bool) -> tuple[Any, torch.Tensor]:
@@ -62,7 +62,7 @@ def predict(model: nn.Module, windows: torch.Tensor, packed: bool) -> tuple[Any,
         starts = (columns * (inputs & RECORD_START).bool()).cummax(1).values
         options = {"position_ids": columns - starts, "use_cache": False}
     output = model(inputs & ID_BITS, **options)
-    return output, targets.masked_fill(targets >= UNTRAINED, IGNORED).flatten()
+    return output, (targets & ID_BITS).masked_fill(targets >= UNTRAINED, IGNORED).flatten()
 
 
 def keeps_records_apart(model: Any) -> bool:

@@ -57,7 +57,7 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     check_causal(model)
     if config.run.training.optimizer == "muon":
         hidden_matrices(model)  # raises here what every learner would raise
-    run, text_files = prepare_text(config, found, model, source.tokenizer)
+    run, text_files = prepare_text(config, found, model, source)
     from decodiloco.training.export.proof import exportable_files  # it imports transformers
 
     files = {FOLDER + name: each for name, each in exportable_files(source.files, model).items()}

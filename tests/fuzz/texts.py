@@ -11,6 +11,7 @@ from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.text.documents import can_seek, read_documents, read_span
 from decodiloco.training.text.files import find_files
+from decodiloco.training.text.forms import RecordFormat
 from streams.errors import AskedWrongly
 from tests.fuzz.mutation import Mutator, as_json
 
@@ -36,7 +37,9 @@ class TextTarget:
         (file,) = find_files(str(path))
         if can_seek(file):
             start = mutator.rng.randrange(len(payload) + 1)
-            assert all(each.text.encode() for each in read_span(file, start, start + 9, "text"))
+            assert all(
+                each.text.encode() for each in read_span(file, start, start + 9, RecordFormat())
+            )
         assert all(each.text.encode() for each in read_documents([file]))
         return path.suffix
 

@@ -24,10 +24,12 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.model_files import ModelFiles
+from decodiloco.training.text.audit import FieldAudit
 from decodiloco.training.text.data_set import at_revision, with_tables
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TokenIds
 from decodiloco.training.text.files import TextFile
+from decodiloco.training.text.losses import unused_warning
 from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
 from decodiloco.training.text.sample import warn_of_losses
 from decodiloco.training.text.shards import window_order
@@ -46,7 +48,7 @@ class TokenBlocks:
         run = config.run
         files = ModelFiles(store, run)
         self._stored = parse_plan(files.read(PLAN_FILE), run.training)
-        self._plan = TextPlan(self._stored.files, self._stored.field)
+        self._plan = TextPlan(self._stored.files, self._stored.form)
         self._encoder = self._stored.encoder(
             files.read(TOKENIZER_FILE), int(files.read(END_TOKEN_FILE)), run.model.context
         )
@@ -55,6 +57,7 @@ class TokenBlocks:
         self._must_store = must_store
         self._prefix = f"{prefixes_of(run.name)['tokens']}{str(run.model.files)[:16]}/"
         self._log = get_logger("trainer")
+        self._named = {*self._stored.unused}
         self._warned: set[type] = set()
         self._reader: Iterator[list[Document]] = iter(())
         self._reader_at = -1, 0
@@ -99,7 +102,16 @@ class TokenBlocks:
         self._encoder.counts.clear()
         tokens = self._encoder.encode_block(documents, self._stored.held_out_share, held_out=False)
         warn_of_losses(self._encoder.counts, self._config.run.model.context, f"shard {shard}")
+        self._name_unused(documents, shard)
         return (tokens if len(tokens) else self._encoder.encode([""])).tobytes()
+
+    def _name_unused(self, documents: list[Document], shard: int) -> None:
+        """The opening has seen only a sample."""
+        audit = FieldAudit(self._stored.form, self._encoder.render)
+        audit.add(documents)
+        if new := {name: count for name, count in audit.unused.items() if name not in self._named}:
+            self._named |= {*new}
+            self._log.warning(unused_warning(new, audit.records), counted=f"shard {shard}")
 
     def _find_text(self) -> dict[str, TextFile]:
         """The files on this machine, compared with the plan by name and size."""

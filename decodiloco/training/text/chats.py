@@ -1,4 +1,4 @@
-"""Renders chats with a chat template, marks the answers, and packs whole records into windows.
+"""Tokenizes chats, marks the answers, and packs whole records into windows.
 
 A token of a chat is its id plus flags in the high bits. Tokens of plain text have no flags.
 """
@@ -6,25 +6,37 @@ A token of a chat is its id plus flags in the high bits. Tokens of plain text ha
 from __future__ import annotations
 
 import json
-import os
 import re
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from pydantic import BaseModel, ConfigDict
 
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import (
+    ID_BITS,
     RECORD_START,
     UNTRAINED,
     TextEncoder,
     TokenIds,
     phase_of,
 )
-from decodiloco.training.text.hf_source import import_hf, refusing
+from decodiloco.training.text.forms import REASONING_KEYS
+from decodiloco.training.text.hf_source import refusing
 from decodiloco.training.text.records import Record, is_empty_answer
+from decodiloco.training.text.templates import (
+    MARK,
+    InferenceTemplate,
+    ReleasedTemplate,
+    Rendered,
+    answer_texts,
+    is_shown,
+    split_reasoning,
+)
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize
 
@@ -32,13 +44,10 @@ TEMPLATE_ADVICE = (
     "set training.chat_template to a Jinja file, or to the hub name or folder of a model whose "
     "template to use, such as this model's instruct version"
 )
-_PROBE = "\ue000"  # a character for private use, which no template has
-_MARK = "zq{}qz"  # no template trims or escapes it
 _USUAL_ROLES = {"developer": "system", "ipython": "tool"}
-_GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
+_SEPARATOR = "\ue000"  # a character for private use, which merges with no other
 
-Rendered = tuple[str, list[tuple[int, int]]]
-"""A text, and the ranges of its characters that are trained."""
+_Template = InferenceTemplate | ReleasedTemplate
 
 
 class ChatFormat(BaseModel):
@@ -55,18 +64,36 @@ class ChatFormat(BaseModel):
 class ChatEncoder(TextEncoder):
     """Encodes a block as whole windows of `context` + 1 tokens, each with a trained token."""
 
-    def __init__(self, tokenizer: bytes, end_token: int, chat: ChatFormat, context: int) -> None:
-        super().__init__(tokenizer, end_token)
+    def __init__(
+        self,
+        tokenizer: bytes,
+        end_token: int,
+        chat: ChatFormat,
+        context: int,
+        as_released: bool = False,
+    ) -> None:
+        super().__init__(tokenizer, end_token, as_released=as_released)
         self.dtype = np.dtype("<u4")
         self._chat = chat
         self._size = context + 1
         self._eos = chat.special_tokens["eos_token"]
-        added = self._tokenizer.get_added_tokens_decoder().values()
-        self._added = tuple(token.content for token in added if token.content.strip())
+        tokens = self._tokenizer.get_added_tokens_decoder().values()
+        added = {token.content: token.special for token in tokens if token.content.strip()}
+        kind = ReleasedTemplate if as_released else InferenceTemplate
+        self._templates = [
+            kind(source, chat.special_tokens, added) if source else None
+            for source in (chat.template, chat.tool_template)
+        ]
+        unknown = getattr(self._tokenizer.model, "unk_token", None)
+        is_own = unknown and unknown not in (self._eos, chat.special_tokens.get("bos_token"))
+        self._unknown = self._tokenizer.token_to_id(unknown) if is_own else None
+        self._rendered: dict[str, list[Rendered]] = {"": []}  # of the current block
+        self._unshown: dict[Hashable, list[str]] = {}  # by the roles of a chat
 
     def encode_block(self, documents: Sequence[Document], share: float, held_out: bool) -> TokenIds:
         """The held-out records, or all the others. Long ones lose their end."""
         kept = []
+        self._rendered = {"": []}  # a record without text has nothing to render
         for document in documents:
             if (phase_of(document.text) + share >= 1) != held_out:
                 continue
@@ -74,7 +101,6 @@ class ChatEncoder(TextEncoder):
             fitting = [each[: self._size] for each in sequences]
             fitting = [each for each in fitting if (each < UNTRAINED).any()]
             is_cut = bool(fitting) and any(len(each) > self._size for each in sequences)
-            chat = self._parse(document)
             self.counts.update(
                 records=1,
                 tokens=sum(map(len, fitting)),
@@ -83,9 +109,10 @@ class ChatEncoder(TextEncoder):
                 dropped=int(bool(sequences) and not fitting),
                 unanswered=int(not sequences),
                 split=int(len(sequences) > 1),
-                empty=int(bool(fitting) and any(map(is_empty_answer, chat["messages"]))),
-                omitted=int(bool(fitting) and self._omits(chat)),
+                unknown=int(any((each & ID_BITS == self._unknown).any() for each in fitting)),
             )
+            if fitting:
+                self.counts.update({key: int(each) for key, each in self._doubts(document).items()})
             kept += fitting
         packed = self._pack(kept)
         self.counts.update(windows=len(packed) // self._size)
@@ -93,131 +120,151 @@ class ChatEncoder(TextEncoder):
 
     def sequences(self, document: Document) -> list[TokenIds]:
         """The uncut tokens of a record: one sequence as a rule, none without an answer."""
-        where = f"training text {sanitize(document.file)}"
-        if not document.is_chat:
-            raise AskedWrongly(
-                f"{where} has plain text, but the run trains on chats; leave one of the two out "
-                "of training.data"
-            )
-        chat = self._parse(document)
-        first = next((each["content"] for each in chat["messages"] if each["role"] == "user"), "")
-        what = f"{where}: the chat that begins with {sanitize(first[:60])!r} cannot be rendered"
-        with refusing(what, f"change the record, or {TEMPLATE_ADVICE}"):
-            rendered = list(self._render(chat))
-        sequences = []
-        for text, spans in rendered:
-            # A template writes its special tokens itself.
-            encoding = self._tokenizer.encode(text, add_special_tokens=not self._chat.template)
-            starts, ends = np.array(encoding.offsets).reshape(-1, 2).T
-            is_trained = np.zeros(len(ends), bool)
-            for start, end in spans:
-                is_trained |= (ends > start) & (starts < end)
-            is_trained[:1] = False  # nothing predicts it
-            if is_trained.any():
-                tokens = np.array(encoding.ids) + UNTRAINED * ~is_trained
-                sequences.append(tokens.astype(self.dtype))
-        return sequences
+        return [each for rendered in self.render(document) for each in self._tokens(*rendered)]
 
-    def _parse(self, document: Document) -> Record:
-        """The chat with its `template`, and with roles that this knows."""
-        chat: Record = json.loads(document.text)
-        template = (chat["tools"] and self._chat.tool_template) or self._chat.template
-        for message in chat["messages"]:
-            role = message["role"]
-            if role in _USUAL_ROLES and not re.search(f"['\"]{role}['\"]", template or ""):
-                message["role"] = _USUAL_ROLES[role]
-        return chat | {"template": template}
+    def render(self, document: Document) -> list[Rendered]:
+        """The texts of a record. Raises AskedWrongly if the template rejects it."""
+        if document.text not in self._rendered:
+            where = f"training text {sanitize(document.file)}"
+            if not document.is_chat:
+                raise AskedWrongly(
+                    f"{where} has plain text, but the run trains on chats; leave one of the two "
+                    "out of training.data"
+                )
+            chat, template = self._parse(document)
+            first = next((x["content"] for x in chat["messages"] if x["role"] == "user"), "")[:60]
+            what = f"{where}: the chat that begins with {sanitize(first)!r} cannot be rendered"
+            with refusing(what, f"change the record, or {TEMPLATE_ADVICE}"):
+                self._rendered[document.text] = self._render(chat, template)
+        return self._rendered[document.text]
 
-    def _omits(self, chat: Record) -> bool:
-        """Whether the tools or a message before an answer are not rendered, as marks show."""
-        if chat["template"] is None:
-            return bool(chat["tools"])
-        messages = [*chat["messages"]]
-        while messages[-1]["role"] != "assistant" or messages[-1].get("weight") == 0:
-            messages.pop()
-        named = '"name": "' + _MARK.format("")
+    def stops(self) -> list[int]:
+        """The tokens with which training teaches the model to end an answer."""
+        templates = (each for each in self._templates if isinstance(each, InferenceTemplate))
+        found = dict.fromkeys(stop for each in templates for stop in each.stops())
+        return [self._tokenizer.token_to_id(each) for each in found] or [self._end_token]
+
+    def _omissions(self, document: Document) -> list[str]:
+        """What the template leaves out of a chat, up to its last answer."""
+        chat, template = self._parse(document)
+        if not (answers := _answers(chat)) or template is None:
+            return ["tools"] if answers and chat["tools"] else []
+        messages = chat["messages"][: answers[-1] + 1]
+        shape = template.source, bool(chat["tools"]), str(chat["options"]), *map(_kind, messages)
+        if shape not in self._unshown:
+            self._unshown[shape] = self._unmarked(document, chat | {"messages": messages})
+        rendered = self.render(document)
+        whole = "\n".join(text for text, _ in rendered).casefold()
+        trained = "\n".join(text[a:b] for text, spans in rendered for a, b in spans).casefold()
+        lost = [*self._unshown[shape]]
+        for at, each in enumerate(messages):
+            if each["role"] != "assistant" and not is_shown(each["content"], whole):
+                lost.append(f"{each['role']} messages")
+            if at in answers and not all(is_shown(text, trained) for text in answer_texts(each)):
+                lost.append("a part of an answer")
+        return [*dict.fromkeys(lost)]
+
+    def _unmarked(self, document: Document, chat: Record) -> list[str]:
+        """A short text may be in the rendering by chance, so each gets a mark."""
+        named = '"name": "' + MARK.format("")
         tools = json.dumps(chat["tools"]).replace('"name": "', named)
-        marks = [_MARK.format("")] if named in tools else []
+        marks = {MARK.format(""): "tools"} if named in tools else {}
+        messages = [*chat["messages"]]
         for at, each in enumerate(messages):
             if each["role"] != "assistant" and each["content"].strip():
-                marks.append(_MARK.format(at))
-                messages[at] = {**each, "content": each["content"] + marks[-1]}
-        with refusing("a chat cannot be rendered", TEMPLATE_ADVICE):
-            text, _ = self._apply(chat["template"], chat | {"tools": json.loads(tools)}, messages)
-        return not all(mark in text for mark in marks)
+                marks[MARK.format(at)] = f"{each['role']} messages"
+                messages[at] = {**each, "content": each["content"] + MARK.format(at)}
+        marked = json.dumps(chat | {"messages": messages, "tools": json.loads(tools)})
+        whole = "".join(text for text, _ in self.render(replace(document, text=marked)))
+        return [what for mark, what in marks.items() if mark not in whole]
 
-    def _render(self, chat: Record) -> Iterator[Rendered]:
-        messages, template = chat["messages"], chat["template"]
-        turns = [at for at, each in enumerate(messages) if each["role"] == "assistant"]
-        answers = [at for at in turns if at and messages[at].get("weight") != 0]
-        if not answers:
-            return
+    def _doubts(self, document: Document) -> dict[str, bool]:
+        """Which of the counted things apply to a chat that is trained."""
+        chat, template = self._parse(document)
+        answers = [chat["messages"][at] for at in _answers(chat)]
+        asked = chat["messages"][: _answers(chat)[0]]
+        calls = [call["function"] for each in answers for call in each.get("tool_calls", ())]
+        self.omitted.update(omitted := self._omissions(document))
+        has_no_place = isinstance(template, InferenceTemplate) and not template.knows_reasoning
+        return {
+            "empty": any(map(is_empty_answer, chat["messages"])),
+            "omitted": bool(omitted),
+            "unasked": not any(x["content"].strip() for x in asked if x["role"] != "system")
+            and any(each["role"] == "user" for each in asked),
+            "tagged": has_no_place and any(REASONING_KEYS[0] in each for each in answers),
+            "nulls": any(
+                None in x.values() for c in calls if isinstance(x := c["arguments"], dict)
+            ),
+        }
+
+    def _parse(self, document: Document) -> tuple[Record, _Template | None]:
+        """The chat with roles that its template knows, and that template."""
+        chat: Record = json.loads(document.text)
+        template = (chat["tools"] and self._templates[1]) or self._templates[0]
+        source = template.source if template else ""
+        for message in chat["messages"]:
+            role = message["role"]
+            if role in _USUAL_ROLES and not re.search(f"['\"]{role}['\"]", source):
+                message["role"] = _USUAL_ROLES[role]
+        return chat, template
+
+    def _render(self, chat: Record, template: _Template | None) -> list[Rendered]:
+        messages = chat["messages"]
+        if not (answers := _answers(chat)):
+            return []
         if template is None:
             if not chat["is_pair"]:
                 raise ValueError("the run has no chat template")
             prompt, answer = (each["content"] for each in messages)
+            if not self._as_released:
+                answer = split_reasoning(messages[1])[0] + split_reasoning(messages[1])[2]
             text = prompt + answer.removesuffix(self._eos) + self._eos
-            yield text, [(len(prompt), len(text))]
-            return
-        if answers == turns and _GENERATION_MARK.search(template):
-            rendered = [self._apply(template, chat, messages, return_assistant_tokens_mask=True)]
-        else:
-            rendered = self._find_answers(template, chat, answers)
+            return [(text, [(len(prompt), len(text))])]
+        rendered = template.render(chat, answers)
         trained = "".join(text[start:end] for text, spans in rendered for start, end in spans)
         for call in (call for at in answers for call in messages[at].get("tool_calls", ())):
             if call["function"]["name"] not in trained:
                 raise ValueError("the template leaves out tool calls")
-        yield from rendered
+        return rendered
 
-    def _find_answers(self, template: str, chat: Record, answers: list[int]) -> list[Rendered]:
-        """An answer is what the template adds to the prompt from which the model generates it.
+    def _tokens(self, text: str, spans: list[tuple[int, int]]) -> Iterator[TokenIds]:
+        """One sequence, and one more for each answer whose first token would reach into its prompt.
 
-        Some templates rewrite earlier turns, as Qwen3's removes their reasoning. Such an answer
-        gets a sequence of its own, so that each is trained as it is generated.
+        At inference the prompt is tokenized alone, so such a token is never generated.
         """
-        messages = chat["messages"]
-        probe = [*messages[: answers[0] - 1], {**messages[answers[0] - 1], "content": _PROBE}]
-        header = self._apply(template, chat, probe, add_generation_prompt=True)[0].split(_PROBE)[-1]
-        rendered: list[Rendered] = []
-        for at in reversed(answers):
-            prompt, _ = self._apply(template, chat, messages[:at], add_generation_prompt=True)
-            text = self._through_answer(template, chat, at, header)
-            start = _prompt_end(prompt, text, messages[at - 1]["content"].strip(), header)
-            turn = text.removesuffix(self._eos)  # Phi's template ends the whole chat once more
-            turn = turn if turn[start:].rstrip().endswith(self._added) else text
-            if rendered and rendered[-1][0].startswith(turn):
-                is_whole = rendered[-1][0].startswith(text)
-                rendered[-1][1].append((start, len(text if is_whole else turn)))
-            else:
-                rendered.append((text, [(start, len(text))]))
-        return rendered[::-1]
+        encoding = self._encode(text)
+        ids = np.array(encoding.ids, np.int64)
+        starts, ends = np.array(encoding.offsets).reshape(-1, 2).T
+        is_trained = np.zeros(len(ends), bool)
+        for start, end in spans:
+            if start and not self._as_released and start not in ends:
+                prompt = self._encode(text[:start]).ids
+                if prompt != ids[: len(prompt)].tolist():
+                    answer = self._continuation(text[start:end])
+                    both = np.array(prompt + answer)
+                    yield from self._flagged(both, np.arange(len(both)) >= len(prompt))
+                    continue
+            is_trained |= (ends > start) & (starts < end)
+        yield from self._flagged(ids, is_trained)
 
-    def _through_answer(self, template: str, chat: Record, at: int, header: str) -> str:
-        """The chat up to the end of turn of message `at`. `header` is how its prompt ends."""
-        messages = chat["messages"][: at + 1]
-        text, _ = self._apply(template, chat, messages)
-        if text.endswith(header) and (end := self._first_added(header)) not in ("", header.strip()):
-            return text.removesuffix(header) + end  # Llama 3's first template always prompts again
-        if text.rstrip().endswith(self._added):
-            return text
-        # GLM's has no end of turn: an answer ends with the token that begins the next message.
-        reply = {"role": "tool" if "tool_calls" in messages[at] else "user", "content": "?"}
-        longer, _ = self._apply(template, chat, [*messages, reply])
-        answer = messages[at]["content"].strip()
-        return text + self._first_added(longer[_prompt_end(text, longer, answer) :])
+    def _encode(self, text: str) -> Any:
+        """A template writes its special tokens itself."""
+        return self._tokenizer.encode(text, add_special_tokens=not self._chat.template)
 
-    def _first_added(self, text: str) -> str:
-        return max(filter(text.startswith, self._added), key=len, default="")
-
-    def _apply(self, template: str, chat: Record, messages: list[Record], **how: Any) -> Rendered:
-        """Renders in the sandbox of transformers. Only marks in the template give ranges."""
-        texts, spans = import_hf("transformers.utils.chat_template_utils").render_jinja_template(
-            conversations=[messages],
-            tools=chat["tools"] or None,
-            chat_template=template,
-            **{**self._chat.special_tokens, **chat["options"], **how},
+    def _continuation(self, text: str) -> list[int]:
+        """Some tokenizers put a space before a text that stands alone."""
+        mark, both = (
+            self._tokenizer.encode(each, add_special_tokens=False).ids
+            for each in (_SEPARATOR, _SEPARATOR + text)
         )
-        return texts[0], spans[0] if spans else []
+        return list(both[len(mark) :])
+
+    def _flagged(self, ids: NDArray[np.int64], is_trained: NDArray[np.bool]) -> Iterator[TokenIds]:
+        if ids[:2].tolist() == self._two_begins and not self._chat.template:
+            ids, is_trained = ids[1:], is_trained[1:]
+        is_trained[:1] = False  # nothing predicts it
+        if is_trained.any():
+            yield (ids + UNTRAINED * ~is_trained).astype(self.dtype)
 
     def _pack(self, sequences: Sequence[TokenIds]) -> TokenIds:
         """Best fit, longest first. The rest of a window is padding."""
@@ -236,19 +283,11 @@ class ChatEncoder(TextEncoder):
         return np.concatenate([np.empty(0, self.dtype), *windows])
 
 
-def _prompt_end(prompt: str, text: str, last_message: str, header: str = "") -> int:
-    """Where the answer begins in `text`: as a rule, where it stops to agree with its prompt."""
-    if text.startswith(prompt):
-        return len(prompt)
-    same = _prefix_length(prompt, text)
-    in_prompt, in_text = (
-        prompt.removesuffix(header).rfind(last_message),
-        text.find(last_message, same),
-    )
-    if last_message and in_prompt >= same and in_text >= 0:  # Mistral's moves the system message
-        return in_text + _prefix_length(prompt[in_prompt:], text[in_text:])
-    return same
+def _answers(chat: Record) -> list[int]:
+    """The indices of the messages to train."""
+    turns = (at for at, each in enumerate(chat["messages"]) if at and each["role"] == "assistant")
+    return [at for at in turns if chat["messages"][at].get("weight") != 0]
 
 
-def _prefix_length(first: str, second: str) -> int:
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are no paths)
+def _kind(message: Record) -> tuple[str, bool, bool]:
+    return message["role"], bool(message["content"].strip()), "tool_calls" in message

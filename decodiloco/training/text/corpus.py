@@ -18,6 +18,7 @@ from decodiloco.config import TrainingConfig
 from decodiloco.process.logs import get_logger
 from decodiloco.training.text.documents import TABLE_NAME, Document, read_documents
 from decodiloco.training.text.files import TextFile, find_files
+from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.shards import Tokens
 from streams.errors import AskedWrongly, Trouble
 
@@ -105,7 +106,7 @@ def _split_files(
 
 def _documents(files: Sequence[TextFile], training: TrainingConfig) -> Iterator[Document]:
     total_bytes = 0
-    for document in read_documents(files, training.text_field):
+    for document in read_documents(files, RecordFormat(training.text_field)):
         if document.is_chat:
             raise AskedWrongly(
                 f"training text {document.file!r} has chats, which the byte decoder cannot "

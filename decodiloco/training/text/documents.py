@@ -20,25 +20,15 @@ from dataclasses import dataclass
 from typing import IO, Any
 
 from decodiloco.training.text.files import TextFile
-from decodiloco.training.text.records import (
-    ANY_FIELD,
-    CHAT_KEYS,
-    RECORD_CHARACTERS_MAX,
-    NotText,
-    Record,
-    array_items,
-    chat_of,
-    has_chat,
-    no_field,
-    table_rows,
-)
+from decodiloco.training.text.forms import RecordFormat
+from decodiloco.training.text.records import RECORD_CHARACTERS_MAX, NotText, Record, array_items
+from decodiloco.training.text.tables import parquet_rows, table_rows
 from streams.errors import AskedWrongly, Trouble
 from streams.sanitize import sanitize
 
 PIECE_CHARACTERS = 2**20
 HEAD_BYTES = 512
 WORD_BYTES_MAX = 4096
-PARQUET_BATCH_ROWS = 256
 BYTE_ORDER_MARKS = {  # UTF-32 first: its mark begins with that of UTF-16
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
@@ -55,16 +45,17 @@ COMPRESSED = r"(\.(gz|bz2|xz|zstd?))?"
 TABLE_NAME = re.compile(rf"\.[ct]sv{COMPRESSED}$", re.IGNORECASE)
 _JSON_NAME = re.compile(rf"\.(jsonl?|ndjson){COMPRESSED}$", re.IGNORECASE)
 _PACKED_NAME = re.compile(r"\.(gz|bz2|xz|zstd?|parquet)$", re.IGNORECASE)
+PLAIN_TEXT = RecordFormat()
 _CONTROL_BYTES = bytes([*range(1, 7), *range(14, 27), *range(28, 32)])  # not those of terminals
 
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """A record or a plain file; never empty. `record` is the line or row from 1, else None.
+    """A record or a plain file. `record` is the line or row from 1, else None.
 
     A long plain file comes in pieces of one to two `PIECE_CHARACTERS`, which end with a line if
     they can. All pieces but the first have `is_continuation`. The text of a chat is the JSON of
-    `chat_of`.
+    `chat_of`. `source` is a record's fields, for `FieldAudit`; only with it may the text be empty.
     """
 
     file: str
@@ -72,17 +63,20 @@ class Document:
     record: int | None = None
     is_continuation: bool = False
     is_chat: bool = False
+    source: Record | None = None
 
 
-def read_documents(files: Iterable[TextFile], field: str = "text") -> Iterator[Document]:
-    """Yields the documents of the files in order; `field` holds the text of a record.
+def read_documents(
+    files: Iterable[TextFile], form: RecordFormat = PLAIN_TEXT
+) -> Iterator[Document]:
+    """Yields the documents of the files in order.
 
     Compression, Parquet and encoding are recognized by content, JSON by name. Raises
     AskedWrongly for a file that is damaged or not text, and Trouble for one that cannot be read.
     """
     for file in files:
         with _opened(file) as stream:
-            yield from _documents(stream, file, field)
+            yield from _documents(stream, file, form)
 
 
 def can_seek(file: TextFile) -> bool:
@@ -101,7 +95,7 @@ def can_seek(file: TextFile) -> bool:
         return b"\0" not in head and (b"\n" in head or b"\r" not in head)
 
 
-def read_span(file: TextFile, start: int, stop: int, field: str) -> Iterator[Document]:
+def read_span(file: TextFile, start: int, stop: int, form: RecordFormat) -> Iterator[Document]:
     """The documents between two byte offsets, each moved forward to the start of a line.
 
     Adjacent spans give all text once. Lines and records are counted from the span's start.
@@ -117,7 +111,7 @@ def read_span(file: TextFile, start: int, stop: int, field: str) -> Iterator[Doc
         encoding = "utf-8" if start else "utf-8-sig"
         text = io.TextIOWrapper(span, encoding, "surrogateescape", newline="")
         try:
-            yield from _json_lines(text, file.name, field) if is_json else _pieces(text, file.name)
+            yield from _json_lines(text, file.name, form) if is_json else _pieces(text, file.name)
         except NotText as error:
             raise NotText(f"counting from byte {first}, {error}" if first else error) from None
 
@@ -162,10 +156,10 @@ def _is_damage(error: Exception) -> bool:
     return is_codec or isinstance(error, kinds)
 
 
-def _documents(stored: IO[bytes], file: TextFile, field: str) -> Iterator[Document]:
+def _documents(stored: IO[bytes], file: TextFile, form: RecordFormat) -> Iterator[Document]:
     name, (head, stream) = file.name, _peek(stored)
     if head.startswith(b"PAR1\x15"):
-        return _parquet_rows(stored, name, field)
+        return _parquet_rows(stored, name, form)
     head, stream = _peek(_decompress(stream, head))
     _check_format(head)
     if name.lower().endswith(".parquet"):
@@ -174,11 +168,11 @@ def _documents(stored: IO[bytes], file: TextFile, field: str) -> Iterator[Docume
     encoding = next(marked, "utf-8-sig")
     text = io.TextIOWrapper(stream, encoding, "surrogateescape", newline="")
     if file.is_table:
-        rows = table_rows(_lines(text), field)
-        return (each for line, row in rows for each in _record(name, line, field, row, "line"))
+        rows = table_rows(_lines(text), form)
+        return (each for line, row in rows for each in _record(name, line, form, row, "line"))
     if _is_array(name, head, encoding):
-        return _json_array(text, name, field)
-    return _json_lines(text, name, field) if _JSON_NAME.search(name) else _pieces(text, name)
+        return _json_array(text, name, form)
+    return _json_lines(text, name, form) if _JSON_NAME.search(name) else _pieces(text, name)
 
 
 def _is_array(name: str, head: bytes, encoding: str) -> bool:
@@ -236,7 +230,7 @@ def _lines(text: IO[str]) -> Iterator[str]:
         yield line
 
 
-def _json_lines(text: IO[str], name: str, field: str) -> Iterator[Document]:
+def _json_lines(text: IO[str], name: str, form: RecordFormat) -> Iterator[Document]:
     for number, line in enumerate(_lines(text), 1):
         if line.isspace():
             continue
@@ -246,10 +240,10 @@ def _json_lines(text: IO[str], name: str, field: str) -> Iterator[Document]:
             record = None
         if not isinstance(record, dict):
             raise NotText(f"line {number} is not a JSON object; write one a line, or one array")
-        yield from _record(name, number, field, record, "line")
+        yield from _record(name, number, form, record, "line")
 
 
-def _json_array(text: IO[str], name: str, field: str) -> Iterator[Document]:
+def _json_array(text: IO[str], name: str, form: RecordFormat) -> Iterator[Document]:
     for number, (record, source) in enumerate(array_items(text), 1):
         if not isinstance(record, dict):
             raise NotText(f'record {number} is not a JSON object; write it as {{"text": ...}}')
@@ -257,46 +251,24 @@ def _json_array(text: IO[str], name: str, field: str) -> Iterator[Document]:
             _check_text(source, 1)
         except NotText as error:
             raise NotText(f"in record {number}, {error}") from None
-        yield from _record(name, number, field, record, "record")
+        yield from _record(name, number, form, record, "record")
 
 
-def _parquet_rows(stream: IO[bytes], name: str, field: str) -> Iterator[Document]:
+def _parquet_rows(stream: IO[bytes], name: str, form: RecordFormat) -> Iterator[Document]:
     parquet = _import_extra("pyarrow.parquet", "Parquet")
     table = parquet.ParquetFile(stream, buffer_size=PIECE_CHARACTERS, pre_buffer=False)
-    names = table.schema_arrow.names
-    if (field or "text") not in names and not has_chat(names):
-        raise no_field("it has no column", field, names)
-    is_text = field in names and not table.schema_arrow.field(field).type.num_fields
-    wanted = {field or "text", *(CHAT_KEYS if has_chat(names) and not is_text else ())}
-    columns = [each for each in names if each in wanted]
-    batches = table.iter_batches(PARQUET_BATCH_ROWS, columns=columns, use_threads=False)
-    for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), 1):
-        yield from _record(name, number, field, row, "row")
+    for number, row in enumerate(parquet_rows(table, form), 1):
+        yield from _record(name, number, form, row, "row")
 
 
-def _record(name: str, number: int, field: str, record: Record, unit: str) -> Iterator[Document]:
-    """The record's document, unless its text is empty or null."""
-    key, chat = field or "text", None
-    is_unnamed = field == ANY_FIELD or (field == "text" and key not in record)
-    if is_unnamed or isinstance(record.get(key), list):
-        try:
-            chat = chat_of(record, field)
-        except NotText as error:
-            raise NotText(f"{unit} {number}: {error}") from None
-    if not chat and key not in record:
-        raise no_field(f"{unit} {number} has no field", field, record)
-    value = json.dumps(chat, ensure_ascii=False, default=str) if chat else record[key]
-    if not isinstance(value, str | None):
-        raise NotText(
-            f"{key!r} of record {number} is of type {type(value).__name__}, not text; "
-            "set training.text_field"
-        )
-    if value:
-        try:
-            value.encode()
-        except UnicodeEncodeError:  # JSON allows half an emoji, and scraped text has them
-            value = re.sub("[\ud800-\udfff]", "\ufffd", value)
-        yield Document(name, value, number, is_chat=bool(chat))
+def _record(
+    name: str, number: int, form: RecordFormat, record: Record, unit: str
+) -> Iterator[Document]:
+    """The record's document. One without text counts only for its other fields."""
+    record = form.read_part(record)
+    text, is_chat = form.text_of(record, f"{unit} {number}")
+    if text or form.columns:
+        yield Document(name, text, number, is_chat=is_chat, source=record if form.columns else None)
 
 
 def _import_extra(module: str, kind: str) -> Any:

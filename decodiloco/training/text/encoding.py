@@ -31,16 +31,31 @@ TokenIds = NDArray[np.unsignedinteger[Any]]
 
 
 class TextEncoder:
-    """A tokenizer in the format of the `tokenizers` package, and the token that ends a text."""
+    """A tokenizer in the format of the `tokenizers` package, and the token that ends a text.
 
-    def __init__(self, tokenizer: bytes, end_token: int) -> None:
+    With `marks_starts`, texts do not attend to one another. `as_released` gives the tokens of 0.3.
+    """
+
+    def __init__(
+        self,
+        tokenizer: bytes,
+        end_token: int,
+        marks_starts: bool = False,
+        as_released: bool = False,
+    ) -> None:
         self._tokenizer = import_hf("tokenizers").Tokenizer.from_buffer(tokenizer)
         self._tokenizer.no_truncation()
         self._tokenizer.no_padding()
         self._end_token = end_token
+        self._marks_starts = marks_starts
+        self._as_released = as_released
+        probe = self._tokenizer.encode("a")
+        has_begin = probe.special_tokens_mask[:1] == [1] and not as_released
+        self._two_begins = probe.ids[:1] * 2 if has_begin else None
         self.vocabulary: int = max(self._tokenizer.get_vocab().values()) + 1
-        self.dtype = np.dtype("<u2" if self.vocabulary <= 2**16 else "<u4")
+        self.dtype = np.dtype("<u2" if self.vocabulary <= 2**16 and not marks_starts else "<u4")
         self.counts: Counter[str] = Counter()  # of all that `encode_block` has encoded
+        self.omitted: Counter[str] = Counter()  # chats, by what their template leaves out
 
     def encode_block(self, documents: Sequence[Document], share: float, held_out: bool) -> TokenIds:
         """The tokens of the held-out text of the documents, or of all other text."""
@@ -54,9 +69,17 @@ class TextEncoder:
         self.counts.update(records=len(texts), tokens=len(tokens), trained_tokens=len(tokens))
         return tokens
 
+    def render(self, document: Document) -> list[tuple[str, list[tuple[int, int]]]]:
+        """The texts of a document, each with the ranges of its characters that are trained."""
+        return [(document.text, [(0, len(document.text))])]
+
     def sequences(self, document: Document) -> list[TokenIds]:
         """The uncut tokens of one document."""
-        return [self.encode([document.text])]
+        return [self.encode([document.text])] if document.text else []
+
+    def stops(self) -> list[int]:
+        """The tokens with which training teaches the model to end a text."""
+        return [self._end_token]
 
     def decode(self, tokens: TokenIds) -> str:
         """The text of tokens, with the special ones."""
@@ -69,8 +92,10 @@ class TextEncoder:
         while batch := list(islice(rest, TEXTS_AT_ONCE)):
             for encoding in self._tokenizer.encode_batch_fast(batch):  # releases the GIL
                 ids = encoding.ids
+                ids = ids[ids[:2] == self._two_begins :]  # a rendered chat has its own
                 if ids[-1:] != [self._end_token]:
                     ids.append(self._end_token)
+                ids[0] |= RECORD_START * self._marks_starts
                 rows.append(np.array(ids, self.dtype))
         return np.concatenate(rows)
 
@@ -87,7 +112,8 @@ def select_texts(documents: Iterable[Document], share: float, held_out: bool) ->
     out. A hash of the text decides, so copies of a record are split alike.
     """
     for document in documents:
-        text = document.text
+        if not (text := document.text):
+            continue
         phase = phase_of(text)
         is_whole = document.record is not None and len(text) <= WHOLE_RECORD_CHARACTERS
         sides = [

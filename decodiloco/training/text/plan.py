@@ -18,17 +18,20 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict, TypeAdapter
 
 from decodiloco.config import TrainingConfig
+from decodiloco.config.columns import ColumnsConfig
 from decodiloco.training.text.chats import ChatEncoder, ChatFormat
 from decodiloco.training.text.corpus import STDLIB
 from decodiloco.training.text.documents import Document, can_seek, read_documents, read_span
 from decodiloco.training.text.encoding import TextEncoder
 from decodiloco.training.text.files import TextFile, find_files
+from decodiloco.training.text.forms import RecordFormat
 from streams.errors import AskedWrongly
 
 PLAN_FILE = "data/plan.json"
 SPAN_BYTES = 2**17
 SHARD_BYTES = 2**20
 BLOCK_CHARACTERS = 2**21
+EMPTY_CHARACTERS = 64  # what a record without text counts for
 SHARDS_WANTED = 16
 
 
@@ -55,12 +58,21 @@ class StoredPlan(BaseModel):
     has_tables: bool = True
     revision: str | None = None  # of a data set on the hub
     chat: ChatFormat | None = None
+    columns: ColumnsConfig | None = None  # None in runs of 0.3, which keep their tokens
+    keeps_documents_apart: bool = False
+    unused: list[str] = []  # the fields that the opening has named
+
+    @property
+    def form(self) -> RecordFormat:
+        """How records are read."""
+        return RecordFormat(self.field, self.columns)
 
     def encoder(self, tokenizer: bytes, end_token: int, context: int) -> TextEncoder:
         """The encoder for this kind of text."""
+        as_released = self.columns is None
         if self.chat:
-            return ChatEncoder(tokenizer, end_token, self.chat, context)
-        return TextEncoder(tokenizer, end_token)
+            return ChatEncoder(tokenizer, end_token, self.chat, context, as_released)
+        return TextEncoder(tokenizer, end_token, self.keeps_documents_apart, as_released)
 
 
 def parse_plan(payload: bytes, training: TrainingConfig) -> StoredPlan:
@@ -75,9 +87,9 @@ def parse_plan(payload: bytes, training: TrainingConfig) -> StoredPlan:
 class TextPlan:
     """The shards of a run's text: first those made of spans, then those of streams."""
 
-    def __init__(self, files: Sequence[PlannedFile], field: str) -> None:
+    def __init__(self, files: Sequence[PlannedFile], form: RecordFormat) -> None:
         self.files = files
-        self._field = field
+        self._form = form
         self._cut = [file for file in files if file.access != "stream"]
         self._first_spans = [0, *accumulate(file.parts for file in self._cut)]
         self._cut_shards = math.ceil(sum(file.stored_bytes for file in self._cut) / SHARD_BYTES)
@@ -92,7 +104,7 @@ class TextPlan:
             spans = range(shard, self._first_spans[-1], self._cut_shards)
             return _blocks(chain.from_iterable(self._span(span, found) for span in spans))
         file, part = self._streams[shard - self._cut_shards]
-        blocks = _blocks(read_documents([found[file.name]], self._field))
+        blocks = _blocks(read_documents([found[file.name]], self._form))
         return islice(blocks, part, None, file.parts)
 
     def stored_bytes(self, shard: int) -> float:
@@ -106,12 +118,12 @@ class TextPlan:
         index = bisect_right(self._first_spans, span) - 1
         file = self._cut[index]
         if file.access == "whole":
-            return read_documents([found[file.name]], self._field)
+            return read_documents([found[file.name]], self._form)
         start = (span - self._first_spans[index]) * SPAN_BYTES
-        return read_span(found[file.name], start, start + SPAN_BYTES, self._field)
+        return read_span(found[file.name], start, start + SPAN_BYTES, self._form)
 
 
-def plan_text(found: Mapping[str, TextFile], field: str, learners: int) -> TextPlan:
+def plan_text(found: Mapping[str, TextFile], form: RecordFormat, learners: int) -> TextPlan:
     """Reads the head of each large file, and of all streams together a few dozen blocks."""
     large = {name: can_seek(file) for name, file in found.items() if file.stored_bytes > SPAN_BYTES}
     streams = sum(not seeks for seeks in large.values())
@@ -123,11 +135,11 @@ def plan_text(found: Mapping[str, TextFile], field: str, learners: int) -> TextP
         if large.get(name):
             access, parts = "spans", math.ceil(file.stored_bytes / SPAN_BYTES)
         elif access == "stream" and wanted > 1:
-            parts = sum(1 for _ in islice(_blocks(read_documents([file], field)), wanted))
+            parts = sum(1 for _ in islice(_blocks(read_documents([file], form)), wanted))
         planned.append(
             PlannedFile(name=name, stored_bytes=file.stored_bytes, access=access, parts=parts)
         )
-    return TextPlan(planned, field)
+    return TextPlan(planned, form)
 
 
 def find_text(data: str) -> dict[str, TextFile]:
@@ -148,7 +160,7 @@ def _blocks(documents: Iterable[Document]) -> Iterator[list[Document]]:
     characters = 0
     for document in documents:
         block.append(document)
-        characters += len(document.text)
+        characters += len(document.text) or EMPTY_CHARACTERS
         if characters >= BLOCK_CHARACTERS:
             yield block
             block, characters = [], 0

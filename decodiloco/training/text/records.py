@@ -1,31 +1,25 @@
-"""Parses JSON arrays and tables into records, and brings the forms of chats into one.
+"""Parses JSON arrays into records, and brings the forms of chats into one.
 
-Nothing here opens a file or knows about tokens.
+Nothing here opens a file or knows about tokens. The tokens of released runs depend on `chat_of`.
 """
 
 from __future__ import annotations
 
-import csv
 import json
 import math
 import re
 from collections.abc import Collection, Iterator, Mapping
-from itertools import chain, count, islice
+from itertools import chain, count
 from typing import IO, Any
-
-from streams.sanitize import sanitize
 
 RECORD_CHARACTERS_MAX = 2**26
 READ_CHARACTERS = 2**16
-TITLE_LINES_MAX = 20
 ANY_FIELD = ""  # in place of a field's name: a chat if the record is one, else its "text"
 TURN_KEYS = ("messages", "conversations", "conversation")
 PAIR_KEYS = (("prompt", "completion"), ("instruction", "output"), ("instruction", "response"))
 UNLESS_TEXT_KEYS = (("prompt", "response"), ("question", "answer"))  # `text` goes before these
-OPTION_KEYS = ("system", "input", "context", "history", "label", "chat_template_kwargs")
-CHAT_KEYS = frozenset(
-    chain(TURN_KEYS, *PAIR_KEYS, *UNLESS_TEXT_KEYS, OPTION_KEYS, ("tools", "functions"))
-)
+FORM_KEYS = frozenset(chain(TURN_KEYS, *PAIR_KEYS, *UNLESS_TEXT_KEYS, ("input", "context")))
+CHAT_KEYS = FORM_KEYS | {"system", "history", "label", "chat_template_kwargs", "tools", "functions"}
 ROLES = {
     **{role: role for role in ("system", "developer", "user", "assistant", "tool", "ipython")},
     **dict.fromkeys(("ai", "gpt", "chatgpt", "bot", "model", "function_call"), "assistant"),
@@ -85,54 +79,6 @@ def array_items(text: IO[str]) -> Iterator[tuple[Any, str]]:
         raise NotText("there is text after the JSON array; write one array, or one object a line")
 
 
-def table_rows(lines: Iterator[str], field: str) -> Iterator[tuple[int, Record]]:
-    """The rows of a CSV or TSV file below its header, each with the number of its first line."""
-    csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARACTERS_MAX))
-    head = list(islice(lines, TITLE_LINES_MAX))
-    if not "".join(head).strip():
-        return
-    above, delimiter, names = _find_header(head, field)
-    if twice := [name for name in sorted({*CHAT_KEYS, field or "text"}) if names.count(name) > 1]:
-        raise NotText(f"two columns are named {twice[0]!r}; rename one")
-    rows = csv.reader(chain(head[above:], lines), delimiter=delimiter, strict=True)
-    line, advice = above + 1, 'put cells in "quotes", and double the quotes within them'
-    try:
-        for cells in rows:
-            if "".join(cells).strip():
-                if len(cells) < len(names) or "".join(cells[len(names) :]).strip():
-                    raise NotText(
-                        f"line {line} has {len(cells)} cells, the header {len(names)}; {advice}"
-                    )
-                row = dict(zip(names, cells, strict=False))
-                yield line, row | {key: _decoded(row[key]) for key in TURN_KEYS if key in row}
-            line = above + rows.line_num + 1
-    except csv.Error as error:
-        raise NotText(f"line {line} is not valid CSV ({sanitize(str(error))}); {advice}") from None
-
-
-def _find_header(head: list[str], field: str) -> tuple[int, str, list[str]]:
-    """The first line that names the wanted columns: its number, delimiter and names."""
-    for number, line in enumerate(head, 1):
-        for delimiter in ",;\t|":
-            cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
-            names = [cell.strip().lower() for cell in cells]
-            names = [field if name == field.lower() else name for name in names]
-            while names and not names[-1]:
-                names.pop()
-            if (field or "text") in names or (field in (ANY_FIELD, "text") and has_chat(names)):
-                return number, delimiter if len(cells) > 1 else "\0", names  # one column: no cuts
-    first = next(line for line in head if line.strip())
-    raise no_field("its header has no column", field, [first.strip()])
-
-
-def no_field(what: str, field: str, known: Collection[str]) -> NotText:
-    """The refusal of a record that has neither text nor a chat."""
-    return NotText(
-        f"{what} {field or 'text'!r} (there are: {sanitize(', '.join(known)[:200])}); set "
-        "training.text_field, or name the fields of chats `messages`, or `prompt` and `completion`"
-    )
-
-
 def has_chat(keys: Collection[str]) -> bool:
     """Whether these are the fields of a chat in some form."""
     return any(key in keys for key in TURN_KEYS) or bool(_pairs_in(keys))
@@ -149,7 +95,7 @@ def chat_of(record: Mapping[str, Any], field: str) -> Record | None:
     Messages of weight 0 are not trained. `is_pair` marks a prompt and a completion as strings.
     """
     given = {key: value for key, value in record.items() if not _is_null(value) and value != ""}
-    lists = (_decoded(given.get(key)) for key in (field, *TURN_KEYS))
+    lists = (decoded(given.get(key)) for key in (field, *TURN_KEYS))
     turns = max((each for each in lists if isinstance(each, list)), key=bool, default=None)
     # A table of several forms has the columns of all of them.
     pair = max(_pairs_in(record), key=lambda pair: len(given.keys() & pair), default=None)
@@ -182,7 +128,7 @@ def chat_of(record: Mapping[str, Any], field: str) -> Record | None:
     older = [{"type": "function", "function": each} for each in _typed(given, "functions", list)]
     return {
         "messages": messages,
-        "tools": [_decoded(tool) for tool in _typed(given, "tools", list)] or older,
+        "tools": [decoded(tool) for tool in _typed(given, "tools", list)] or older,
         "options": _typed(given, "chat_template_kwargs", dict),
         "is_pair": is_pair and len(messages) <= 2,
     }
@@ -192,13 +138,18 @@ def _is_null(value: Any) -> bool:
     return value is None or (isinstance(value, float) and math.isnan(value))  # as pandas writes
 
 
+def is_blank(value: Any) -> bool:
+    """Whether a field is null or empty."""
+    return _is_null(value) or (isinstance(value, str | list | dict) and not value)
+
+
 def _is_false(value: Any) -> bool:
     return isinstance(value, bool | str) and str(value).lower() == "false"
 
 
 def _as_turns(value: Any) -> Any:
     """The messages in a cell. Other JSON stays text, since a model may be taught to write it."""
-    match turns := _decoded(value):
+    match turns := decoded(value):
         case [{"role": str(role), "content": _} | {"from": str(role), "value": _}, *_]:
             return turns if role.lower() in ROLES else value
         case [{"role": "assistant", "tool_calls": _}, *_]:
@@ -214,7 +165,7 @@ def _messages(value: Any, role: str) -> list[Record]:
 
 
 def _message(turn: Any) -> Record:
-    if not isinstance(turn := _decoded(turn), dict):
+    if not isinstance(turn := decoded(turn), dict):
         raise NotText('a message is not an object; write it as {"role": ..., "content": ...}')
     message = {key: value for key, value in turn.items() if not _is_null(value)}
     role = str(message.pop("role", None) or message.pop("from", None)).lower()
@@ -224,7 +175,7 @@ def _message(turn: Any) -> Record:
         raise NotText("a message has no `content`; rename the field that has its text")
     content = _content(message.pop("content", None)) or _content(message.pop("value", None))
     if role == "function_call":  # ShareGPT has the call as JSON in place of the text
-        calls = _decoded(content)
+        calls = decoded(content)
         content, message["tool_calls"] = "", calls if isinstance(calls, list) else [calls]
     if older := message.pop("function_call", None):
         message["tool_calls"] = message.get("tool_calls") or [older]
@@ -244,9 +195,9 @@ def is_empty_answer(message: Record) -> bool:
 
 def _tool_call(call: Any) -> Record:
     """Templates expect the arguments as an object; OpenAI's format has them as a string."""
-    match call := _decoded(call):
+    match call := decoded(call):
         case {"function": {"name": str()} as function}:
-            arguments = _decoded(function.get("arguments") or {})
+            arguments = decoded(function.get("arguments") or {})
             return {"type": "function", **call, "function": {**function, "arguments": arguments}}
         case {"name": str()}:
             return _tool_call({"function": call})
@@ -280,12 +231,12 @@ def _pair(exchange: Any) -> list[Any]:
 
 
 def _typed(record: Mapping[str, Any], key: str, kind: type) -> Any:
-    if not isinstance(value := _decoded(record.get(key)) or kind(), kind):
+    if not isinstance(value := decoded(record.get(key)) or kind(), kind):
         raise NotText(f"`{key}` is not a JSON {'list' if kind is list else 'object'}; repair it")
     return value
 
 
-def _decoded(value: Any) -> Any:
+def decoded(value: Any) -> Any:
     """Tables and Parquet files often have nested values as JSON in a string."""
     try:
         is_nested = isinstance(value, str) and value.lstrip().startswith(("[", "{"))

@@ -21,6 +21,7 @@ from decodiloco.process.logs import get_logger
 from decodiloco.store.run.model_files import FOLDER
 from decodiloco.training.evaluation import keeps_records_apart
 from decodiloco.training.fitted_defaults import fitted_defaults
+from decodiloco.training.text.audit import FieldAudit
 from decodiloco.training.text.chats import TEMPLATE_ADVICE, ChatEncoder, ChatFormat
 from decodiloco.training.text.data_set import DataSet, at_revision, hub_revision, select_files
 from decodiloco.training.text.documents import Document
@@ -33,30 +34,26 @@ from decodiloco.training.text.encoding import (
     phase_of,
 )
 from decodiloco.training.text.files import TextFile
+from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.hf_source import (
     fetch_folder,
     read_tokenizer,
     refusing,
     training_tokenizer,
 )
+from decodiloco.training.text.losses import loss_lines, unused_warning
 from decodiloco.training.text.plan import PLAN_FILE, StoredPlan, TextPlan, find_text, plan_text
 from decodiloco.training.text.records import ANY_FIELD
 from decodiloco.training.text.shards import window_order
+from decodiloco.training.text.stops import GENERATION_CONFIG, with_stops
 from streams.errors import AskedWrongly
+from streams.sanitize import sanitize
 
 HELD_OUT_FILE = "data/held-out.u32"
 SAMPLED_SHARDS_MIN = 8
 SAMPLED_BLOCKS_MAX = 512
 COUNTED_BLOCKS = 4
 NAMES_LOGGED = 8
-LOSSES = {
-    "cut": "lose their end, since they are longer than model.context = {}",
-    "dropped": "are left out, since no answer begins within model.context = {}",
-    "unanswered": "are left out, since their answers are missing, empty or marked as untrained",
-    "empty": "have an empty answer, which is not trained",
-    "omitted": "lose their tools, system message or another message, which the template omits",
-    "split": "become several sequences, since the template rewrites earlier turns",
-}
 _TODAY = re.compile(r"""strftime_now\s*\(\s*(?:"([^"]*)"|'([^']*)'|[^()]*)\s*\)""")
 
 
@@ -78,34 +75,55 @@ class ChosenText:
 
     def plan(self) -> TextPlan:
         """The shards of the training files."""
-        return TextPlan(self.stored.files, self.stored.field)
+        return TextPlan(self.stored.files, self.stored.form)
 
 
 def prepare_text(
-    config: Config, found: Mapping[str, TextFile], model: Any, tokenizer: Any
+    config: Config, found: Mapping[str, TextFile], model: Any, source: Any
 ) -> tuple[RunConfig, dict[str, bytes]]:
-    """The settings with the defaults that fit model and text, and the files of the text."""
+    """The settings with the defaults that fit model and text, and the files of the text.
+
+    `source` has the model's `tokenizer`, and the `files` of its folder.
+    """
     log, parameters = get_logger("trainer"), sum(each.numel() for each in model.parameters())
-    rows = len(model.get_input_embeddings().weight)
+    rows, tokenizer = len(model.get_input_embeddings().weight), source.tokenizer
     text = choose_text(config, found, tokenizer, model.config, rows, parameters)
     log.info("chose defaults for this model", parameters=parameters, **text.defaults)
     if left_out := [f"{name} ({reason})" for name, reason in text.files.left_out.items()]:
         log.warning("files are left out", files=len(left_out), first=left_out[:NAMES_LOGGED])
     if held := [*text.files.validation]:
         log.info("the validation split is held out", files=len(held), first=held[:NAMES_LOGGED])
-    if (chat := text.stored.chat) and not keeps_records_apart(model):
+    chat, is_apart = text.stored.chat, keeps_records_apart(model)
+    changes: dict[str, Any] = {"keeps_documents_apart": is_apart}
+    if chat and not is_apart:
         log.warning("this model cannot keep packed chats apart; each gets a sequence of its own")
-        unpacked = {"chat": chat.model_copy(update={"is_packed": False})}
-        text = replace(text, stored=text.stored.model_copy(update=unpacked))
+        changes["chat"] = chat.model_copy(update={"is_packed": False})
+    elif not is_apart:
+        log.warning("this model cannot keep packed documents apart; each attends to earlier ones")
+    text = replace(text, stored=text.stored.model_copy(update=changes))
     files = text_files_to_store(text)
     if chat and chat.template and config.run.training.chat_template:
-        log.warning(
-            "the export gets the template of training.chat_template; unless that ends an answer "
-            f"with {tokenizer.eos_token}, name its end of turn as a stop when you generate"
-        )
         template = _templates(config.run, tokenizer)[0]  # with its calls for today's date
         files[FOLDER + "chat_template.jinja"] = str(template).encode()
+    if generation := with_stops(source.files, text.encoder().stops()):
+        files[FOLDER + GENERATION_CONFIG] = generation
+    if warning := stop_warning(text, source.files):
+        log.warning(warning)
     return text.run, files
+
+
+def stop_warning(text: ChosenText, files: Mapping[str, bytes]) -> str | None:
+    """An adapter has no generation config of its own, and may be unable to learn a new token."""
+    encoder, lora = text.encoder(), text.run.model.lora
+    if not lora or not text.stored.chat or not with_stops(files, stops := encoder.stops()):
+        return None
+    names = " or ".join(sanitize(encoder.decode(np.array([each]))) for each in stops)
+    return (
+        f"answers end with {names}, where this model does not stop. An export with --merged does; "
+        f"for the adapter alone, pass its {GENERATION_CONFIG} to `generate`"
+    ) + (
+        '. If the model has never been trained on it, set model.lora.modules_to_save = ["lm_head"]'
+    ) * (not lora.modules_to_save)
 
 
 def choose_text(
@@ -122,7 +140,7 @@ def choose_text(
         found = find_text(at_revision(training.data, revision))
     files = select_files(training.data, found)
     field = training.text_field if "text_field" in training.model_fields_set else ANY_FIELD
-    plan = plan_text(files.train, field, config.run.learners_min)
+    plan = plan_text(files.train, RecordFormat(field, training.columns), config.run.learners_min)
     backend, end_token = training_tokenizer(tokenizer, rows), tokenizer.eos_token_id
     blocks = islice(_shuffled_blocks(plan, files.train), COUNTED_BLOCKS)
     first, chat = next(blocks, []), None
@@ -152,6 +170,7 @@ def choose_text(
         other_files=len(found) - len(files.train),
         revision=revision,
         chat=chat,
+        columns=training.columns,
     )
     return ChosenText(run, files, stored, backend, end_token, defaults, positions)
 
@@ -197,22 +216,42 @@ def _templates(run: RunConfig, tokenizer: Any) -> tuple[str | None, str | None]:
 
 def text_files_to_store(text: ChosenText) -> dict[str, bytes]:
     """The model files that describe the text. Raises AskedWrongly if there is too little."""
-    plan = text.plan()
-    if text.stored.chat or plan.shards <= 1:
-        encoder, share = text.encoder(), text.stored.held_out_share
-        blocks = list(islice(_shuffled_blocks(plan, text.files.train), COUNTED_BLOCKS))
-        for block in blocks:
-            encoder.encode_block(block, share, held_out=False)
-        part = "all text" if len(blocks) < COUNTED_BLOCKS else "a sample"
-        get_logger("trainer").info(f"counted {part}", **+encoder.counts)
+    plan, encoder, log = text.plan(), text.encoder(), get_logger("trainer")
+    audit = FieldAudit(text.stored.form, encoder.render)
+    is_counted = bool(text.stored.chat) or plan.shards <= 1
+    blocks = [
+        *islice(_shuffled_blocks(plan, text.files.train), COUNTED_BLOCKS if is_counted else 1)
+    ]
+    for block in blocks:
+        if is_counted:
+            encoder.encode_block(block, text.stored.held_out_share, held_out=False)
+        audit.add(block)
+    part = "all text" if is_counted and len(blocks) < COUNTED_BLOCKS else "a sample"
+    if audit.unused:
+        log.warning(unused_warning(audit.unused, audit.records), counted=part)
+    if is_counted:
+        log.info(f"counted {part}", **+encoder.counts)
         warn_of_losses(encoder.counts, text.run.model.context, part)
+        check_omissions(text, encoder)
         check_amount(text, encoder.counts)
     return {
-        PLAN_FILE: text.stored.model_dump_json().encode(),
+        PLAN_FILE: text.stored.model_copy(update={"unused": [*audit.unused]})
+        .model_dump_json()
+        .encode(),
         TOKENIZER_FILE: text.tokenizer,
         END_TOKEN_FILE: b"%d" % text.end_token,
         HELD_OUT_FILE: held_out_tokens(text).astype("<u4").tobytes(),
     }
+
+
+def check_omissions(text: ChosenText, encoder: TextEncoder) -> None:
+    """An answer that is trained without what it refers to teaches the model to make things up."""
+    if encoder.omitted and not text.run.training.accept_omissions:
+        lost = ", ".join(f"{what} in {count:,}" for what, count in encoder.omitted.items())
+        raise AskedWrongly(
+            f"the chat template leaves out {lost} of {encoder.counts['records']:,} chats; to train "
+            f"them so, set training.accept_omissions = true, or else {TEMPLATE_ADVICE}"
+        )
 
 
 def check_amount(text: ChosenText, counts: Counter[str]) -> None:
@@ -241,10 +280,8 @@ def check_amount(text: ChosenText, counts: Counter[str]) -> None:
 
 def warn_of_losses(counts: Counter[str], context: int, where: str) -> None:
     """Logs how many chats are not trained on as they are."""
-    for key, what in LOSSES.items():
-        if counts[key]:
-            chats = f"{counts[key]:,} of {counts['records']:,} chats"
-            get_logger("trainer").warning(f"{chats} {what.format(context)}", counted=where)
+    for line in loss_lines(counts, context, f" of {counts['records']:,}"):
+        get_logger("trainer").warning(line, counted=where)
 
 
 def _shuffled_blocks(plan: TextPlan, found: Mapping[str, TextFile]) -> Iterator[list[Document]]:
@@ -256,7 +293,7 @@ def held_out_tokens(text: ChosenText) -> TokenIds:
     """Tokens of plain text to choose windows from; of chats, the windows to evaluate."""
     training, context = text.run.training, text.run.model.context
     if validation := text.files.validation:
-        tokens = _sample(text, plan_text(validation, text.stored.field, 1), validation, 1)
+        tokens = _sample(text, plan_text(validation, text.stored.form, 1), validation, 1)
     else:
         tokens = _sample(text, text.plan(), text.files.train, text.stored.held_out_share)
     if len(tokens) <= context:

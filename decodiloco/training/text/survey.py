@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, field
 from itertools import groupby
 
@@ -13,17 +12,20 @@ from rich.progress import track
 from decodiloco.config import Config
 from decodiloco.training.hf_model import CONFIG_FILE, parse_model_config
 from decodiloco.training.hf_opening import find_source
+from decodiloco.training.text.audit import FieldAudit
 from decodiloco.training.text.corpus import STDLIB, read_corpus
-from decodiloco.training.text.encoding import UNTRAINED
+from decodiloco.training.text.encoding import UNTRAINED, TextEncoder
 from decodiloco.training.text.files import find_files
+from decodiloco.training.text.losses import LOSSES
 from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.sample import (
     COUNTED_BLOCKS,
-    LOSSES,
     ChosenText,
     check_amount,
+    check_omissions,
     choose_text,
     held_out_tokens,
+    stop_warning,
 )
 from decodiloco.training.text.shards import window_order
 from streams.errors import AskedWrongly
@@ -31,7 +33,10 @@ from streams.errors import AskedWrongly
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """`counts` are of one pass without the held-out part. `sample` marks its trained parts."""
+    """`counts` are of one pass without the held-out part. `sample` marks its trained parts.
+
+    `unused_fields` counts among the `checked_records`, which may be a sample or held out.
+    """
 
     kind: str
     context: int
@@ -43,6 +48,10 @@ class Survey:
     steps: float | None = None  # of one pass; not known for bytes
     validation_files: list[str] = field(default_factory=list)
     left_out_files: dict[str, str] = field(default_factory=dict)
+    unused_fields: dict[str, int] = field(default_factory=dict)
+    checked_records: int = 0
+    stop_tokens: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 def survey_data(config: Config, read_all: bool = False) -> Survey:
@@ -54,11 +63,14 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
     model = parse_model_config(source.files[CONFIG_FILE])
     rows = getattr(model.get_text_config(), "vocab_size", None) or len(source.tokenizer)
     text = choose_text(config, found, source.tokenizer, model, rows, parameters=1)
-    counts, scale = _count(text, read_all)
+    encoder = text.encoder()
+    audit, counts = FieldAudit(text.stored.form, encoder.render), encoder.counts
+    scale = _count(text, encoder, audit, read_all)
     if not counts["records"]:
         raise AskedWrongly(
             f"training.data {config.run.training.data!r} has no record to train on; add more text"
         )
+    check_omissions(text, encoder)
     check_amount(text, counts)
     held_out_tokens(text)  # raises if there are too few
     windows = counts["windows"] or counts["tokens"] / (text.run.model.context + 1)
@@ -74,15 +86,21 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
         steps=windows * (scale or 1) / text.run.training.batch_sequences,
         validation_files=[*text.files.validation],
         left_out_files=text.files.left_out,
+        unused_fields=dict(audit.unused),
+        checked_records=audit.records,
+        stop_tokens=[encoder.decode(np.array([each])) for each in encoder.stops()],
+        warnings=[*filter(None, [stop_warning(text, source.files)])],
     )
 
 
-def _count(text: ChosenText, read_all: bool) -> tuple[Counter[str], float | None]:
-    """The counts of some blocks, and unless these are all, the factor that gives the total.
+def _count(
+    text: ChosenText, encoder: TextEncoder, audit: FieldAudit, read_all: bool
+) -> float | None:
+    """Counts some blocks. Unless these are all, returns the factor that gives the total.
 
     A shard is read to its end, since only that shows how much text its stored bytes are.
     """
-    plan, encoder, console = text.plan(), text.encoder(), Console(stderr=True)
+    plan, console = text.plan(), Console(stderr=True)
     shards = window_order(1, 0, plan.shards).tolist()
     characters: list[int] = []  # of each block that was read
     stored_bytes, unread = 0.0, len(shards)
@@ -92,16 +110,15 @@ def _count(text: ChosenText, read_all: bool) -> tuple[Counter[str], float | None
         for block in plan.blocks(shard, text.files.train):
             if read_all or len(characters) < COUNTED_BLOCKS:
                 encoder.encode_block(block, text.stored.held_out_share, held_out=False)
+                audit.add(block)
             characters.append(sum(len(document.text) for document in block))
         stored_bytes, unread = stored_bytes + plan.stored_bytes(shard), unread - 1
         if not read_all and len(characters) >= COUNTED_BLOCKS:
             break
     if read_all or (not unread and len(characters) <= COUNTED_BLOCKS):
-        return encoder.counts, None
+        return None
     all_bytes = sum(file.stored_bytes for file in plan.files)
-    return encoder.counts, sum(characters) / sum(
-        characters[:COUNTED_BLOCKS]
-    ) * all_bytes / stored_bytes
+    return sum(characters) / sum(characters[:COUNTED_BLOCKS]) * all_bytes / stored_bytes
 
 
 def _first_sample(text: ChosenText) -> list[tuple[str, bool]]:

@@ -23,12 +23,11 @@ from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.text.blocks import TokenBlocks, fill_cache
-from decodiloco.training.text.chats import ChatEncoder, ChatFormat
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED
+from decodiloco.training.text.losses import LOSSES
 from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.records import chat_of
-from decodiloco.training.text.sample import LOSSES
 from decodiloco.training.text.survey import survey_data
 from decodiloco.training.trainer import apply_options, train_on_batch
 from streams.errors import AskedWrongly
@@ -36,6 +35,7 @@ from tests.support.ranks import run_ranks
 from tests.support.tiny_chats import (
     chat_run,
     chat_tokenizer,
+    encoder_of,
     numbered_chats,
     template,
     turns,
@@ -61,15 +61,6 @@ CHATS = [
     {"messages": [{"role": "system", "content": "Be brief."}, *turns("a", " A\n", "a", "\na")]},
     {"messages": turns("one", "two", "three", "four", "five", "six")},
 ]
-
-
-def encoder_of(text, context=512, is_packed=True):
-    tokenizer = chat_tokenizer(text)
-    special = {"bos_token": "<s>", "eos_token": "</s>"}
-    chat = ChatFormat(
-        template=text, tool_template=None, special_tokens=special, is_packed=is_packed
-    )
-    return ChatEncoder(tokenizer.backend_tokenizer.to_str().encode(), 1, chat, context)
 
 
 def document(record):
@@ -105,13 +96,18 @@ def prepared_by_trl(folder, text, records, **options):
 @pytest.mark.parametrize("marks", ["", "_training"])
 @pytest.mark.parametrize("name", ["smollm2", "llama3", "qwen2_5", "gemma3", "phi3"])
 def test_ids_and_masks_of_chats_equal_those_of_trl(tmp_path, name, marks):
-    """TRL swaps a known template for a copy with `generation` marks; we need none."""
+    """TRL swaps a known template for a copy with `generation` marks; we need none.
+
+    It joins the line breaks around the start of an answer of `CHATS[1]`, as runs of 0.3 do.
+    """
     records = [*CHATS, WITH_TOOLS] if name == "qwen2_5" else CHATS
-    encoder = encoder_of(template(name + marks))
+    released, new = (encoder_of(template(name + marks), as_released=x) for x in (True, False))
 
     theirs = prepared_by_trl(tmp_path, template(name), records, assistant_only_loss=True)
 
-    assert [labelled(encoder, each) for each in records] == theirs
+    assert [labelled(released, each) for each in records] == theirs
+    del theirs[1]
+    assert [labelled(new, each) for each in records if each is not CHATS[1]] == theirs
 
 
 @pytest.mark.parametrize("name", ["smollm2", "llama3", "qwen3", None])
@@ -121,7 +117,13 @@ def test_ids_and_masks_of_completions_equal_those_of_trl(tmp_path, name):
     record = record if name else {"prompt": "Q: ", "completion": "A cat"}
     text = name and template(name)
 
-    assert [labelled(encoder_of(text), record)] == prepared_by_trl(tmp_path, text, [record])
+    (theirs,) = prepared_by_trl(tmp_path, text, [record])
+
+    assert labelled(encoder_of(text, as_released=True), record) == theirs
+    if name:
+        assert labelled(encoder_of(text), record) == theirs
+    else:  # TRL joins the prompt's space to the answer, which no prompt at inference does
+        assert trained_texts(encoder_of(text), record) == ["A cat</s>"]
 
 
 @pytest.mark.parametrize(
@@ -142,16 +144,17 @@ def test_a_template_that_moves_the_system_message_trains_no_prompt():
         "loop.last }}{{ m.content }}[/INST]{% else %}{{ m.content }}</s>{% endif %}{% endfor %}"
     )
 
-    assert trained_texts(
-        encoder_of(moving),
-        CHATS[1]
-        | {
-            "messages": [
-                {"role": "system", "content": "Be brief."},
-                *turns("one", "two", "three", "four"),
-            ]
-        },
-    ) == ["two</s>four</s>"]
+    record = {
+        "messages": [{"role": "system", "content": "S"}, *turns("one", "two", "three", "four")]
+    }
+    encoder = encoder_of(moving)
+
+    assert trained_texts(encoder_of(moving, as_released=True), record) == ["two</s>four</s>"]
+    assert trained_texts(encoder, record) == ["two</s>", "four</s>"]
+    assert [encoder.decode(each) for each in encoder.sequences(document(record))] == [
+        "[INST]Sone[/INST]two</s>",
+        "[INST]one[/INST]two</s>[INST]Sthree[/INST]four</s>",
+    ]
 
 
 @pytest.mark.parametrize("name", ["smollm2", "smollm2_training"])

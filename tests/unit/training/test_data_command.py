@@ -60,7 +60,7 @@ def run_data(folder, data, *options, **environment):
 
 @pytest.mark.long
 def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
-    chats = [{"messages": turns("q\x1b", "a")}, {"messages": turns("q", "a" * 20)}]
+    chats = [{"messages": turns("q\x1b", "a")}, {"messages": turns("q", "a" * 20), "id": 1}]
     for name in ("train", "dev", "test"):
         write_records(tmp_path / "data" / f"{name}.jsonl", chats)
 
@@ -73,6 +73,9 @@ def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
         "tokens          14",
         "trained tokens  9",
         "                1 chats lose their end, since they are longer than model.context = 8",
+        "unused fields   id (1 of 2 records)",
+        "                training.columns gives a field a role",
+        "stops at        </s>",
         "",
         "A sample as the model sees it; ⟦these tokens⟧ are trained:",
         "",

@@ -16,6 +16,7 @@ import pytest
 
 from decodiloco.training.text.documents import PIECE_CHARACTERS, Document, read_documents
 from decodiloco.training.text.files import find_files
+from decodiloco.training.text.forms import RecordFormat
 from streams.errors import AskedWrongly
 
 TEXT = "Grüße, 世界 🌍\r\nsecond\u2028line\n" * 20
@@ -35,7 +36,7 @@ def parquet(**columns) -> bytes:
 
 def read(path, payload, field="text"):
     path.write_bytes(payload)
-    return list(read_documents(find_files(str(path)), field))
+    return list(read_documents(find_files(str(path)), RecordFormat(field)))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])

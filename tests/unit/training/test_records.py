@@ -8,10 +8,12 @@ import json
 import pytest
 
 from decodiloco.config import TrainingConfig
+from decodiloco.config.columns import ColumnsConfig
 from decodiloco.training.text import records
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.text.data_set import at_revision, select_files, with_tables
 from decodiloco.training.text.documents import can_seek, read_documents
+from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.plan import find_text
 from streams.errors import AskedWrongly
 from tests.fuzz.mutation import Mutator, as_json
@@ -22,7 +24,9 @@ TEXTS = ["plain", 'a, b; "c"\td', "two\r\nlines\n\n語", "x" * 200_000]
 
 def read(path, payload, field=""):
     path.write_bytes(payload if isinstance(payload, bytes) else payload.encode())
-    documents = read_documents(with_tables(find_text(str(path))).values(), field)
+    documents = read_documents(
+        with_tables(find_text(str(path))).values(), RecordFormat(field, ColumnsConfig())
+    )
     return [json.loads(each.text) if each.is_chat else each.text for each in documents]
 
 

@@ -18,6 +18,7 @@ from decodiloco.training.text.blocks import TokenBlocks, fill_cache
 from decodiloco.training.text.data_set import DataSet
 from decodiloco.training.text.documents import Document, can_seek, read_span
 from decodiloco.training.text.encoding import select_texts
+from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.plan import StoredPlan, find_text, plan_text
 from decodiloco.training.text.sample import HELD_OUT_FILE, ChosenText, text_files_to_store
 from streams.errors import AskedWrongly
@@ -41,7 +42,7 @@ def opened_on(data, here, name):
     store = open_store(config.here.store, config.here.store_endpoint)
     tokenizer = number_tokenizer().to_str().encode()
     found = find_text(data)
-    planned = [*plan_text(found, "text", 3).files]
+    planned = [*plan_text(found, RecordFormat(), 3).files]
     stored = StoredPlan(files=planned, field="text", held_out_share=0.1)
     files = text_files_to_store(ChosenText(config.run, DataSet(found), stored, tokenizer, END, {}))
     run = with_defaults(config.run, {"model.files": store_model_files(store, name, files)})
@@ -66,7 +67,9 @@ def test_adjacent_spans_give_all_text_once(tmp_path, name, repeats, size):
     payload = "".join(texts).encode() if name == "a.txt" else json_lines(texts).rstrip()
     file = write(tmp_path, name, b"\xef\xbb\xbf" + payload)
 
-    spans = [read_span(file, at, at + size, "text") for at in range(0, file.stored_bytes, size)]
+    spans = [
+        read_span(file, at, at + size, RecordFormat()) for at in range(0, file.stored_bytes, size)
+    ]
 
     assert can_seek(file)
     assert "".join(document.text for span in spans for document in span) == "".join(texts)
@@ -76,7 +79,7 @@ def test_an_error_in_a_span_says_where(tmp_path):
     file = write(tmp_path, "a.jsonl", json_lines("ab") + b"oops\n")
 
     with pytest.raises(AskedWrongly, match=r"a\.jsonl: counting from byte 14, line 2 is not"):
-        list(read_span(file, 3, 40, "text"))
+        list(read_span(file, 3, 40, RecordFormat()))
 
 
 def test_each_word_of_a_long_document_is_on_one_side():
