@@ -74,7 +74,7 @@ def _lines(survey: Survey) -> Iterator[str]:
             yield f"{key.replace('_', ' '):16}{about}{counts[key]:,}"
     yield from (f"{'':16}{line}" for line in warning_lines(survey))
     if unused := unused_lines(survey.unused_fields, survey.checked_records):
-        for number, line in enumerate([*unused, COLUMNS_ADVICE]):
+        for number, line in enumerate(unused + [COLUMNS_ADVICE] * (survey.kind != "bytes")):
             yield f"{'' if number else 'unused fields':16}{line}"
     if survey.kind == "chats":
         yield f"{'stops at':16}{sanitize(', '.join(survey.stop_tokens))}"

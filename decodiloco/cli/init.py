@@ -149,6 +149,7 @@ def _survey(path: Path) -> Survey:
     """Prints what is not trained. A refusal says where to follow its advice."""
     from decodiloco.config.loading import read_tables
     from decodiloco.local.local_config import local_config
+    from decodiloco.training.qlora import check_bitsandbytes
     from decodiloco.training.text.losses import unused_warning
     from decodiloco.training.text.survey import survey_data
 
@@ -156,7 +157,10 @@ def _survey(path: Path) -> Survey:
     tables.get("run", {}).get("end", {}).pop("tokens", None)
     try:
         with chdir(path.parent):  # paths in the file are relative to it
-            survey = survey_data(local_config(tables, str(path), (), None)[0])
+            config, _ = local_config(tables, str(path), (), None)
+            if config.run.model.lora and config.run.model.lora.load_in_4bit:
+                check_bitsandbytes()
+            survey = survey_data(config)
     except AskedWrongly as error:
         again = f"{_change_folder(path.parent)}decodiloco init"
         raise AskedWrongly(f"{error}. Edit {path}, and complete it with: {again}") from None

@@ -60,8 +60,14 @@ class RecordFormat:
             return CHAT_KEYS | {self.field or "text"}
         names = (*columns.system, *columns.user, *columns.assistant, *columns.reasoning)
         named = {each for name in (*names, *columns.tools) for each in (name, name.split(".")[0])}
-        known = (CHAT_KEYS | _MORE_KEYS | _TREE_KEYS) - {*columns.unused}
+        known = (CHAT_KEYS | _MORE_KEYS | _TREE_KEYS) - self._unused
         return known | named | {self.field or "text"}
+
+    @cached_property
+    def _unused(self) -> frozenset[str]:
+        """A message's field may be named as `data` prints it: messages[assistant].weight."""
+        names = self.columns.unused if self.columns else ()
+        return frozenset(name.rpartition("].")[2] for name in names)
 
     def has_chat(self, keys: Collection[str]) -> bool:
         """Whether a table with these columns has chats."""
@@ -135,13 +141,13 @@ class RecordFormat:
             return None
         messages = chat["messages"]
         for fields in (record, *messages):
-            for key in sorted(REFUSED.keys() & fields.keys() - {*columns.unused}):
+            for key in sorted(REFUSED.keys() & fields.keys() - self._unused):
                 if not is_blank(fields[key]):
                     raise _not_followed(key, REFUSED[key])
         verdicts = ("kto_tag", "label") if "completion" in given else ("kto_tag",)
         is_wanted = all(_flag(record, key) is not False for key in verdicts)
         for message in messages:
-            _follow_message(message, is_wanted, columns.unused)
+            _follow_message(message, is_wanted, self._unused)
         reasoning = _joined(given, columns.reasoning)
         if reasoning and messages and messages[-1]["role"] == "assistant":
             messages[-1][REASONING_KEYS[0]] = reasoning

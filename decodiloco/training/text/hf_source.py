@@ -38,7 +38,7 @@ def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
         raise AskedWrongly(f"{setting} {source!r} is not a folder; name one with a config.json")
     name, _, revision = source.partition("@")
     download = import_hf("huggingface_hub").snapshot_download
-    wanted = [*SMALL_FILES, WEIGHT_FILES] if with_weights else [*SMALL_FILES]
+    wanted = [*SMALL_FILES, *(WEIGHT_FILES, f"adapter_{WEIGHT_FILES}") * with_weights]
     unwanted = ["*/*.safetensors", "*/*.json", "*/*.txt"]  # the hub's `*` also matches a slash
     try:
         return Path(

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, islice, takewhile
 
 import numpy as np
 from rich.console import Console
 from rich.progress import track
 
 from decodiloco.config import Config
+from decodiloco.config.columns import ColumnsConfig
 from decodiloco.training.hf_model import CONFIG_FILE, parse_model_config
 from decodiloco.training.hf_opening import find_source
 from decodiloco.training.text.audit import FieldAudit
 from decodiloco.training.text.corpus import STDLIB, read_corpus
+from decodiloco.training.text.documents import read_documents
 from decodiloco.training.text.encoding import UNTRAINED, TextEncoder
 from decodiloco.training.text.files import find_files
+from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.losses import LOSSES
 from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.sample import (
@@ -29,6 +32,8 @@ from decodiloco.training.text.sample import (
 )
 from decodiloco.training.text.shards import window_order
 from streams.errors import AskedWrongly
+
+BYTE_FILES_CHECKED, BYTE_RECORDS_CHECKED = 100, 1000  # for unused fields; records of each file
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +144,11 @@ def _survey_bytes(config: Config) -> Survey:
     training, context = config.run.training, config.run.model.context
     tokens = read_corpus(training, context).training
     found = [] if training.data == STDLIB else find_files(training.data, training.reader != "bytes")
+    form = RecordFormat(training.text_field, ColumnsConfig())
+    audit = FieldAudit(form, lambda document: [(document.text, [])])
+    for file in found[:BYTE_FILES_CHECKED] if training.reader == "documents" else ():
+        records = takewhile(lambda document: document.record, read_documents([file], form))
+        audit.add(islice(records, BYTE_RECORDS_CHECKED))
     return Survey(
         kind="bytes",
         context=context,
@@ -146,4 +156,6 @@ def _survey_bytes(config: Config) -> Survey:
         counts={"tokens": len(tokens), "trained_tokens": len(tokens)},
         sample=[(tokens[: context + 1].tobytes().decode(errors="replace"), True)],
         held_out_share=training.held_out_share,
+        unused_fields=dict(audit.unused),
+        checked_records=audit.records,
     )

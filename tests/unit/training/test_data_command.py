@@ -7,16 +7,19 @@ import subprocess
 import sys
 import threading
 import tomllib
-from contextlib import closing
+from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote, urlsplit
 
 import pytest
 
+from decodiloco.cli import app
 from decodiloco.cli.init import init
 from decodiloco.config import parse_config
 from decodiloco.config.resolving import with_defaults
+from decodiloco.errors import ConfigInvalid
 from decodiloco.local.cluster import logged_warnings
+from decodiloco.local.local_config import local_config
 from decodiloco.operate.checks import MeasuredLine
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import even_layout
@@ -27,6 +30,7 @@ from decodiloco.store.run.model_files import store_model_files
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.survey import survey_data
 from streams.errors import AskedWrongly
+from tests.support.invoke import invoke
 from tests.support.tiny_chats import chat_run, numbered_chats, turns, write_records
 from tests.support.tiny_hf import (
     END,
@@ -84,7 +88,7 @@ def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
 
 
 class Hub(BaseHTTPRequestHandler):
-    """The data set o/n. It serves the content of files only at `COMMIT`."""
+    """The data set or model o/n. It serves the content of files only at `COMMIT`."""
 
     def do_GET(self):
         path, files = unquote(urlsplit(self.path).path), self.server.files
@@ -95,8 +99,17 @@ class Hub(BaseHTTPRequestHandler):
             first, last = self.headers.get("Range", "bytes=0-")[6:].split("-")
             payload = files[path.rpartition("/")[2]]
             return self.answer(206, payload[int(first) : int(last or len(payload)) + 1])
-        body = entries if "/tree/" in path else {"id": "o/n", "sha": COMMIT}
+        siblings = [{"rfilename": name} for name in files]
+        body = entries if "/tree/" in path else {"id": "o/n", "sha": COMMIT, "siblings": siblings}
         return self.answer(200, json.dumps(body).encode())
+
+    def do_HEAD(self):
+        payload = self.server.files[urlsplit(self.path).path.rpartition("/")[2]]
+        self.answer(
+            200,
+            b"",
+            {"Content-Length": len(payload), "X-Repo-Commit": COMMIT, "ETag": len(payload)},
+        )
 
     def answer(self, status, body, headers=()):
         self.send_response(status)
@@ -109,17 +122,37 @@ class Hub(BaseHTTPRequestHandler):
         pass
 
 
+@contextmanager
+def hub_with(files, home):
+    """Yields the environment for a client."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
+        server.files = files
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        hub = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HUB_OFFLINE": "0"}
+        try:
+            yield hub | {"HF_HOME": str(home), "HF_TOKEN": "", "NO_PROXY": "127.0.0.1"}
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.long
+def test_an_adapter_on_the_hub_comes_with_its_weights(tmp_path):
+    files = {"adapter_config.json": b"{}", "adapter_model.safetensors": b"weights", "a.bin": b"a"}
+    script = "from decodiloco.training.text.hf_source import *; fetch_folder('', 'o/n', True)"
+
+    with hub_with(files, tmp_path) as hub:
+        subprocess.run([sys.executable, "-c", script], env=os.environ | hub, check=True)
+
+    assert sorted(each.name for each in tmp_path.glob("**/snapshots/*/*")) == [*files][:2]
+
+
 @pytest.mark.long
 def test_a_data_set_on_the_hub_is_read_at_one_commit(tmp_path):
     lines = "".join(json.dumps(each) + "\n" for each in numbered_chats(3)).encode()
-    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
-        server.files = dict.fromkeys((".gitattributes", "README.md", "train.jsonl"), lines)
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        hub = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HUB_OFFLINE": "0"}
-        hub |= {"HF_HOME": str(tmp_path / "home"), "HF_TOKEN": "", "NO_PROXY": "127.0.0.1"}
+    files = dict.fromkeys((".gitattributes", "README.md", "train.jsonl"), lines)
+    with hub_with(files, tmp_path / "home") as hub:
         found = run_data(tmp_path, "hf://datasets/o/n@v1", "--json", **hub)
         missing = run_data(tmp_path, "hf://datasets/o/other", **hub)
-        server.shutdown()
 
     assert found.returncode == 0, found.stderr
     report = json.loads(found.stdout)
@@ -165,6 +198,64 @@ def test_init_fits_a_short_run_and_says_what_is_lost(tmp_path, capsys, count, sc
     ]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("own_template", "record", "advice", "line"),
+    [
+        (
+            None,
+            {"instruction": "q", "output": "a"},
+            "training.chat_template",
+            'chat_template = "t.jinja"',
+        ),
+        (PLAIN, {"query": "q", "reply": "a"}, "training.columns.user", "# columns"),
+        (PLAIN, {}, "training.text_field", "# text_field"),
+        (
+            PLAIN,
+            {"messages": turns(*"qa"), "tools": [{"name": "f"}]},
+            "training.accept_omissions",
+            "# accept_om",
+        ),
+    ],
+)
+def test_the_advice_of_init_can_be_followed(
+    tmp_path, monkeypatch, own_template, record, advice, line
+):
+    records = [record | {"system": f"{n}", "body": f"{n}" * 99} for n in range(100)]
+    chat_run(tmp_path, own_template, records)
+    path = tmp_path / "in/run.toml"
+    with pytest.raises(
+        AskedWrongly, match=f"{advice}.* complete it with: cd .*in && decodiloco init"
+    ):
+        init(path.parent, str(tmp_path / "model"), str(tmp_path / "data"), lora=True)
+    monkeypatch.chdir(path.parent)
+    with pytest.raises(ConfigInvalid, match="to be set by decodiloco init"):
+        local_config(tomllib.loads(path.read_text()), "run.toml", (), None)
+
+    (path.parent / "t.jinja").write_text(PLAIN)
+    old, new = (line, line[2:]) if line[0] == "#" else ("# chat_template", f"{line}  #")
+    path.write_text(path.read_text().replace(old, new))
+    invoke(app, "init")
+
+    run = local_config(tomllib.loads(path.read_text()), "run.toml", (), None)[0].run
+    assert run.end.tokens > 0 and run.model.lora and new in path.read_text()
+    with pytest.raises(AskedWrongly, match="exists already"):
+        init()
+
+
+@pytest.mark.long
+def test_init_takes_other_options_until_it_has_succeeded(tmp_path):
+    chat_run(tmp_path, PLAIN, numbered_chats(20))
+    with pytest.raises(AskedWrongly, match="matches no file"):
+        init(tmp_path, str(tmp_path / "model"), str(tmp_path / 'mis"sing'))
+
+    init(tmp_path, str(tmp_path / "model"), str(tmp_path / "data"), lora=True, load_in_4bit=True)
+
+    run = tomllib.loads((tmp_path / "run.toml").read_text())["run"]
+    assert run["training"] == {"data": str(tmp_path / "data")}
+    assert run["model"]["lora"] == {"load_in_4bit": True}
+
+
 def test_up_shows_the_warnings_of_the_opening():
     entries = [
         {"level": "info", "event": "counted"},
@@ -190,11 +281,17 @@ def test_doctor_counts_steps_only_from_trained_tokens(tmp_path, step_tokens, ste
 
 def test_the_byte_decoder_has_a_survey_too(tmp_path):
     (tmp_path / "a.txt").write_text("ab" * 5000)
-    run = {"name": "r", "training": {"data": str(tmp_path / "a.txt")}}
+    write_records(tmp_path / "b.jsonl", [{"text": "ab" * 5000, "title": "t"}])
+    run = {"name": "r", "training": {"data": f"{tmp_path}/*"}}
 
     survey = survey_data(parse_config({"run": run, "here": {"store": f"file://{tmp_path}/store"}}))
 
-    assert (survey.kind, survey.files, len(survey.sample[0][0])) == ("bytes", ["a.txt"], 129)
+    assert (survey.kind, survey.files, len(survey.sample[0][0])) == (
+        "bytes",
+        ["a.txt", "b.jsonl"],
+        129,
+    )
+    assert survey.unused_fields == {"title": 1}
 
 
 def test_a_plan_of_an_earlier_release_gives_the_same_tokens(tmp_path):

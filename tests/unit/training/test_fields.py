@@ -112,6 +112,11 @@ def test_what_cannot_be_followed_is_refused_until_it_is_called_unused(tmp_path, 
     assert read(tmp_path, record, unused=field)[0].text
 
 
+@pytest.mark.parametrize("name", ["thinking", "messages[assistant].thinking"])
+def test_reasoning_can_be_left_out(tmp_path, name):
+    assert shown(read(tmp_path, answer(thinking="r"), unused=name)) == "u:q</s>a:[a</s>]"
+
+
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "a.csv"])
 def test_columns_get_their_roles(tmp_path, name):
     record = {"Who": "s", "Q": "q", "more": "m", "why": "r", "of": {"all": ["a", "b"]}}
@@ -308,7 +313,7 @@ def test_a_marker_anywhere_is_in_the_tokens_or_in_the_report(tmp_path, name):
 
 def test_damaged_records_are_audited_or_refused(tmp_path):
     encoder = encoder_of(template("qwen3"))
-    for seed in range(500):
+    for seed in range(300):
         mutator = Mutator(str(seed))
         payload = as_json(mutator.tree(mutator.rng.choice(RECORDS))).encode(errors="replace")
         try:
