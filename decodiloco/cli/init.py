@@ -23,7 +23,7 @@ PASSES, ONE_PASS_TOKENS_MIN = 3, 10**7
 # H and P by the least steps of the whole run. The closing pass adds about H for each learner.
 SCHEDULES = {96: (12, 4), 48: (6, 2), 0: (2, 2)}
 _SCHEDULE_AS_WRITTEN = ("\ninner_steps = 12 ", "\nfragments = 4 ", "inner_steps_max = 96 ")
-_NO_END = re.compile(r'(?m)^tokens = "to be set by decodiloco init".*')
+_NO_END = re.compile(r'(?m)^tokens = "to be set by .*')
 _LORA_HEAD = "[run.model.lora]"
 _LORA_TABLE = f"""
 {_LORA_HEAD}  # without this table, the whole model is trained

@@ -34,7 +34,7 @@ def unused_lines(unused: Mapping[str, int], records: int) -> list[str]:
     """Each unused field with its count of `records`, the most frequent first."""
     names = sorted(unused, key=lambda name: -unused[name])
     lines = [f"{sanitize(name)} ({unused[name]:,} of {records:,} records)" for name in names]
-    more = f"and {len(lines) - FIELDS_NAMED:,} more, which `decodiloco data --json` lists"
+    more = f"and {len(lines) - FIELDS_NAMED:,} more"
     return lines[:FIELDS_NAMED] + [more] * (len(lines) > FIELDS_NAMED)
 
 

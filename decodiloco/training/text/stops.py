@@ -25,5 +25,6 @@ def with_stops(files: Mapping[str, bytes], stops: Sequence[int]) -> bytes | None
     own = own if isinstance(own, list) else [own] * (own is not None)
     if not (new := [each for each in stops if each not in own]):
         return None
-    values.pop("_from_model_config", None)  # with it, the values of config.json may win
+    # A private key may mark the file as derived from config.json, whose values would then win.
+    values = {key: value for key, value in values.items() if not key.startswith("_")}
     return json.dumps(values | {"eos_token_id": [*new, *own]}, indent=2).encode()
