@@ -17,7 +17,7 @@ NAME_LENGTH_MAX = 200
 _HARMLESS = re.compile(
     r"_.*|.*(name_or_path|_version|drop|dropout|dropout_prob|dtype|_token_id)|(init|output_).*"
     r"|use_cache|revision|auto_mapping|architectures|task_type|inference_mode|fan_in_fan_out"
-    r"|(target|exclude)_modules|layers_(to_transform|pattern)|modules_to_save"
+    r"|(target|exclude)_(modules|parameters)|layers_(to_transform|pattern)|modules_to_save"
     r"|(loftq|eva|corda|lora_ga|quantization)_config|id2label|label2id|problem_type"
 )
 
