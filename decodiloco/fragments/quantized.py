@@ -41,8 +41,8 @@ def quantization_of(layer: Any, weight: torch.Tensor) -> str:
     return ""
 
 
-def quantized_like(original: torch.Tensor, record: str) -> tuple[torch.Tensor, str]:
-    """A matrix as the 4 bits of `record` hold it, in float32, and its own record."""
+def quantization_like(original: torch.Tensor, record: str) -> str:
+    """The record that a matrix gets if it is quantized to 4 bits with the settings of `record`."""
     bnb, settings = import_module("bitsandbytes.functional"), json.loads(record)
     codes, state = bnb.quantize_4bit(
         original.to(getattr(torch, settings["dtype"])).contiguous(),
@@ -50,8 +50,7 @@ def quantized_like(original: torch.Tensor, record: str) -> tuple[torch.Tensor, s
         compress_statistics=settings["use_double_quant"],
         quant_type=settings["quant_type"],
     )
-    own, state.dtype = _record_of_4bit(codes, state), torch.float32
-    return bnb.dequantize_4bit(codes, state), own
+    return _record_of_4bit(codes, state)
 
 
 def quantization_difference(ours: str, theirs: str) -> str | None:

@@ -13,6 +13,7 @@ from tests.chaos.cluster import watched_cluster
 from tests.chaos.test_trainer_ranks import train
 from tests.support.cases import sampled
 from tests.support.process_cluster import until
+from tests.support.quantized import quantized_adapter
 from tests.support.tape_queries import select_events
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 
@@ -58,10 +59,11 @@ async def test_an_adapter_is_trained_from_the_store_alone(tmp_path, precision, o
 
 
 @pytest.mark.exhaustive
-async def test_qlora_runs_on_one_rank_and_under_ddp_and_merges_as_evaluated(tmp_path):
-    from transformers import AutoModelForCausalLM
+async def test_qlora_runs_on_one_rank_and_under_ddp_and_is_exported_as_evaluated(tmp_path):
+    from peft import PeftModel
 
     write_model(tmp_path / "model")
+    base = quantized_adapter(tmp_path / "model").float().unload()
     (text := tmp_path / "a.jsonl").write_bytes(json_lines(numbered_texts(100)))
     lora = {"modules_to_save": ["lm_head"], "load_in_4bit": True}
     options = {"precision": "bf16", "activation_checkpointing": True}
@@ -83,9 +85,8 @@ async def test_qlora_runs_on_one_rank_and_under_ddp_and_merges_as_evaluated(tmp_
         losses = [each.loss for each in select_events(follower.tape, EvaluationReported)]
         assert losses[-1] < losses[0] - 0.5
         cluster.verified()
-        tape, out = tmp_path / "exported.tape", tmp_path / "merged"
-        exported = cluster.replay("export", tape, "--merged", "-o", out)
+        exported = cluster.replay("export", tmp_path / "exported.tape", "-o", tmp_path / "adapter")
         assert exported.returncode == 0, exported.stderr
         task = evaluation_task(await opened_config(cluster.config, "evaluator", 1))
-    merged = AutoModelForCausalLM.from_pretrained(out)
-    assert mean_loss(merged, task.windows, task.sequences) == pytest.approx(losses[-1], abs=1e-4)
+    model = PeftModel.from_pretrained(base, tmp_path / "adapter")
+    assert mean_loss(model, task.windows, task.sequences) == pytest.approx(losses[-1], abs=1e-4)

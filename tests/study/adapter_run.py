@@ -3,7 +3,7 @@
 Runs `init`, `up` with two learners and `export` from the PATH. With `--facts` the chats teach
 invented facts, and a learner is killed. Otherwise they describe functions of the standard library,
 and one plain PEFT run on as many trained tokens is the control. With `--load-in-4bit` both have
-a base in 4 bits, and the adapter is also evaluated on the original and as `export --merged` has it.
+a base in 4 bits, and the adapter is also evaluated as `export --merged` has it, on the original.
 """
 
 from __future__ import annotations
@@ -227,8 +227,6 @@ def main() -> None:
     control = plain_peft(models["base"], tokenizer, chats, result, rate)
     print({"control": held_out_loss(control, tokenizer, held_out)})
     if options.load_in_4bit:
-        on_original = PeftModel.from_pretrained(load_base(False), folder / "adapter")
-        print({"on the original": held_out_loss(on_original, tokenizer, held_out)})
         export = ["decodiloco", "export", "runs/first", "--merged", "-o", "merged"]
         subprocess.run(export, cwd=folder, check=True)
         merged = AutoModelForCausalLM.from_pretrained(folder / "merged")

@@ -19,7 +19,7 @@ from torch import nn
 
 from decodiloco.errors import NotExportable
 from decodiloco.fragments.layout import UntrainedTensor
-from decodiloco.fragments.quantized import quantization_difference, quantized_like
+from decodiloco.fragments.quantized import quantization_difference, quantization_like
 from decodiloco.fragments.untrained import checksums, frozen_difference
 from decodiloco.training.export.architecture import CAUSAL, Architecture, build_on_meta
 from decodiloco.training.export.matching import Trained, all_tensors, wrapper_prefix
@@ -121,7 +121,8 @@ class Adapter:
     ) -> ExportedModel:
         """The base in `folder` with the adapter merged in, in float32.
 
-        A base that the run had in 4 bits gets those values, one layer at a time as it is written.
+        Layers that the run had in 4 bits have their original values, and are merged as they are
+        written. That gave a lower held-out loss than the quantized values.
         Raises NotExportable if the base lacks the values of `frozen`, which the run recorded.
         """
         expected = self._of_base(frozen or ())
@@ -142,12 +143,12 @@ class Adapter:
             model.get_parameter(name).data = torch.from_numpy(tensor.read())
         _untie(model)  # an update of the head must not reach the embedding
         pending = {}
-        for name, record in records.items():
+        for name in records:
             path = name.removesuffix(".weight").removesuffix(".base_layer")
             layer = model.get_submodule(path)
             model.set_submodule(path, plain := getattr(layer, "base_layer", layer))
             for key, _ in plain.named_parameters():
-                read = partial(_merged_4bit, layer, record, key)
+                read = partial(_merged_layer, layer, key)
                 pending[f"{path}.{key}".removeprefix(_PREFIX)] = read
         with _peft_errors(_CANNOT_MERGE):
             base = model.merge_and_unload()
@@ -179,8 +180,8 @@ class Adapter:
         for name, record in records.items():
             if "blocksize" not in json.loads(record or "{}"):
                 raise NotExportable(
-                    f"{name} is quantized, and the run has no record of 4 bits from which --merged "
-                    "could rebuild it; export the adapter, and call PEFT's `merge_and_unload`"
+                    f"{name} is quantized, and the run has no record of 4 bits by which --merged "
+                    "could check it; export the adapter, and call PEFT's `merge_and_unload`"
                 )
             check_bitsandbytes()
         return records
@@ -246,7 +247,9 @@ class Adapter:
         for name, parameter in model.named_parameters():
             parameter.data = parameter.data if name in records else parameter.data.float()
         for name, record in records.items():
-            own = _in_4bit(model.get_submodule(name.removesuffix(".weight")), record)[1]
+            layer = model.get_submodule(name.removesuffix(".weight"))
+            matrix = layer.weight.data if isinstance(layer, nn.Linear) else layer.weight.data.T
+            own = quantization_like(matrix, record)
             if difference := quantization_difference(own, record):
                 return model, f"{name} {difference}"
         expected = [each for each in frozen if not each.quantization]
@@ -256,19 +259,10 @@ class Adapter:
         return model, frozen_difference(expected, model)
 
 
-def _in_4bit(layer: Any, record: str) -> tuple[torch.Tensor, str]:
-    """`quantized_like` for the weight of a Linear or a Conv1D."""
-    if isinstance(layer, nn.Linear):
-        return quantized_like(layer.weight.data, record)
-    values, own = quantized_like(layer.weight.data.T, record)
-    return values.T.contiguous(), own
-
-
-def _merged_4bit(original: Any, record: str, key: str) -> torch.Tensor:
-    """A parameter of a layer, with the values of 4 bits and its adapter, if any, merged in."""
-    layer = copy.deepcopy(original)
+def _merged_layer(original: Any, key: str) -> torch.Tensor:
+    """A parameter of a layer in float32, with its adapter, if any, merged in."""
+    layer = copy.deepcopy(original).float()
     plain: nn.Module = getattr(layer, "base_layer", layer)
-    plain.weight.data = _in_4bit(plain, record)[0]
     if plain is not layer:
         with _peft_errors(_CANNOT_MERGE):
             layer.merge()

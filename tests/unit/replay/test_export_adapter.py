@@ -215,6 +215,12 @@ def test_a_trained_tensor_beside_the_adapter_is_named(export, tmp_path, base):
     assert "tensor extra.weight" in export(opened_tape(tmp_path, wrapper), exit_code=2)
 
 
+def on_original(base, adapter, dtype=torch.bfloat16):
+    from peft import PeftModel
+
+    return PeftModel.from_pretrained(load(base, dtype=dtype).float(), adapter)
+
+
 @pytest.mark.parametrize(
     ("kind", "settings"),
     [
@@ -222,15 +228,13 @@ def test_a_trained_tensor_beside_the_adapter_is_named(export, tmp_path, base):
         ("gpt2", {"lora": {"use_dora": True}, "quant_type": "fp4", "dtype": torch.float32}),
     ],
 )
-def test_qlora_of_a_script_is_exported_as_it_was_trained(export, tmp_path, base, kind, settings):
+def test_qlora_of_a_script_is_merged_into_the_original(export, tmp_path, base, kind, settings):
     saved_language_model(base, kind)
     model = perturb(quantized_adapter(base, **settings))
     tape = opened_tape(tmp_path, model)
-    for each in model.parameters():
-        each.data = each.data if hasattr(each, "quant_state") else each.data.float()
 
-    assert (export(tape) / "adapter_model.safetensors").exists()
-    check_logits(load(export(tape, "--merged")), model)
+    expected = on_original(base, export(tape), settings.get("dtype", torch.bfloat16))
+    check_logits(load(export(tape, "--merged")), expected)
     other = load(base)
     next(x for name, x in other.named_parameters() if "mlp" in name and x.ndim == 2).data *= 2
     other.save_pretrained(base)
@@ -249,7 +253,9 @@ def test_qlora_of_the_built_in_trainer_is_exported_with_its_files(export, tmp_pa
     write_model(tmp_path / "model")
     config, model = prepare_opening(config_of(tmp_path, {"lora": {"load_in_4bit": True}}))
     tape = opened_tape(tmp_path, perturb(model), **config.run.model_dump(exclude_unset=True))
+    expected = on_original(tmp_path / "model", export(tape))
     shutil.rmtree(tmp_path / "model")
 
     assert (export(tape) / "generation_config.json").exists()
-    check_logits(load(export(tape, "--merged")), model)
+    check_logits(load(merged := export(tape, "--merged")), expected)
+    assert (merged / "generation_config.json").exists()
