@@ -209,9 +209,8 @@ def main() -> None:
     for name, part in (("train", chats), ("validation", held_out)):
         (folder / f"chats/{name}.jsonl").write_text("".join(json.dumps(x) + "\n" for x in part))
     init = ["decodiloco", "init", "--model", MODEL, "--data", "chats", "--lora"]
-    subprocess.run(init, cwd=folder, check=True)
-    settings = [*options.set, *["model.lora.load_in_4bit=true"] * options.load_in_4bit]
-    result = run_up(folder, settings, kills=options.facts)
+    subprocess.run(init + ["--load-in-4bit"] * options.load_in_4bit, cwd=folder, check=True)
+    result = run_up(folder, options.set, kills=options.facts)
     print(json.dumps(result), flush=True)
     subprocess.run(["decodiloco", "export", "runs/first", "-o", "adapter"], cwd=folder, check=True)
 

@@ -85,7 +85,7 @@ def prepare_text(
 
     `source` has the model's `tokenizer`, and the `files` of its folder.
     """
-    log, parameters = get_logger("trainer"), sum(each.numel() for each in model.parameters())
+    log, parameters = get_logger("trainer"), model.num_parameters()
     rows, tokenizer = len(model.get_input_embeddings().weight), source.tokenizer
     text = choose_text(config, found, tokenizer, model.config, rows, parameters)
     log.info("chose defaults for this model", parameters=parameters, **text.defaults)
