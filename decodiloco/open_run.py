@@ -28,7 +28,12 @@ from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
 from decodiloco.fragments.pruning import is_pruned
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
-from decodiloco.fragments.untrained import adapter_config, add_shards, untrained_shards
+from decodiloco.fragments.untrained import (
+    adapter_config,
+    adapter_configs,
+    add_shards,
+    untrained_shards,
+)
 from decodiloco.learner.joining import as_config, read_opening
 from decodiloco.learner.ranks.rendezvous import find_group, prefixed
 from decodiloco.learner.ranks.sharding import open_on_root
@@ -258,6 +263,7 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
         adapter=adapter,
         model_name=run.model.source or model_name(trained.module),
         model_config=transformers_config(trained.module) if run.is_scripted else None,
+        adapters=adapter_configs(trained.module),
     )
     payload, manifest = encode_opening(opening)
     store.put(opening_key(run.name, manifest), [payload])

@@ -148,6 +148,18 @@ def adapter_config(model: nn.Module) -> str | None:
     return None
 
 
+def adapter_configs(model: nn.Module) -> str | None:
+    """As JSON, the config of each adapter by its place; None unless there are several."""
+    modules = ((prefix, vars(each).get("peft_config")) for prefix, each in unwrapped_modules(model))
+    tables = {id(each): (prefix, each) for prefix, each in modules if isinstance(each, dict)}
+    found = {
+        f"{prefix}{name}.config": config.to_dict()
+        for prefix, configs in tables.values()
+        for name, config in configs.items()
+    }
+    return json.dumps(found, sort_keys=True, default=_plain) if len(found) > 1 else None
+
+
 def _plain(value: object) -> object:
     return sorted(value) if isinstance(value, set) else str(value)
 

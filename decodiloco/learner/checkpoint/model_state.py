@@ -97,9 +97,9 @@ class ModelState:
                 extra[name].set_extra_state(value)
             elif not isinstance(value, torch.Tensor) or local_tensor(value).isnan().any():
                 lost.append(name)
-            elif live is not None and live.shape == value.shape:
+            elif live is not None and live.shape == value.shape and not _is_promoted(live, value):
                 local_tensor(live).copy_(local_tensor(value))
-            elif key in buffers:  # it has grown, or a step has created it
+            elif key in buffers:  # it has grown or widened, or a step has created it
                 buffers[key] = value.to(next(self._model.parameters()).device)
             else:
                 lost.append(name)
@@ -109,8 +109,11 @@ class ModelState:
 
     def _differs(self, name: str, tensor: torch.Tensor) -> bool:
         now = fingerprint(tensor)
-        if name in self._joined and self._joined[name][0] != now[0]:  # a cast is no training
-            self._joined[name] = now
+        if name in self._joined and (dtype := self._joined[name][0]) != now[0]:
+            # A cast is no training. After one to a wider type, the narrower holds all values.
+            values = local_tensor(tensor)
+            if isinstance(tensor, nn.Parameter) or values.to(dtype).to(values).equal(values):
+                self._joined[name] = now
         return self._joined.get(name) != now
 
     def _is_base(self, name: str, tensor: torch.Tensor) -> bool:
@@ -148,6 +151,12 @@ class ModelState:
             self._warnings.add(problem)
             message = f"{sanitize(names[0][:300])} ({len(names)} in all) {problem}"
             warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def _is_promoted(live: torch.Tensor, stored: torch.Tensor) -> bool:
+    """As `x = 0.9 * x + loss` promotes a buffer of integers. A copy into it would truncate."""
+    is_wider = torch.promote_types(live.dtype, stored.dtype) != live.dtype
+    return is_wider and not isinstance(live, nn.Parameter)
 
 
 def fingerprint(tensor: torch.Tensor) -> tuple[torch.dtype, bytes]:

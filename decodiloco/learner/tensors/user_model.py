@@ -21,7 +21,12 @@ from decodiloco.fragments.trained_tensors import (
     trained_tensors,
     unwrapped_parameters,
 )
-from decodiloco.fragments.untrained import adapter_config, differences, is_unchecked
+from decodiloco.fragments.untrained import (
+    adapter_config,
+    adapter_configs,
+    differences,
+    is_unchecked,
+)
 from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly
 
@@ -81,7 +86,8 @@ class UserModel:
         if opening.untrained is None:
             return
         run, ours = opening.run.name, read(self.module, opening.run.unchecked_tensors)
-        if setting := setting_difference(adapter_config(self.module), opening.adapter):
+        setting = setting_difference(adapter_config(self.module), opening.adapter)
+        if setting := setting or setting_difference(adapter_configs(self.module), opening.adapters):
             raise LayoutDiffers(
                 f"run {run}: the adapter's {setting}, so the same tensors would be another model; "
                 "use the run's value, or open a new run"

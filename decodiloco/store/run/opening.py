@@ -24,10 +24,12 @@ from streams.sanitize import describe_first_error, sanitize
 OPENING_BYTES_MAX = 64 * 1024 * 1024
 OPENING_DEPTH_MAX = 9
 SCHEMA = 3  # schema 1 ends after the manifests, and 2 after the parent
-_REST_LENGTHS = {1: 0, 2: 3, 3: 5}
-_REST_DEFAULTS = (None, None, None, "", None)
+_REST_LENGTHS = {1: 0, 2: 3, 3: 6}
+_REST_DEFAULTS = (None, None, None, "", None, None)
 _REST = TypeAdapter(
-    tuple[tuple[UntrainedTensor, ...] | None, str | None, Parent | None, str, str | None]
+    tuple[
+        tuple[UntrainedTensor, ...] | None, str | None, Parent | None, str, str | None, str | None
+    ]
 )
 
 
@@ -40,6 +42,7 @@ class Opening:
     rest of the model, or None if an older release opened the run. `adapter` is the
     adapter_config.json of a PEFT model. Only a fork has a `parent`. `model_name` is for display.
     `model_config` is the config.json of a transformers model that a user's script has built.
+    `adapters` has the configs of a model with several adapters, for the join to compare.
     """
 
     run: RunConfig
@@ -51,6 +54,7 @@ class Opening:
     parent: Parent | None = field(default=None, repr=False)
     model_name: str = field(default="", repr=False)
     model_config: str | None = field(default=None, repr=False)
+    adapters: str | None = field(default=None, repr=False)
 
     @property
     def step(self) -> int:
@@ -101,7 +105,8 @@ def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of the whole blob."""
     listed = [[*(each if each.quantization else each[:-1])] for each in opening.untrained or ()]
     untrained = None if opening.untrained is None else listed
-    rest = [untrained, opening.adapter, opening.parent, opening.model_name, opening.model_config]
+    rest = [untrained, opening.adapter, opening.parent]
+    rest += [opening.model_name, opening.model_config, opening.adapters]
     # The oldest schema that holds it, so that a stored opening keeps its digest.
     schema = 3 if opening.model_name else 1 if untrained is None and not opening.parent else 2
     payload = pack(

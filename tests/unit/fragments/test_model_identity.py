@@ -37,6 +37,26 @@ def test_another_scale_of_the_adapter_is_refused_by_name(setting):
         join(opening_of(adapted()), adapted(**setting))
 
 
+def two_models(alpha):
+    return torch.nn.ModuleDict({"policy": adapted(), "value": adapted(lora_alpha=alpha)})
+
+
+def two_adapters(alpha):
+    model = adapted()
+    model.add_adapter("more", replace(model.peft_config["default"], lora_alpha=alpha))
+    model.base_model.set_adapter(["default", "more"])
+    return model
+
+
+@pytest.mark.parametrize("build", [two_models, two_adapters])
+def test_each_of_several_adapters_is_compared(build):
+    opening = opening_of(build(8))
+
+    join(opening, build(8))
+    with pytest.raises(LayoutDiffers, match=r"(value|more).*lora_alpha is 64 here and 8"):
+        join(opening, build(64))
+
+
 def test_dropout_initialization_and_the_version_of_peft_may_differ():
     opening = opening_of(adapted())
     later = json.loads(opening.adapter) | {"peft_version": "9", "unknown_here": 1}

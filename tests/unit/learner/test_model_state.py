@@ -62,6 +62,7 @@ def messages():
     [
         ("bias", lambda model: model.bias.add_(1)),
         ("bias", lambda model: setattr(model, "bias", model.bias - torch.inf)),
+        ("bias", lambda model: setattr(model, "bias", model.bias + torch.full((3,), 0.3841))),
         ("ema.weight", lambda model: model.ema.weight.data.mul_(0.999)),
         ("queue", lambda model: setattr(model, "queue", torch.ones(5))),
         ("later", lambda model: setattr(model, "later", torch.tensor(3))),
