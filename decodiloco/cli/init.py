@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import shlex
-from contextlib import chdir
+import tomllib
+from contextlib import chdir, suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -23,7 +24,7 @@ PASSES, ONE_PASS_TOKENS_MIN = 3, 10**7
 # H and P by the least steps of the whole run. The closing pass adds about H for each learner.
 SCHEDULES = {96: (12, 4), 48: (6, 2), 0: (2, 2)}
 _SCHEDULE_AS_WRITTEN = ("\ninner_steps = 12 ", "\nfragments = 4 ", "inner_steps_max = 96 ")
-_NO_END = re.compile(r'(?m)^tokens = "to be set by .*')
+_NO_END = re.compile(r"(?m)^[ \t]*tokens *= *.to be set by .*")
 _LORA_HEAD = "[run.model.lora]"
 _LORA_TABLE = f"""
 {_LORA_HEAD}  # without this table, the whole model is trained
@@ -111,21 +112,28 @@ def _template(name: str) -> str:
 def _with_options(
     text: str, model: str | None, data: str | None, lora: bool, load_in_4bit: bool
 ) -> str:
+    from decodiloco.config.resolving import flatten
     from decodiloco.local.settings import toml_literal
 
     for key, value in (("from", model), ("data", data)):
         if value is not None:
             text = _with_value(text, key, toml_literal(value), r"\".*?(?<!\\)\"|'.*?'")
-    if lora and _LORA_HEAD not in text:
+    if lora and f"\n{_LORA_HEAD}" not in text:
         text = text.replace("\n[run.training]", _LORA_TABLE + "\n[run.training]", 1)
         text = text.replace("# lr = 5e-5", "# lr = 2e-4")
     if load_in_4bit:
         text = text.replace("# load_in_4bit = true", "load_in_4bit = true")
+    asked = {"model.from": model, "training.data": data, "model.lora.load_in_4bit": load_in_4bit}
+    with suppress(tomllib.TOMLDecodeError):  # reading the file gives the place
+        found = flatten(tomllib.loads(text))
+        lacking = [key for key, each in asked.items() if each and found.get(f"run.{key}") != each]
+        if lacking := lacking + ["model.lora"] * (lora and f"\n{_LORA_HEAD}" not in text):
+            raise AskedWrongly(f"run.toml has been edited; set {lacking[0]} there yourself")
     return text
 
 
 def _with_value(text: str, key: str, value: object, old: str) -> str:
-    pattern = rf"(?m)^{re.escape(key)} = (?:{old})"
+    pattern = rf"(?m)^[ \t]*{re.escape(key)} *= *(?:{old})"
     return re.sub(pattern, lambda _: f"{key} = {value}", text, count=1)
 
 
@@ -154,7 +162,8 @@ def _survey(path: Path) -> Survey:
     from decodiloco.training.text.survey import survey_data
 
     tables = read_tables(path)
-    tables.get("run", {}).get("end", {}).pop("tokens", None)
+    with suppress(KeyError, TypeError):  # the config's check names what is wrong
+        del tables["run"]["end"]["tokens"]
     try:
         with chdir(path.parent):  # paths in the file are relative to it
             config, _ = local_config(tables, str(path), (), None)

@@ -23,13 +23,20 @@ class ColumnsConfig(ConfigTable):
     """
 
     system: _Names = Field((), description="The system message.")
-    user: _Names = Field((), description="The question; a list of strings is its choices.")
+    user: _Names = Field((), description="The question.")
+    choices: _Names = Field((), max_length=1, description="A list of choices for the question.")
     assistant: _Names = Field((), description="The answer, which is trained.")
     reasoning: _Names = Field((), description="The reasoning before the last answer.")
     tools: _Names = Field((), max_length=1, description="The tools that the model may call.")
     unused: _Names = Field(
         (), description="Fields of records or messages that are neither followed nor refused."
     )
+
+    @property
+    def names(self) -> set[str]:
+        """The fields that have a role, and the outermost fields of nested ones."""
+        names = (name for role, each in self if role != "unused" for name in each)
+        return {each for name in names for each in (name, name.split(".")[0])}
 
     @model_validator(mode="after")
     def _check_pair(self) -> ColumnsConfig:

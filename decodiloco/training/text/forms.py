@@ -22,6 +22,7 @@ from decodiloco.training.text.records import (
     TURN_KEYS,
     NotText,
     Record,
+    as_turns,
     chat_of,
     decoded,
     has_chat,
@@ -42,6 +43,7 @@ REFUSED = {
     **dict.fromkeys(("train_detail", "training_detail"), "masks a part of a message"),
 }
 _MORE_KEYS = {"system_prompt", "chosen", "kto_tag", *CHOICE_KEYS, *REFUSED}
+_MESSAGE_KEYS = ("role", "from", "content", "value")
 _TREE_KEYS = {"parent_id", "role"}
 _FLAGS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 
@@ -58,10 +60,8 @@ class RecordFormat:
         """The fields of a record that may be read."""
         if (columns := self.columns) is None:
             return CHAT_KEYS | {self.field or "text"}
-        names = (*columns.system, *columns.user, *columns.assistant, *columns.reasoning)
-        named = {each for name in (*names, *columns.tools) for each in (name, name.split(".")[0])}
         known = (CHAT_KEYS | _MORE_KEYS | _TREE_KEYS) - self._unused
-        return known | named | {self.field or "text"}
+        return known | columns.names | {self.field or "text"}
 
     @cached_property
     def _unused(self) -> frozenset[str]:
@@ -132,22 +132,23 @@ class RecordFormat:
                 known = sanitize(", ".join(whole)[:200])
                 raise NotText(f"there is no field {name!r}, only {known}; correct training.columns")
         record = _in_known_form(_with_roles(given, columns))
-        for key in (self.field, *TURN_KEYS, "prompt", "completion"):
-            if isinstance(record.get(key), list):
-                record[key] = [_without_parts(each) for each in record[key]]
+        for key in {self.field, *TURN_KEYS, "prompt", "completion"} & record.keys():
+            turns = (as_turns if key in ("prompt", "completion") else decoded)(record[key])
+            if isinstance(turns, list):
+                record[key] = [_without_parts(decoded(each), self._unused) for each in turns]
         if not (chat := chat_of(record, self.field)):
             if given.keys() >= _TREE_KEYS:
                 raise _not_followed("parent_id", "makes it one message of a tree, not a chat")
             return None
         messages = chat["messages"]
         for fields in (record, *messages):
-            for key in sorted(REFUSED.keys() & fields.keys() - self._unused):
+            for key in sorted(REFUSED.keys() & fields.keys()):
                 if not is_blank(fields[key]):
                     raise _not_followed(key, REFUSED[key])
         verdicts = ("kto_tag", "label") if "completion" in given else ("kto_tag",)
         is_wanted = all(_flag(record, key) is not False for key in verdicts)
         for message in messages:
-            _follow_message(message, is_wanted, self._unused)
+            _follow_message(message, is_wanted)
         reasoning = _joined(given, columns.reasoning)
         if reasoning and messages and messages[-1]["role"] == "assistant":
             messages[-1][REASONING_KEYS[0]] = reasoning
@@ -156,21 +157,15 @@ class RecordFormat:
 
 def _with_roles(given: Record, columns: ColumnsConfig) -> Record:
     """The record with the named columns under the usual names."""
-    record = dict(given)
+    replaced = {*columns.names, *(*FORM_KEYS, *CHOICE_KEYS, "chosen", "label") * bool(columns.user)}
+    record = {key: value for key, value in given.items() if key not in replaced}
     if columns.system:
         record["system"] = _joined(given, columns.system)
-    if columns.tools:
-        record["tools"] = _value(given, columns.tools[0])
-    if not columns.user:
-        return record
-    replaced = {*FORM_KEYS, *CHOICE_KEYS, "chosen"}
-    record = {key: value for key, value in record.items() if key not in replaced}
-    asked = [*columns.user]
-    if len(asked) > 1 and _choices(choices := decoded(_value(given, asked[-1]))):
-        record["choices"], asked = choices, asked[:-1]
-    for key, names in (("prompt", asked), ("completion", columns.assistant)):
-        value = _joined(given, names) if names[1:] else _value(given, names[0])
-        record[key] = [value] if _is_message(value) else value
+    roles = {"prompt": columns.user, "completion": columns.assistant}
+    for key, names in (roles | {"choices": columns.choices, "tools": columns.tools}).items():
+        if names:
+            value = _joined(given, names) if names[1:] else _value(given, names[0])
+            record[key] = [value] if _is_message(value) else value
     return record
 
 
@@ -201,22 +196,29 @@ def _in_known_form(given: Record, is_header: bool = False) -> Record:
     answer = next((key for key in ("completion", "output", "response", "answer") if key in has), "")
     if "system" not in has:
         record["system"] = given.get("system_prompt")
-    if "chosen" in has and not answer:
-        chosen, earlier = decoded(given["chosen"]), decoded(given.get(turns or ""))
-        chosen = chosen if isinstance(chosen, list) else [chosen]
-        if not chosen or not _is_message(chosen[0]):
-            chosen = [{"role": "assistant", "content": given["chosen"]}]
+    if "chosen" in has and not answer and isinstance(given["chosen"], str | list | dict):
+        chosen, earlier = as_turns(given["chosen"]), decoded(given.get(turns or ""))
+        if not isinstance(chosen, list):
+            is_message = _is_message(decoded(chosen))
+            chosen = [decoded(chosen) if is_message else {"role": "assistant", "content": chosen}]
+        is_whole = not _is_answer(chosen[:1]) or (is_header and not prompt)  # it has its prompt
         if turns and isinstance(earlier, list):
-            record[turns] = earlier if _is_answer(earlier[-1:]) else [*earlier, *chosen]
-        elif not _is_answer(chosen[:1]) or (is_header and not prompt):  # it has its own prompt
+            record[turns] = (
+                earlier if _is_answer(earlier[-1:]) else earlier * (not is_whole) + chosen
+            )
+        elif is_whole:
             record["messages"] = chosen
         elif prompt:
             record |= {"prompt": given[prompt], "completion": chosen}
-    elif {"question", "response"} <= given.keys() and not has & {"prompt", "instruction", "answer"}:
-        record["answer"] = given["response"]
     key = next((key for key in CHOICE_KEYS if key in has), None)
     if key and prompt and answer and not turns and not is_header:
         record |= _with_choices(record, key, prompt, answer)
+    for asked, usual, other in (
+        ("question", "answer", "response"),
+        ("prompt", "response", "answer"),
+    ):
+        if {asked, other} <= given.keys() and not has_chat(given):
+            record[usual] = record[other]
     return record
 
 
@@ -229,9 +231,12 @@ def _is_answer(turns: list[Any]) -> bool:
     return any(ROLES.get(str(role).lower()) == "assistant" for role in roles)
 
 
-def _without_parts(message: Any) -> Any:
-    """Moves the reasoning and the calls among the parts of a content into their own fields."""
-    if not _is_message(message) or not isinstance(message.get("content"), list):
+def _without_parts(message: Any, unused: Collection[str]) -> Any:
+    """Drops what is `unused`, and moves reasoning and calls from the content to their fields."""
+    if not _is_message(message):
+        return message
+    message = {key: x for key, x in message.items() if key not in unused or key in _MESSAGE_KEYS}
+    if not isinstance(message.get("content"), list):
         return message
     kinds: dict[str, list[Any]] = {"content": [], REASONING_KEYS[0]: [], "tool_calls": []}
     for part in message["content"]:
@@ -239,7 +244,7 @@ def _without_parts(message: Any) -> Any:
             case {"type": "reasoning" | "thinking" as kind} if isinstance(
                 text := part.get("value") or part.get("text") or part.get(kind), str
             ):
-                kinds[REASONING_KEYS[0]].append(text)
+                kinds[REASONING_KEYS[0]] += [text] * (kind not in unused)
             case {"type": "tool_call", "value": call}:
                 kinds["tool_calls"].append(call)
             case {"type": "text", "value": str(text)}:
@@ -251,45 +256,51 @@ def _without_parts(message: Any) -> Any:
 
 
 def _with_choices(record: Record, key: str, prompt: str, answer: str) -> Record:
-    """The choices below the question. An integer answer counts a list from 0, as in MMLU."""
+    """The choices below the question. A number as the answer counts them from 0, as in MMLU."""
     choices, given = _choices(listed := decoded(record[key])), record[answer]
     if not choices or not isinstance(record[prompt], str):
-        raise _not_followed(key, "is not a list of up to 26 choices for a question")
-    has_labels = all(re.match(rf"\(?{re.escape(x)}[.):]", str(text)) for x, text in choices)
-    lines = [str(text) if has_labels else f"{label}. {text}" for label, text in choices]
-    is_cell = isinstance(record[key], str) and re.fullmatch("[0-9]{1,9}", str(given))  # of a CSV
-    if isinstance(listed, list) and (type(given) is int or is_cell):
-        if not 0 <= int(given) < len(lines):
-            raise _not_followed(key, f"has no choice {given}, counting from 0")
-        given = lines[int(given)]
+        if key == "options":  # it may be anything, such as the settings of a sampler
+            return {}
+        raise _not_followed(key, "is not a JSON list of up to 26 texts for a question; write it so")
+    has_labels = all(re.match(rf"\(?{re.escape(x)}[.):]", text) for x, text in choices.items())
+    lines = [text if has_labels else f"{label}. {text}" for label, text in choices.items()]
+    word = str(given).removesuffix(".0")
+    is_typed = not isinstance(record[key], str)  # a CSV has no numbers
+    is_text = isinstance(listed, dict) or (is_typed and isinstance(given, str))
+    is_named = word in choices or (is_text and word in choices.values())
+    if re.fullmatch("-?[0-9]{1,9}", word) and not is_named:
+        if not 0 <= int(word) < len(lines):
+            raise _not_followed(key, f"has no choice {word}, counting from 0")
+        given = lines[int(word)]
     return {prompt: "\n".join([record[prompt], *lines]), answer: given}
 
 
-def _choices(value: Any) -> list[tuple[str, Any]]:
-    """Label and text of each; none if the value is something else."""
+def _choices(value: Any) -> dict[str, str]:
+    """The texts by their labels; none if the value is something else."""
     match value:
         case {"label": list(labels), "text": list(texts)} if len(labels) == len(texts):
-            pairs = [*zip(map(str, labels), texts, strict=True)]
-        case dict():
-            pairs = [*value.items()]
+            found = dict(zip(map(str, labels), texts, strict=True))
+        case dict() if all(len(key) == 1 for key in value):
+            found = value
         case list() if len(value) <= len(ascii_uppercase):
-            pairs = [*zip(ascii_uppercase, value, strict=False)]
+            found = dict(zip(ascii_uppercase, value, strict=False))
         case _:
-            pairs = []
-    return pairs if all(isinstance(text, str | int | float) for _, text in pairs) else []
+            found = {}
+    is_plain = all(isinstance(text, str | int | float) for text in found.values())
+    return {label: str(text) for label, text in found.items() if is_plain}
 
 
-def _follow_message(message: Record, is_wanted: bool, unused: Collection[str]) -> None:
+def _follow_message(message: Record, is_wanted: bool) -> None:
     """Leaves one flag, `weight`, and one name for the reasoning."""
-    thoughts = [message.pop(key, None) if key not in unused else None for key in REASONING_KEYS]
-    for key in REASONING_KEYS:
-        message.pop(key, None)
+    thoughts = [message.pop(key, None) for key in REASONING_KEYS]
     if message["role"] != "assistant":
         return
     if reasoning := next((each for each in thoughts if isinstance(each, str) and each.strip()), ""):
         message[REASONING_KEYS[0]] = reasoning
-    flags = (key for key in TRAINED_IF if key not in unused)
-    if any(_flag(message, key) not in (None, TRAINED_IF[key]) for key in flags) or not is_wanted:
+    if (
+        any(_flag(message, key) not in (None, TRAINED_IF[key]) for key in TRAINED_IF)
+        or not is_wanted
+    ):
         message["weight"] = 0
     for function in (call["function"] for call in message.get("tool_calls", ())):
         function["arguments"] = function["arguments"] or decoded(function.pop("parameters", {}))

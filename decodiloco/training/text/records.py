@@ -103,7 +103,7 @@ def chat_of(record: Mapping[str, Any], field: str) -> Record | None:
     if turns or (turns is not None and not pair):
         messages = [_message(turn) for turn in turns]
     elif pair and (given.keys() & pair or "text" not in given):
-        prompt, answer = (_as_turns(given.get(key, "")) for key in pair)
+        prompt, answer = (as_turns(given.get(key, "")) for key in pair)
         is_pair = pair[0] != "instruction" and not isinstance(prompt, list)
         asked = _messages(prompt, "user")
         for last in asked[-1:]:
@@ -147,7 +147,7 @@ def _is_false(value: Any) -> bool:
     return isinstance(value, bool | str) and str(value).lower() == "false"
 
 
-def _as_turns(value: Any) -> Any:
+def as_turns(value: Any) -> Any:
     """The messages in a cell. Other JSON stays text, since a model may be taught to write it."""
     match turns := decoded(value):
         case [{"role": str(role), "content": _} | {"from": str(role), "value": _}, *_]:

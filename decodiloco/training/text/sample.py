@@ -140,6 +140,8 @@ def choose_text(
         found = find_text(at_revision(training.data, revision))
     files = select_files(training.data, found)
     field = training.text_field if "text_field" in training.model_fields_set else ANY_FIELD
+    if field and training.columns.user:
+        raise AskedWrongly("set training.text_field or training.columns.user, not both")
     plan = plan_text(files.train, RecordFormat(field, training.columns), config.run.learners_min)
     backend, end_token = training_tokenizer(tokenizer, rows), tokenizer.eos_token_id
     blocks = islice(_shuffled_blocks(plan, files.train), COUNTED_BLOCKS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Any
@@ -33,9 +34,13 @@ def table_rows(lines: Iterator[str], form: RecordFormat) -> Iterator[tuple[int, 
     if twice := [name for name in sorted(form.keys) if names.count(name) > 1]:
         raise NotText(f"two columns are named {twice[0]!r}; rename one")
     # Completions may begin with a space on purpose; a space in the header or before a quote is not.
-    typed = csv.reader(head[above:], delimiter=delimiter)
+    header, *typed = csv.reader(head[above - 1 :], delimiter=delimiter)
+    quoted = re.compile(rf' "([^"]|"")*"({re.escape(delimiter)}|$)')
     is_spaced = form.columns is not None and (
-        f"{delimiter} " in head[above - 1] or any(x[:2] == ' "' for row in typed for x in row[1:])
+        any(cell[:1] == " " for cell in header[1:])
+        or any(
+            quoted.match(delimiter.join(row[at:])) for row in typed for at in range(1, len(names))
+        )
     )
     rest = chain(head[above:], lines)
     rows = csv.reader(rest, delimiter=delimiter, strict=True, skipinitialspace=is_spaced)
@@ -57,7 +62,8 @@ def table_rows(lines: Iterator[str], form: RecordFormat) -> Iterator[tuple[int, 
 def _find_header(head: list[str], form: RecordFormat) -> tuple[int, str, list[str]]:
     """The first line that names the wanted columns: its number, delimiter and names."""
     field = form.field
-    spelled = {key.lower(): key for key in (*sorted(form.keys, reverse=True), field)}
+    unused = form.columns.unused if form.columns else ()
+    spelled = {key.lower(): key for key in (*sorted(form.keys, reverse=True), *unused, field)}
     for number, line in enumerate(head, 1):
         for delimiter in ",;\t|":
             cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])

@@ -20,7 +20,9 @@ CHANCE_CHARACTERS = 32  # a shorter text may be in a rendering by chance
 _MARK = MARK.format("")
 _PROBE = "\ue000"  # a character for private use, which no template has
 _GENERATION_MARK = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
-_THOUGHT = re.compile(r"\s*(?:<think>)?(.*?)</think>\s*", re.DOTALL)
+_THOUGHT = re.compile(  # a prompt may have had the first tag; then the second begins a line
+    r"\s*+(?:<think>|(?=(?:(?!</think>).)*\n</think>))(.*?)</think>\s*", re.DOTALL
+)
 _NO_THOUGHT = re.compile(r"\s*(<think>\s*)?</think>\s*")
 _OPEN_TAG = re.compile(r"<[^<>\s]*\Z")
 _THINKING_ON = {"enable_thinking": True, "thinking": True}  # what the templates call their switch
@@ -285,6 +287,7 @@ def _with_calls(message: Record, empty: str | None, as_strings: bool) -> Record:
 def split_reasoning(answer: Record) -> tuple[str, str, str]:
     """The reasoning in `<think>` tags, the reasoning alone, and the rest of an answer."""
     content, reasoning = answer["content"], str(answer.get(REASONING_KEYS[0]) or "")
+    reasoning = re.sub(r"\A\s*<think>|</think>\s*\Z", "", reasoning)
     inline = _THOUGHT.match(content) if "</think>" in content else None
     if inline and (not reasoning or inline[1].strip() == reasoning.strip()):
         return inline[0], inline[1].strip("\n"), content[inline.end() :]

@@ -248,6 +248,12 @@ def test_init_takes_other_options_until_it_has_succeeded(tmp_path):
     chat_run(tmp_path, PLAIN, numbered_chats(20))
     with pytest.raises(AskedWrongly, match="matches no file"):
         init(tmp_path, str(tmp_path / "model"), str(tmp_path / 'mis"sing'))
+    path = tmp_path / "run.toml"
+    text = path.read_text().replace("data = ", "  data=")
+    path.write_text(text + "[run.model.lora]\n")
+    with pytest.raises(AskedWrongly, match=r"set model\.lora\.load_in_4bit there yourself"):
+        init(tmp_path, str(tmp_path / "model"), "a", lora=True, load_in_4bit=True)
+    path.write_text(text + "# [run.model.lora]\n")
 
     init(tmp_path, str(tmp_path / "model"), str(tmp_path / "data"), lora=True, load_in_4bit=True)
 

@@ -74,6 +74,12 @@ def answer(**fields):
         (CHOICE | {"choices": ["1", "0"], "answer": "1"}, "u:q\nA. 1\nB. 0</s>a:[1</s>]"),
         (CHOICE | {"choices": ["A) x", "B) y"], "answer": "B"}, "u:q\nA) x\nB) y</s>a:[B</s>]"),
         (CHOICE | {"choices": {"1": "x", "2": "y"}}, "u:q\n1. x\n2. y</s>a:[1</s>]"),
+        (CHOICE | {"answer": "1"}, "u:q\nA. x\nB. y</s>a:[B. y</s>]"),
+        (CHOICE | {"answer": 1.0}, "u:q\nA. x\nB. y</s>a:[B. y</s>]"),
+        (CHOICE | {"choices": {"A": "1", "B": "2"}}, "u:q\nA. 1\nB. 2</s>a:[1</s>]"),
+        ({"prompt": "q", "answer": "a", "options": {"seed": 1}}, "u:q</s>a:[a</s>]"),
+        ({"messages": turns("q"), "chosen": turns(*"qa")}, "u:q</s>a:[a</s>]"),
+        (answer(reasoning_content="<think>\nr\n</think>"), THOUGHT),
         (answer(reasoning_content="r"), THOUGHT),
         (answer(thinking="r"), THOUGHT),
         (answer(content=PARTS), THOUGHT),
@@ -112,9 +118,41 @@ def test_what_cannot_be_followed_is_refused_until_it_is_called_unused(tmp_path, 
     assert read(tmp_path, record, unused=field)[0].text
 
 
-@pytest.mark.parametrize("name", ["thinking", "messages[assistant].thinking"])
-def test_reasoning_can_be_left_out(tmp_path, name):
-    assert shown(read(tmp_path, answer(thinking="r"), unused=name)) == "u:q</s>a:[a</s>]"
+@pytest.mark.parametrize(
+    ("record", "columns"),
+    [
+        (answer(thinking="r"), {"unused": "thinking"}),
+        (answer(thinking="r"), {"unused": "messages[assistant].thinking"}),
+        (answer(content=PARTS), {"unused": "reasoning"}),
+        (answer(train=False, weight=0), {"unused": ["train", "weight"]}),
+        ({"prompt": "q", "completion": "a", "Label": False}, {"unused": "Label"}),
+    ],
+)
+@pytest.mark.parametrize("name", ["a.jsonl", "a.csv"])
+def test_a_field_that_is_called_unused_is_not_followed(tmp_path, name, record, columns):
+    assert shown(read_records(tmp_path / name, [record], **columns)) == "u:q</s>a:[a</s>]"
+
+
+@pytest.mark.parametrize(
+    ("columns", "expected"),
+    [
+        ({"user": "text", "assistant": "label"}, "u:q</s>a:[false</s>]"),
+        ({"user": ["text", "x"], "assistant": "y"}, "u:q\n\n[5, 6]</s>a:[1</s>]"),
+        ({"user": "text", "choices": "x", "assistant": "y"}, "u:q\nA. 5\nB. 6</s>a:[B. 6</s>]"),
+    ],
+)
+def test_a_column_has_only_the_role_that_it_is_given(tmp_path, columns, expected):
+    record = {"text": "q", "label": False, "x": "[5, 6]", "y": 1}
+
+    assert shown(read(tmp_path, record, **columns)) == expected
+
+
+@pytest.mark.parametrize(
+    ("chosen", "cause"), [(1, "has no field"), (str(turns(*"qa")), "Python's notation")]
+)
+def test_a_chosen_that_is_no_answer_is_refused(tmp_path, chosen, cause):
+    with pytest.raises(AskedWrongly, match=cause):
+        read(tmp_path, {"prompt": "q", "chosen": chosen})
 
 
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet", "a.csv"])
@@ -152,6 +190,8 @@ def test_columns_that_cannot_work_are_refused(model, columns, cause):
         ('"question", "answer"\n"q, 1", "a"', "u:q, 1</s>a:[a</s>]"),
         ("question, answer\nq, a", "u:q</s>a:[a</s>]"),
         ('question,answer\nq, "a, b"', "u:q</s>a:[a, b</s>]"),
+        ('prompt,completion,"size, in cm"\nq, a,1', "u:q</s>a:[ a</s>]"),
+        ('prompt,completion\nq, "Hi" I say', 'u:q</s>a:[ "Hi" I say</s>]'),
         ("prompt,completion\nq, a", "u:q</s>a:[ a</s>]"),
     ],
 )

@@ -8,6 +8,7 @@ import pytest
 
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED, TextEncoder
 from decodiloco.training.text.stops import with_stops
+from decodiloco.training.text.templates import split_reasoning
 from tests.support.tiny_chats import (
     AGENT,
     OTHER_AGENT,
@@ -114,6 +115,14 @@ def test_reasoning_is_trained_where_the_template_would_drop_it(
     found = answers_of(encoder, *read_records(tmp_path / "a.jsonl", [{"messages": messages}]))
 
     assert found == [(prompt["input_ids"], tokenizer.encode(expected, add_special_tokens=False))]
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [("r\n</think>\n\na", "a"), ('Split at "</think>".', 'Split at "</think>".')],
+)
+def test_a_closing_tag_alone_ends_reasoning_only_at_the_start_of_a_line(content, expected):
+    assert split_reasoning({"content": content})[2] == expected
 
 
 @pytest.mark.parametrize("name", ["deepseekv3", "deepseek_r1_distill"])
