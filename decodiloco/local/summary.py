@@ -108,8 +108,11 @@ def fork_command(summary: Mapping[str, Any]) -> str:
 def _later_end(state: RunState) -> dict[str, int]:
     end = state.config.end
     reached = {"merges": (end.steps, state.step), "tokens": (end.tokens, state.tokens)}
+    # A short run may overshoot its end so far that twice that end would leave nothing to train.
     return {
-        key: 2 * (at if 2 * limit <= at else limit) for key, (limit, at) in reached.items() if limit
+        key: 2 * (at if 3 * limit <= 2 * at else limit)
+        for key, (limit, at) in reached.items()
+        if limit
     }
 
 
