@@ -72,6 +72,8 @@ def _lines(survey: Survey) -> Iterator[str]:
     for key in ("records", "tokens", "trained_tokens"):
         if key in counts:
             yield f"{key.replace('_', ' '):16}{about}{counts[key]:,}"
+    if survey.end_tokens:
+        yield f"{'end.tokens':16}{survey.end_tokens / counts['trained_tokens']:.1f} times that"
     yield from (f"{'':16}{line}" for line in warning_lines(survey))
     if unused := unused_lines(survey.unused_fields, survey.checked_records):
         for number, line in enumerate(unused + [COLUMNS_ADVICE] * (survey.kind != "bytes")):

@@ -21,9 +21,14 @@ if TYPE_CHECKING:
     from decodiloco.training.text.survey import Survey
 
 PASSES, ONE_PASS_TOKENS_MIN = 3, 10**7
-# H and P by the least steps of the whole run. The closing pass adds about H for each learner.
-SCHEDULES = {96: (12, 4), 48: (6, 2), 0: (2, 2)}
-_SCHEDULE_AS_WRITTEN = ("\ninner_steps = 12 ", "\nfragments = 4 ", "inner_steps_max = 96 ")
+# H, P and the largest H by the least steps of the whole run.
+# The closing pass adds about H for each learner.
+SCHEDULES = {96: (12, 4, 96), 48: (6, 2, 48), 0: (2, 2, 16)}
+_SCHEDULE = ("inner_steps", "fragments", "adapt.inner_steps_max")
+_UNCOUNTED = 'tokens = "to be set by decodiloco init"'
+_COUNTED = re.compile(
+    r"(?m)^tokens = ([\d_]+)  # of all learners: .* the data's ([\d,]+) trained.*"
+)
 _NO_END = re.compile(r"(?m)^[ \t]*tokens *= *.to be set by .*")
 _LORA_HEAD = "[run.model.lora]"
 _LORA_TABLE = f"""
@@ -61,8 +66,8 @@ def init(
 ) -> None:
     """Write a commented run.toml that `decodiloco up` runs as it is, and its JSON schema.
 
-    With --model, it reads the tokenizer and counts the data, to set the run's end. If it
-    cannot, follow its advice in run.toml and run it again. No other file is overwritten.
+    With --model, it reads the tokenizer and counts the data, to set the run's end. After you follow
+    its advice in run.toml, run it there without options to count again. Nothing else is changed.
     """
     from decodiloco.config.schema import config_schema
 
@@ -81,9 +86,11 @@ def init(
             data = str(Path(data).absolute())
     try:
         earlier = config.read_text("utf-8-sig", "replace") if config.exists() else None
-        if earlier is not None and not _NO_END.search(earlier):
-            raise exists
-        text = earlier or _template("first_run" if model is None else "fine_tuning")
+        text = _template("first_run" if model is None else "fine_tuning")
+        if earlier is not None:
+            text = earlier if model or data else _COUNTED.sub(_unless_edited, earlier)
+            if not _NO_END.search(text):
+                raise exists
         text = _with_options(text, model, data, lora, load_in_4bit)
         folder.mkdir(parents=True, exist_ok=True)
         if earlier is not None:
@@ -99,6 +106,16 @@ def init(
             f"cannot write into {folder}: {error.strerror}; name another folder"
         ) from None
     typer.echo(f"wrote {config}; start the run with: {_change_folder(folder)}decodiloco up")
+
+
+def _unless_edited(end: re.Match[str]) -> str:
+    """An end that the user has changed stays."""
+    tokens, of_pass = int(end[1]), int(end[2].replace(",", ""))
+    return _UNCOUNTED if tokens == _passes(of_pass) * of_pass else end[0]
+
+
+def _passes(tokens: int) -> int:
+    return PASSES if tokens < ONE_PASS_TOKENS_MIN else 1
 
 
 def _change_folder(folder: Path) -> str:
@@ -141,13 +158,16 @@ def _with_end(text: str, path: Path) -> str:
     """The file with an end and a schedule that fit its data."""
     survey = _survey(path)
     tokens = survey.counts["trained_tokens"]
-    passes = PASSES if tokens < ONE_PASS_TOKENS_MIN else 1
+    passes = _passes(tokens)
     steps = passes * (survey.steps or 0)
-    inner_steps, fragments = SCHEDULES[max(least for least in SCHEDULES if least <= steps)]
-    if all(line in text for line in _SCHEDULE_AS_WRITTEN):
-        text = _with_value(text, "inner_steps", inner_steps, r"\d+")
-        text = _with_value(text, "fragments", fragments, r"\d+")
-        text = _with_value(text, "adapt.inner_steps_max", 8 * inner_steps, r"\d+")
+    fitting = SCHEDULES[max(least for least in SCHEDULES if least <= steps)]
+    lines = [
+        [f"\n{key} = {x} " for key, x in zip(_SCHEDULE, each, strict=True)]
+        for each in SCHEDULES.values()
+    ]
+    if any(all(line in text for line in each) for each in lines):  # else the user has chosen
+        for key, value in zip(_SCHEDULE, fitting, strict=True):
+            text = _with_value(text, key, value, r"\d+")
     over = "one pass" if passes == 1 else f"{passes} passes"
     comment = f"of all learners: {over} over the data's {tokens:,} trained tokens"
     return _NO_END.sub(f"tokens = {passes * tokens:_}  # {comment}", text)
@@ -181,6 +201,8 @@ def _survey(path: Path) -> Survey:
         lines.append(unused_warning(survey.unused_fields, survey.checked_records))
     for line in lines:
         typer.echo(f"WARNING: {line}", err=True)
+    if lines:
+        typer.echo(f"after a change of {path}, `decodiloco init` in its folder sets the end again")
     return survey
 
 

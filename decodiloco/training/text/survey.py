@@ -55,6 +55,7 @@ class Survey:
     left_out_files: dict[str, str] = field(default_factory=dict)
     unused_fields: dict[str, int] = field(default_factory=dict)
     checked_records: int = 0
+    end_tokens: int | None = None
     stop_tokens: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -93,6 +94,7 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
         left_out_files=text.files.left_out,
         unused_fields=dict(audit.unused),
         checked_records=audit.records,
+        end_tokens=text.run.end.tokens,
         stop_tokens=[encoder.decode(np.array([each])) for each in encoder.stops()],
         warnings=[*filter(None, [stop_warning(text, source.files)])],
     )

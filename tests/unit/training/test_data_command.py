@@ -239,8 +239,27 @@ def test_the_advice_of_init_can_be_followed(
 
     run = local_config(tomllib.loads(path.read_text()), "run.toml", (), None)[0].run
     assert run.end.tokens > 0 and run.model.lora and new in path.read_text()
+
+
+@pytest.mark.long
+def test_init_counts_again_unless_the_user_has_set_the_end(tmp_path):
+    chat_run(tmp_path, PLAIN, [each | {"why": "r" * 200} for each in numbered_chats(100)])
+    path, options = tmp_path / "run.toml", (str(tmp_path / "model"), str(tmp_path / "data"))
+    init(tmp_path, *options)
+    before = tomllib.loads(path.read_text())["run"]
+    path.write_text(path.read_text().replace("# columns", 'columns.reasoning = "why" #'))
+
+    init(tmp_path)
+
+    after = tomllib.loads(path.read_text())["run"]
+    assert after["end"]["tokens"] > 30 * before["end"]["tokens"]
+    assert (before["inner_steps"], after["inner_steps"]) == (2, 6)
+    assert "end.tokens      3.0 times that" in invoke(app, "data", path)
     with pytest.raises(AskedWrongly, match="exists already"):
-        init()
+        init(tmp_path, *options)
+    path.write_text(path.read_text().replace("\ntokens = ", "\ntokens = 1"))
+    with pytest.raises(AskedWrongly, match="exists already"):
+        init(tmp_path)
 
 
 @pytest.mark.long
