@@ -3,13 +3,15 @@
 import io
 import os
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
 
+from decodiloco.config.settings import EndConfig
 from decodiloco.local.display import Display, progress_line, render_screen
 from decodiloco.local.progress import RunProgress
-from decodiloco.local.summary import next_commands, summarize, summary_lines
+from decodiloco.local.summary import _later_end, next_commands, summarize, summary_lines
 from streams.heartbeats import Heartbeat
 from tests.support.builders import (
     closed,
@@ -238,3 +240,12 @@ def test_one_evaluation_is_shown_as_one_number():
     _, progress = run_of_two()
     progress.view.evaluations.append(evaluated(step=0, loss=5.0))
     assert "| loss 5.000 |" in progress_line(progress.report(0.0))
+
+
+@pytest.mark.parametrize(("trained", "expected"), [(1100, 2000), (1977, 3954)])
+def test_the_advised_end_leaves_something_to_train(trained, expected):
+    state = SimpleNamespace(
+        config=SimpleNamespace(end=EndConfig(tokens=1000)), step=7, tokens=trained
+    )
+
+    assert _later_end(state) == {"tokens": expected}
