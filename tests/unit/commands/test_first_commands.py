@@ -116,7 +116,7 @@ def test_config_shows_no_figures_of_the_byte_decoder_for_another_model():
     output = output_of("config", "--set=model.from=a/b")
     assert re.search(r"model\.layers +default +- +unused with model\.from", output)
     assert re.search(r'training\.lr +auto +fits the model +"auto"', output)
-    assert "unused" not in output_of("config")
+    assert " unused" not in output_of("config")  # `columns.unused` is a setting
 
 
 def test_config_prints_no_credentials():
