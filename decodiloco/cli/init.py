@@ -25,7 +25,7 @@ PASSES, ONE_PASS_TOKENS_MIN = 3, 10**7
 # The closing pass adds about H for each learner.
 SCHEDULES = {96: (12, 4, 96), 48: (6, 2, 48), 0: (2, 2, 16)}
 _SCHEDULE = ("inner_steps", "fragments", "adapt.inner_steps_max")
-_UNCOUNTED = 'tokens = "to be set by decodiloco init"'
+_UNCOUNTED = 'tokens = "to be set by `decodiloco init` in this folder"'
 _COUNTED = re.compile(
     r"(?m)^tokens = ([\d_]+)  # of all learners: .* the data's ([\d,]+) trained.*"
 )
