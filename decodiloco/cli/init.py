@@ -92,6 +92,10 @@ def init(
             if not _NO_END.search(text):
                 raise exists
         text = _with_options(text, model, data, lora, load_in_4bit)
+        if model and data:
+            from decodiloco.training.text.plan import find_text
+
+            find_text(data)  # a wrong path is corrected in the command, so it leaves no file
         folder.mkdir(parents=True, exist_ok=True)
         if earlier is not None:
             _replace(config, text)

@@ -265,8 +265,9 @@ def test_init_counts_again_unless_the_user_has_set_the_end(tmp_path):
 @pytest.mark.long
 def test_init_takes_other_options_until_it_has_succeeded(tmp_path):
     chat_run(tmp_path, PLAIN, numbered_chats(20))
-    with pytest.raises(AskedWrongly, match="matches no file"):
-        init(tmp_path, str(tmp_path / "model"), str(tmp_path / 'mis"sing'))
+    write_records(tmp_path / 'an "odd".jsonl', [{"body": "a"}])
+    with pytest.raises(AskedWrongly, match="has no field"):
+        init(tmp_path, str(tmp_path / "model"), str(tmp_path / 'an "odd".jsonl'))
     path = tmp_path / "run.toml"
     text = path.read_text().replace("data = ", "  data=")
     path.write_text(text + "[run.model.lora]\n")

@@ -12,6 +12,7 @@ from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
+from decodiloco.training.text.encoding import ID_BITS
 from decodiloco.training.trainer import apply_options, train_on_batch
 from replay.retrain.retraining import check_reproducible
 from streams.errors import AskedWrongly
@@ -40,8 +41,12 @@ def test_the_stored_model_has_the_loss_and_gradient_of_the_original(tmp_path, ki
 
     assert trained_tensors(model).specs == trained.specs
     assert mean_loss(model, task.windows, 4) == pytest.approx(mean_loss(original, task.windows, 4))
-    labels = batch[:, 1:].contiguous()
-    original(batch[:, :-1], labels=labels, shift_labels=labels).loss.backward()
+    ids = batch & ID_BITS
+    positions, labels = torch.zeros_like(ids[:, :-1]), ids[:, 1:].contiguous()
+    for at in range(1, positions.shape[1]):  # they begin again with each document
+        positions[:, at] = (positions[:, at - 1] + 1) * (ids[:, at - 1] != END)
+    options = {"position_ids": positions, "use_cache": False, "shift_labels": labels}
+    original(ids[:, :-1], labels=labels, **options).loss.backward()
     for ours, theirs in zip(model.parameters(), original.parameters(), strict=True):
         torch.testing.assert_close(ours.grad, theirs.grad)
 
