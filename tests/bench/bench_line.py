@@ -43,6 +43,7 @@ def measure(options, stack):
         "name": "line",
         "learners_min": options.learners,
         "end": {"steps": (options.versions - 1) * FRAGMENTS},
+        "adapt": {"codecs": False},  # or a busy machine would count as a slow line, and save bytes
         **({"codecs": {"delta": options.codec}} if options.codec else {}),
     }
     servers, model = Servers(stack, run, Line(), Line()), options.model
