@@ -104,6 +104,8 @@ class DeltaOffered(EventBase):
     the training loop reported; it may be NaN or infinite. `cooldown` is the factor that the learner
     asks for on the outer rate: below 1 if its own rate stays high at the end of the run.
     `low_rate` is its highest rate of the last H to 2 H steps over a tenth of its peak, at most 1.
+    Under Adam it has a second such factor: the root mean square of the delta's active elements over
+    a tenth of rate * √`inner_steps`.
     """
 
     kind = "delta_offered"

@@ -198,6 +198,7 @@ class LearnerCore:
         step_seconds: float = 0.0,
         since_seconds: float = 0.0,
         rate_share: float = 0.0,
+        adam_rate: float = 0.0,
     ) -> None:
         """Counts one inner step, copies fragments that are due and adopts fetched versions.
 
@@ -205,7 +206,8 @@ class LearnerCore:
         true afterwards, the model holds the last versions of a closed run and must not be trained.
         """
         assert not self.state.final, "the model holds the run's last versions"
-        state = self.fold(local.StepTrained(tokens, loss, cursor, step_seconds, rate_share))
+        trained = local.StepTrained(tokens, loss, cursor, step_seconds, rate_share, adam_rate)
+        state = self.fold(trained)
         self._adopted = ()
         mean_seconds = state.step_seconds or 0.0
         pace_seconds = state.pace_seconds
@@ -341,7 +343,8 @@ class LearnerCore:
             assert isinstance(result, StoredDelta)
             number, copy = job.command.round, job.command.copy
             self._keep_residual(copy, result.residual)
-            self.fold(local.OfferStored(number, copy, result.manifest, seconds, line_seconds))
+            measured = seconds, line_seconds, result.movement
+            self.fold(local.OfferStored(number, copy, result.manifest, *measured))
         elif isinstance(job, WriteJob):
             assert isinstance(result, WrittenCheckpoint)
             self.fold(

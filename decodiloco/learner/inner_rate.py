@@ -8,6 +8,8 @@ from numbers import Real
 
 import torch
 
+ADAM_RATE_MAX = 0.1  # Prodigy and its kin have `betas` too, and a "rate" of 1
+
 
 class InnerRate:
     """The peak is the highest rate since the join, or the one that a scheduler has noted."""
@@ -25,6 +27,13 @@ class InnerRate:
     def peak(self) -> float:
         self._peak = max(self._peak, *map(self._highest, ("lr", "initial_lr", "max_lr")))
         return self._peak
+
+    @property
+    def of_adam(self) -> float:
+        """The highest rate of a group whose steps move an element by about its rate; or 0."""
+        groups = (group for each in self._optimizers for group in each.param_groups)
+        rates = (_on_host(group.get("lr")) for group in groups if "betas" in group)
+        return max((each for each in rates if each <= ADAM_RATE_MAX), default=0.0)
 
     def share_of_peak(self) -> float:
         """From 0 to 1; 0 if no rate can be read."""

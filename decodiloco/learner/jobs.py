@@ -19,6 +19,7 @@ from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
 from decodiloco.learner.tensors.anchors import HostCopy
+from decodiloco.learner.tensors.delta import movement_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.versions import VersionFetch
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
@@ -30,10 +31,11 @@ from streams.manifest import Manifest
 
 @dataclass(frozen=True, slots=True)
 class StoredDelta:
-    """A delta that is durable, and its residual if the run uses error feedback."""
+    """A delta that is durable, its residual under error feedback, and its `movement_of`."""
 
     manifest: Manifest
     residual: CodedResidual | None
+    movement: float = 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -74,7 +76,7 @@ class OfferJob:
             encoded.manifest,
         )
         store.put(key, encoded.parts)
-        return StoredDelta(encoded.manifest, residual)
+        return StoredDelta(encoded.manifest, residual, movement_of(encoded))
 
 
 @dataclass(frozen=True, slots=True)

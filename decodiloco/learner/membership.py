@@ -27,6 +27,7 @@ from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.learner.hold import Hold
 from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine.local_events import CaptureTimed
+from decodiloco.learner.machine.rounds import EXTREME_NORM
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
 from decodiloco.learner.merged_model import MergedView
 from decodiloco.learner.runtime import LearnerRuntime
@@ -38,7 +39,7 @@ CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should th
 
 
 class StepReport(NamedTuple):
-    """The arguments of `Session.step`, the learning rate over its peak, and that rate.
+    """The arguments of `Session.step`, the learning rate over its peak, that rate, and Adam's.
 
     With `stays`, a learner that has finished remains in the run, to evaluate the final model.
     """
@@ -49,6 +50,7 @@ class StepReport(NamedTuple):
     leave: LeaveReason | None
     rate_share: float = 0.0
     rate: float = 0.0
+    adam_rate: float = 0.0
     stays: bool = False
 
 
@@ -160,6 +162,7 @@ class Membership:
             step_seconds=now_seconds - self._stepped_seconds,
             since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
             rate_share=report.rate_share,
+            adam_rate=report.adam_rate,
         )
         if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
             self._has_logged_cooldown = True
@@ -260,11 +263,14 @@ class Membership:
         state = self._core.state
         if state.quarantined_for:
             self._end()
+            hint = ""
+            if state.quarantined_for.startswith(EXTREME_NORM):
+                hint = ". If its gradients may jump this much, raise gates.norm_extreme instead"
             raise Quarantined(
                 f"run {self._core.run.name}: learner {state.learner} is quarantined since "
                 f"position {state.ended_by}, for {state.quarantined_for}; `replay show --learner "
                 f"{state.learner}` names each delta that was left out. Fix the machine or its "
-                "data, then restart it: a new incarnation has no penalty points"
+                f"data, then restart it: a new incarnation has no penalty points{hint}"
             )
         if state.ended_by:
             self._end()

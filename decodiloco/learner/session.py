@@ -388,8 +388,8 @@ class Session:
         self._stays = True
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
-        rates = self._rate.share_of_peak(), self._rate.current * self._rate_factor()
-        member = self._member
+        member, rate, factor = self._member, self._rate, self._rate_factor()
+        rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor
         member.step(StepReport(tokens, self._losses.read(loss), cursor, leave, *rates, self._stays))
         self._warn_of_unread_rate()
         if self._outside is not None:  # a simulation has other processes in this one

@@ -202,6 +202,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         loss=event.loss,
         cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.rate_share),
         rate_shares=(earlier, max(current, event.rate_share)),
+        adam_rate=event.adam_rate,
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),
         steady_steps=0 if is_long else state.steady_steps + 1,
         disk=replace(state.disk, since_seconds=state.disk.since_seconds + event.step_seconds),

@@ -45,6 +45,7 @@ class StepTrained:
     cursor: bytes
     step_seconds: float
     rate_share: float = 0.0  # the learning rate over its peak; 0 if unknown
+    adam_rate: float = 0.0  # the learning rate itself; 0 under other optimizers
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +86,8 @@ class OfferStarted:
 class OfferStored:
     """The delta is durable; `upload_seconds` includes its computation.
 
-    `line_seconds` is its share of the time in which the line was busy; 0 if unknown.
+    `line_seconds` is its share of the time in which the line was busy, and `movement` the root mean
+    square of its active elements; each is 0 if unknown.
     """
 
     round: int
@@ -93,6 +95,7 @@ class OfferStored:
     manifest: Manifest
     upload_seconds: float
     line_seconds: float = 0.0
+    movement: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,8 @@ until it, or its refusal, is on the tape. A message names only durable blobs.
 
 from __future__ import annotations
 
+import math
+
 from decodiloco.config.rate_schedule import RATE_FLOOR
 from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
@@ -114,7 +116,7 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
         traffic=traffic.to_report(state),
         line=traffic.line_to_report(state),
         cooldown=state.cooldown,
-        low_rate=_low_rate(state),
+        low_rate=_low_rate(state, draft.movement, copy.inner_steps),
     )
 
 
@@ -193,7 +195,15 @@ def _reportable_adoptions(
     return tuple(adoption for adoption in state.adoptions if adoption in chosen)
 
 
-def _low_rate(state: LearnerState) -> float:
-    """See DeltaOffered. A share of 0 is unknown, or has moved nothing."""
-    share = max(state.rate_shares) if rules_of(state.rules).compares_like_work else 0.0
-    return min(1.0, max(LOW_RATE_MIN, share / RATE_FLOOR)) if share else 1.0
+def _low_rate(state: LearnerState, movement: float, steps: int) -> float:
+    """See DeltaOffered. A share, rate or movement of 0 is unknown, or has moved nothing.
+
+    Under Adam, even noise moves an element by about rate * √steps, unless the gradients are below
+    epsilon. As a reference, such a delta would have all later work left out for its length.
+    """
+    if not rules_of(state.rules).compares_like_work:
+        return 1.0
+    walk = state.adam_rate * math.sqrt(steps)
+    shares = max(state.rate_shares), movement / walk if walk else 0.0
+    low = [each / RATE_FLOOR for each in shares if 0 < each < RATE_FLOOR]
+    return max(LOW_RATE_MIN, math.prod(low, start=1.0))

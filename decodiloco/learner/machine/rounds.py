@@ -88,11 +88,12 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
         return state
     state = replace(state, making=tuple(other for other in state.making if other != copy))
     if isinstance(event, OfferStored):
+        draft = DraftMessage(event.manifest, round=event.round, copy=copy, movement=event.movement)
         return replace(
             state,
             upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
             upload_bytes=moving_average(state.upload_bytes, event.manifest.bytes),
-            drafts=(*state.drafts, DraftMessage(event.manifest, round=event.round, copy=copy)),
+            drafts=(*state.drafts, draft),
         )
     # The upload failed: a newer copy may answer the round, if it is still open.
     if fragment.answered == event.round:

@@ -195,8 +195,8 @@ class FragmentState:
 class DraftMessage:
     """A message to send once its turn comes; its blob is durable.
 
-    An offer has `round` and `copy`; a checkpoint has `learner_step`, the run's `step`, the
-    positions of the residuals that it contains, and the `parts` of ranks other than 0. One that
+    An offer has `round`, `copy` and `movement`; a checkpoint has `learner_step`, the run's `step`,
+    the positions of the residuals that it contains, and the `parts` of ranks other than 0. One that
     `is_on_disk` also has `tokens_trained`.
     """
 
@@ -209,6 +209,7 @@ class DraftMessage:
     parts: tuple[Manifest, ...] = ()
     is_on_disk: bool = False
     tokens_trained: int = 0
+    movement: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +279,7 @@ class LearnerState:
     loss: float = 0.0
     cooldown: float = 1.0  # of the outer rate, as of the last step
     rate_shares: tuple[float, float] = (0.0, 0.0)  # the highest in the last H steps, and since
+    adam_rate: float = 0.0  # of the last step
     step_seconds: float | None = None
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None

@@ -19,6 +19,7 @@ from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import allocate_bytes
 from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
+from decodiloco.store.formats.header import parse_header
 from decodiloco.store.formats.tensors import Floats, PreparedBlob, blob_of_encoded
 
 Shapes = Mapping[str, tuple[int, ...]]
@@ -65,6 +66,14 @@ def encode_differences(
     return blob_of_encoded(
         shapes, encoded, codec, sums, active
     ), None if residuals is None else lost
+
+
+def movement_of(delta: PreparedBlob) -> float:
+    """The root mean square of an encoded delta's active elements; 0 if it has none."""
+    header = parse_header(bytes(delta.parts[0]), "a new delta")
+    shapes = header.shapes or [entry.shape for entry in header.entries]
+    active = sum(header.active or map(math.prod, shapes))
+    return math.sqrt(sum(header.squares or ()) / active) if active else 0.0
 
 
 def _encode_tensor(

@@ -107,11 +107,15 @@ def test_a_newer_incarnation_ends_the_older_session(cluster):
     older.session.close()
 
 
-def test_a_quarantine_ends_the_session_with_its_reason(cluster):
+@pytest.mark.parametrize("why", ["direction", "extreme norm"])
+def test_a_quarantine_ends_the_session_with_its_reason(cluster, why):
     loop = cluster.join()
-    cluster.append(lost(incarnation=loop.session.incarnation, reason="quarantined", why="norm"))
-    with pytest.raises(Quarantined, match=r"a is quarantined since position \d+, for norm"):
+    cluster.append(lost(incarnation=loop.session.incarnation, reason="quarantined", why=why))
+    with pytest.raises(
+        Quarantined, match=rf"a is quarantined since position \d+, for {why}"
+    ) as end:
         loop.train_to_end()
+    assert ("raise gates.norm_extreme" in str(end.value)) == (why == "extreme norm")
 
 
 def test_a_second_opening_and_another_config_are_refused():
