@@ -60,6 +60,7 @@ def _lines(survey: Survey) -> Iterator[str]:
 
     counts, about = survey.counts, "about " if survey.is_estimate else ""
     rows = {
+        "subset": [survey.subset] * bool(survey.subset),
         "trained on": survey.files,
         "held out": survey.validation_files or [f"{100 * survey.held_out_share:g} % of that"],
         "left out": [f"{name} ({reason})" for name, reason in survey.left_out_files.items()],

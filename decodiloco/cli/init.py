@@ -93,9 +93,9 @@ def init(
                 raise exists
         text = _with_options(text, model, data, lora, load_in_4bit)
         if model and data:
-            from decodiloco.training.text.plan import find_text
+            from decodiloco.training.text.data_set import find_data_set
 
-            find_text(data)  # a wrong path is corrected in the command, so it leaves no file
+            find_data_set(data)  # a wrong path is corrected in the command, so it leaves no file
         folder.mkdir(parents=True, exist_ok=True)
         if earlier is not None:
             _replace(config, text)

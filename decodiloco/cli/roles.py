@@ -54,19 +54,26 @@ def tokenize(
     config: ConfigOption = None,
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+    follow: Annotated[
+        bool,
+        typer.Option("--follow", help="Only stay two blocks ahead of each learner, until the end."),
+    ] = False,
 ) -> None:
     """Tokenize all text of an open run into its store. Run it again to continue.
 
     Optional: learners tokenize what they miss. Afterwards they need no access to the text, if
-    they set here.text=run. `up --listen` runs it.
+    they set here.text=run. `up --listen` runs it with --follow.
     """
     loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
     import asyncio
 
     from decodiloco.training.opened_config import opened_config
+    from decodiloco.training.text.ahead import follow_learners
     from decodiloco.training.text.blocks import fill_cache
 
-    counts = fill_cache(asyncio.run(opened_config(loaded, "tokenize", wait_seconds)))
+    opened = asyncio.run(opened_config(loaded, "tokenize", wait_seconds))
+    is_followed = follow and opened.run.model.source  # the byte decoder's learners hold all text
+    counts = asyncio.run(follow_learners(opened)) if is_followed else fill_cache(opened)
     typer.echo(
         "{tokens:,} training tokens in {blocks:,} blocks, {new_blocks:,} new".format(**counts)
     )

@@ -269,6 +269,10 @@ GATEWAY_UPLOAD_IDLE_SECONDS = Timeout(
     6 * 3600.0, "the next part of an upload to a gateway", "the next upload deletes it"
 )
 TOKENS_POLL_SECONDS = Timeout(1.0, "the run's host to store a block of text", "another look")
+SOURCE_RETRY_SECONDS = Timeout(5.0, "a server with training text to recover", "another attempt")
+DOWNLOAD_LOCK_SECONDS = Timeout(
+    30.0, "another process to download a part of a file of text", "this one downloads it too"
+)
 DOWNLOAD_LOG_SECONDS = Timeout(2.0, "the first download of a learner", "its progress is logged")
 CONFIG_STORE_SECONDS_MAX = Timeout(
     3.0, "the store, in `config` or for a finished run's summary", "the opening is not read"

@@ -117,7 +117,8 @@ class TrainingConfig(ConfigTable):
     data: str = Field(
         "stdlib",
         description="Training text or chats: an fsspec glob of text, JSON, CSV or Parquet files; "
-        "with `model.from` also a data set's folder or `hf://datasets/OWNER/NAME`; or "
+        "with `model.from` also a data set's folder or `hf://datasets/OWNER/NAME`, optionally "
+        "with `#SUBSET/SPLIT`; or "
         "`stdlib` for the source code of Python's standard library.",
     )
     text_field: str = Field(

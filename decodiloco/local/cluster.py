@@ -62,6 +62,7 @@ from decodiloco.local.run_folder import (
 from decodiloco.local.settings import explicit_settings
 from decodiloco.local.spot_learners import run_spot_learners
 from decodiloco.local.supervisor import Supervisor, stop_leftover_processes
+from decodiloco.local.text_notices import keep_noting
 from decodiloco.store.run.stored_opening import read_opening
 from streams.address import redacted_address
 from streams.envelope import Envelope
@@ -317,6 +318,7 @@ class LocalCluster:
         inbox = backends.inboxes[self._config.here.region]
         injector = KillInjector(progress, self._supervisor, inbox, self._display.note)
         coming = () if is_closed else pending_kills(kills, progress.injected_faults, syncers)
+        logs = [*map(self._supervisor.log_path, self._training_processes(progress))]
         self._display.begin()
         try:
             async with asyncio.TaskGroup() as group:
@@ -326,6 +328,7 @@ class LocalCluster:
                     group.create_task(self._follow_heartbeats(backends, progress)),
                     group.create_task(self._wait_for_learners(inbox, progress)),
                     group.create_task(keep_rotating(self._folder, self._display.note)),
+                    group.create_task(keep_noting(logs, self._display.note)),
                     group.create_task(injector.run(coming)),
                     group.create_task(self._run_spot_learners(progress)),
                 ]

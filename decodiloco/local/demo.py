@@ -59,6 +59,7 @@ from decodiloco.local.script_folder import prepare_script_folder, script_tables
 from decodiloco.local.summary import fork_command, next_commands, summarize, summary_lines
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.training.text.corpus import read_corpus
+from decodiloco.training.text.files import ON_HUB, split_choice
 from decodiloco.training.text.hf_source import check_installed
 from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.shards import TextChanged, check_batch_split
@@ -289,7 +290,7 @@ def _check_continuation(
     text_id = _check_training(resolve_config(config, opened) if opened else config, ranks)
     path = folder / TEXT_ID_FILE
     before = path.read_text("utf-8", "replace").strip() if path.exists() else text_id
-    if before != text_id and not config.here.accept_changed_text:
+    if text_id not in (before, "") and not config.here.accept_changed_text:
         raise TextChanged(before, text_id)
     return config, text_id
 
@@ -303,6 +304,8 @@ def _check_training(config: Config, ranks: int) -> str:
     check_batch_split(run.training.batch_sequences, ranks)
     if run.model.source:  # the opener checks the model and samples the text
         check_installed()
+        if ON_HUB.fullmatch(split_choice(run.training.data)[0]):
+            return ""  # the run pins a commit, whatever the hub has now
         sizes = {name: file.stored_bytes for name, file in find_text(run.training.data).items()}
         text_id = blake3(pack(sizes)).hexdigest(8)
     else:

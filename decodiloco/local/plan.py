@@ -198,8 +198,8 @@ def gateway_process(folder: str, address: ListenAddress) -> ProcessSpec:
 
 
 def tokenizer_process(folder: str) -> ProcessSpec:
-    """`decodiloco tokenize`: put the text into the store, for machines that lack it."""
-    return ProcessSpec("tokenize", "tokenize", "decodiloco.cli", ("tokenize", folder))
+    """`decodiloco tokenize`: store the next blocks of text, for machines that lack it."""
+    return ProcessSpec("tokenize", "tokenize", "decodiloco.cli", ("tokenize", folder, "--follow"))
 
 
 def opener_process(folder: str) -> ProcessSpec:

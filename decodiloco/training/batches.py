@@ -14,16 +14,15 @@ from numpy.typing import NDArray
 
 from decodiloco.config import RunConfig
 from decodiloco.config.times import CONNECTIONS_CLOSE_SECONDS
-from decodiloco.learner.data_start import first_window
+from decodiloco.errors import BlobMissing
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.encoding import TokenIds
+from decodiloco.training.text.order import first_in_block, parse_cursor, shard_at, start_of
 from decodiloco.training.text.shards import Cursor, window_order
-from streams.errors import AskedWrongly
-
-STARTS_PER_SHARD = 2**20
+from streams.errors import AskedWrongly, Trouble
 
 
 class _Block(NamedTuple):
@@ -45,7 +44,6 @@ class TokenBatches:
         self._ranks = ranks
         self._executor = REAL_HOST.daemon_executor(1, "tokens")
         self._ahead: Future[_Block]
-        self._order = -1, np.empty(0, np.int64)
         self._block, self._window = ranks.from_first(lambda: self._start(slot, cursor))
 
     @property
@@ -71,18 +69,14 @@ class TokenBatches:
 
     def _start(self, slot: int, cursor: Any) -> tuple[_Block, int]:
         assert self._blocks is not None
-        match cursor:
-            case None:
-                starts = self._blocks.shards * STARTS_PER_SHARD
-                start = first_window(slot, self._run.learners_min, starts)
-                block = self._read(start // STARTS_PER_SHARD, 0)
-                window = start % STARTS_PER_SHARD * len(block.windows) // STARTS_PER_SHARD
-            case {"shard": int(shard), "block": int(number), "window": int(window)} if all(
-                0 <= each <= 2**53 for each in (shard, number, window)
-            ):
-                block = self._read(shard, number)
-            case _:
-                raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
+        if cursor is None:
+            shard, offset = start_of(slot, self._run.learners_min, self._blocks.shards)
+            block = self._read(shard, 0)
+            window = first_in_block(offset, len(block.windows))
+        elif place := parse_cursor(cursor):
+            block, window = self._read(*place[:2]), place[2]
+        else:
+            raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
         get_logger("trainer").info(
             "first tokens are ready", shards=self._blocks.shards, cached=not self._blocks.tokenized
         )
@@ -90,6 +84,11 @@ class TokenBatches:
         return block, window
 
     def _advance(self) -> _Block:
+        if self._ahead.done() and isinstance(self._ahead.exception(), Trouble | BlobMissing):
+            # It gave up before the block was needed, so the outage may have passed.
+            self._ahead = self._executor.submit(
+                self._read, self._block.shard, self._block.number + 1
+            )
         block = self._ahead.result()
         self._ahead = self._executor.submit(self._read, block.shard, block.number + 1)
         return block
@@ -99,10 +98,8 @@ class TokenBatches:
         assert self._blocks is not None
         size, shards = self._run.model.context + 1, self._blocks.shards
         for shard in range(first, first + 2 * shards):  # includes one whole pass
-            passes, index = divmod(shard, shards)
-            if self._order[0] != passes:
-                self._order = passes, window_order(0, passes, shards)
-            while (tokens := self._blocks.read(int(self._order[1][index]), number)) is not None:
+            passes = shard // shards
+            while (tokens := self._blocks.read(shard_at(shard, shards), number)) is not None:
                 count, rest = divmod(len(tokens), size)
                 if count:  # the rest is dropped from the end and the start in turn
                     windows = tokens[passes % 2 * rest :][: count * size].reshape(count, size)

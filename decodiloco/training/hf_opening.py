@@ -31,6 +31,8 @@ from decodiloco.training.hf_model import (
     pretrained_model,
 )
 from decodiloco.training.optimizer import hidden_matrices
+from decodiloco.training.text.data_set import find_data_set
+from decodiloco.training.text.downloads import wait_out
 from decodiloco.training.text.hf_source import (
     MODEL_FILES,
     config_for_tokenizer,
@@ -39,7 +41,6 @@ from decodiloco.training.text.hf_source import (
     read_tokenizer,
     refusing,
 )
-from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.sample import prepare_text
 from streams.errors import AskedWrongly
 
@@ -50,14 +51,16 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
         raise ConfigInvalid("run.model.files is set when the run is opened; leave it out")
     if config.run.model.lora and config.run.model.lora.load_in_4bit:
         qlora.check_bitsandbytes()  # before a download
-    found = find_text(config.run.training.data)
+    found = find_data_set(config.run.training.data)
     source = find_source(config.run)
     config = config.model_copy(update={"run": source.run})
     model, weights = _adapted(config, source) if source.run.model.lora else _whole(source)
     check_causal(model)
     if config.run.training.optimizer == "muon":
         hidden_matrices(model)  # raises here what every learner would raise
-    run, text_files = prepare_text(config, found, model, source)
+    run, text_files = wait_out(
+        lambda: prepare_text(config, found, model, source), config.run.times.orphan_seconds_max
+    )
     from decodiloco.training.export.proof import exportable_files  # it imports transformers
 
     files = {FOLDER + name: each for name, each in exportable_files(source.files, model).items()}

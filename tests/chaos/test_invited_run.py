@@ -79,10 +79,8 @@ def test_others_join_a_run_that_began_locally(tmp_path, monkeypatch):
         local.wait(120)
 
         host = processes.start("up", *up, 0, "--listen", f"127.0.0.1:{free_port()}")
-        progress = Progress("the text is in the store")
-        while not (run / "logs/tokenize.log").exists() or "tokens in" not in processes.log(
-            "run/logs/tokenize"
-        ):
+        progress = Progress("the host has started its tokenizer")
+        while not (run / "logs/tokenize.log").exists():
             progress.check(host.poll(), processes.log("up"))
             progress.pause()
         text.unlink()

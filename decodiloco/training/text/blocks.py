@@ -18,21 +18,21 @@ from rich.progress import track
 from decodiloco.config import Config
 from decodiloco.config.times import TRAINER_LOG_SECONDS
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.learner.data_start import first_window
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.training.text.audit import FieldAudit
-from decodiloco.training.text.data_set import at_revision, with_tables
+from decodiloco.training.text.data_set import pinned_files, with_tables
 from decodiloco.training.text.documents import Document
+from decodiloco.training.text.downloads import wait_out
 from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TokenIds
 from decodiloco.training.text.files import TextFile
 from decodiloco.training.text.losses import unused_warning
+from decodiloco.training.text.order import shard_at, start_of
 from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
 from decodiloco.training.text.sample import warn_of_losses
-from decodiloco.training.text.shards import window_order
 from decodiloco.training.text.stored import await_block, put_block, read_block, store_corpus
 from streams.errors import AskedWrongly, Failure
 from streams.sanitize import sanitize
@@ -59,8 +59,8 @@ class TokenBlocks:
         self._log = get_logger("trainer")
         self._named = {*self._stored.unused}
         self._warned: set[type] = set()
-        self._reader: Iterator[list[Document]] = iter(())
-        self._reader_at = -1, 0
+        self._readers: dict[tuple[int, int], Iterator[list[Document]]] = {}  # by their next block
+        self.readers_max = 1
         self._found: dict[str, TextFile] = {}
         self.shards = self._plan.shards
         self.tokenized = 0
@@ -72,10 +72,15 @@ class TokenBlocks:
     def read(self, shard: int, block: int) -> TokenIds | None:
         """The tokens of a block, or None after the shard's last one."""
         prefix = f"{self._prefix}{shard}-{block}/"
-        payload = None
         if self._config.here.text == "run":
             payload = await_block(self._store, prefix, self._config)
-            return np.frombuffer(payload, self._encoder.dtype) if payload else None
+        else:
+            seconds_max = self._config.run.times.orphan_seconds_max
+            payload = wait_out(lambda: self._read(prefix, shard, block), seconds_max)
+        return np.frombuffer(payload, self._encoder.dtype) if payload else None
+
+    def _read(self, prefix: str, shard: int, block: int) -> bytes:
+        payload = None
         try:
             payload = read_block(self._store, prefix)
         except _STORE_ERRORS as error:
@@ -86,18 +91,19 @@ class TokenBlocks:
                 put_block(self._store, prefix, payload)
             except _STORE_ERRORS as error:
                 self._tolerate(error)
-        return np.frombuffer(payload, self._encoder.dtype) if payload else None
+        return payload
 
     def _tokenize(self, shard: int, block: int) -> bytes:
         """Keeps the shard's reader, since a compressed file would have to be read again."""
         self._found = self._found or self._find_text()
-        (open_shard, following), self._reader_at = self._reader_at, (-1, 0)  # an error ends it
-        if open_shard != shard or following > block:
-            self._reader, following = self._plan.blocks(shard, self._found), 0
-        documents = next(islice(self._reader, block - following, None), None)
-        self._reader_at = shard, block + 1
-        if documents is None:
+        following = max((n for each, n in self._readers if each == shard and n <= block), default=0)
+        reader = self._readers.pop((shard, following), None)  # an error ends it
+        reader = reader or self._plan.blocks(shard, self._found)
+        if (documents := next(islice(reader, block - following, None), None)) is None:
             return b""
+        self._readers[shard, block + 1] = reader
+        while len(self._readers) > self.readers_max:
+            del self._readers[next(iter(self._readers))]
         self.tokenized += 1
         self._encoder.counts.clear()
         tokens = self._encoder.encode_block(documents, self._stored.held_out_share, held_out=False)
@@ -114,9 +120,9 @@ class TokenBlocks:
             self._log.warning(unused_warning(new, audit.records), counted=f"shard {shard}")
 
     def _find_text(self) -> dict[str, TextFile]:
-        """The files on this machine, compared with the plan by name and size."""
+        """The files as this machine sees them, compared with the plan by name and size."""
         data = self._config.run.training.data
-        found = find_text(at_revision(data, self._stored.revision))
+        found = pinned_files(data, self._stored) if self._stored.revision else find_text(data)
         for file in self._plan.files:
             where = f"training.data {data!r}: {sanitize(file.name)}"
             if file.name not in found:
@@ -169,7 +175,6 @@ def fill_cache(config: Config) -> dict[str, int]:
 def _by_need(shards: int, learners_min: int) -> list[int]:
     """All shards, in the order in which learners that wait for them reach them."""
     slots = range(max(SLOTS_AHEAD, learners_min))
-    starts = [first_window(slot, learners_min, shards) for slot in slots]
-    order = window_order(0, 0, shards).tolist()
-    needed = (order[(start + read) % shards] for read in range(shards) for start in starts)
-    return list(dict.fromkeys(needed))
+    starts = [start_of(slot, learners_min, shards)[0] for slot in slots]
+    needed = ((start + read) % shards for read in range(shards) for start in starts)
+    return [shard_at(each, shards) for each in dict.fromkeys(needed)]

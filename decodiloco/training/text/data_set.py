@@ -1,16 +1,32 @@
-"""Decides by their names which files of a data set are trained on, held out, or left out."""
+"""Decides which files of a data set are trained on, held out, or left out.
+
+A whole data set of the hub, or a folder with its card, is divided as by `load_dataset`. Other
+folders and globs are divided by the names of their files.
+"""
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
+from decodiloco.training.text.card import Subset, choice_error, has_configs, read_subset
 from decodiloco.training.text.corpus import STDLIB
 from decodiloco.training.text.documents import COMPRESSED, TABLE_NAME
-from decodiloco.training.text.files import TextFile
-from decodiloco.training.text.hf_source import import_hf, summary_of
-from streams.errors import AskedWrongly, Trouble
+from decodiloco.training.text.files import (
+    ON_HUB,
+    PINNED,
+    TextFile,
+    fixed_part,
+    source_error,
+    split_choice,
+)
+from decodiloco.training.text.hf_source import import_hf
+from decodiloco.training.text.plan import StoredPlan, find_text
+from streams.errors import AskedWrongly
+from streams.sanitize import sanitize
 
 SPLITS = {
     "test": "test|testing",
@@ -29,7 +45,6 @@ _ABOUT = re.compile(
     r"|(dataset_infos?|dataset_dict|dataset-metadata|state|croissant)\.json$)"
 )
 _BESIDE_RECORDS = re.compile(r"\.(md|py|ipynb|sh|ya?ml|png|jpe?g|gif|svg|pdf)$")
-_ON_HUB = re.compile(r"hf://datasets/([\w.-]+/[\w.-]+)(?:@(refs/\w+/\w+|[^/]+))?(/.*)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +54,77 @@ class DataSet:
     train: dict[str, TextFile] = field(default_factory=dict)
     validation: dict[str, TextFile] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
+    files_found: int = 0
+    revision: str | None = None  # the commit of a data set on the hub
+    choice: str = ""  # SUBSET/SPLIT, if there are others to train on
+
+
+def find_data_set(data: str) -> DataSet:
+    """The files of `training.data`, those of the hub at its current commit.
+
+    Raises AskedWrongly if there are none or no default among them, and SourceAway.
+    """
+    root, choice = split_choice(data)
+    hub, subset, revision = ON_HUB.fullmatch(root), None, None
+    name, _, split = choice.partition("/")
+    if hub:
+        try:
+            revision = str(import_hf("huggingface_hub").dataset_info(hub[1], revision=hub[2]).sha)
+        except AskedWrongly:
+            raise
+        except Exception as error:  # of the hub's client or its HTTP library
+            raise source_error(f"training.data {data!r}", error) from None
+        if hub[3] in (None, "/"):
+            subset = read_subset(root, hub[1], revision, name)
+    elif choice or has_configs(root):
+        subset = read_subset(root, str(Path(root).expanduser().resolve()), None, name)
+    # A hub data set with several subsets can have 100,000 files, which take minutes to list.
+    names = [each for files in subset.splits.values() for each in files] if subset else []
+    is_part = hub and subset and not subset.is_alone and names
+    folder = posixpath.commonpath([*map(posixpath.dirname, names)]) if is_part else ""
+    pinned = at_revision(root, revision)
+    found = find_text(f"{pinned.rstrip('/')}/{folder}/**" if folder else pinned)
+    found = {(at := posixpath.join(folder, each)): replace(found[each], name=at) for each in found}
+    chosen = _select_split(root, subset, split, found) if subset else select_files(root, found)
+    return replace(chosen, files_found=len(found), revision=revision)
+
+
+def pinned_files(data: str, plan: StoredPlan) -> dict[str, TextFile]:
+    """The files of a run on a hub data set. They cannot change, so the hub is not asked."""
+    root = at_revision(split_choice(data)[0], plan.revision).removeprefix("hf://")
+    is_file = len(plan.files) == 1 and root.endswith(f"/{plan.files[0].name}")
+    folder = fixed_part(root if is_file else f"{root.rstrip('/')}/*")
+    hub = import_hf("huggingface_hub").HfFileSystem()
+    return {
+        each.name: TextFile(
+            hub, f"{folder}/{each.name}", each.name, each.stored_bytes, False, PINNED
+        )
+        for each in plan.files
+    }
+
+
+def _select_split(root: str, subset: Subset, split: str, found: Mapping[str, TextFile]) -> DataSet:
+    splits, files = subset.splits, with_tables(found)
+    if (trained := split or "train") not in splits:
+        choices = (f"{subset.name}/{each}" for each in splits)
+        raise choice_error(root, f"has no split {trained!r}", choices)
+    held = next((each for each in SPLITS["validation"].split("|") if each in splits), trained)
+    missing = [name for name in (*splits[trained], *splits[held]) if name not in files]
+    if missing or not splits[trained]:
+        raise AskedWrongly(
+            f"training.data {root!r} lacks {sanitize(min(missing, default='the files'))} of its "
+            f"card's {sanitize(subset.name)}/{trained}; get the data set again, or name a glob"
+        )
+    train = {name: files[name] for name in sorted(splits[trained])}
+    validation = {name: files[name] for name in sorted(splits[held]) if name not in train}
+    reasons = {name: f"{each} split" for each in splits for name in splits[each]}
+    for name in files if subset.is_alone else ():
+        reasons.setdefault(name, "not data" if _ABOUT.search(name.lower()) else "not in a split")
+    left_out = {name: reasons[name] for name in sorted(reasons.keys() - {*train, *validation})}
+    is_plain = subset.is_alone and trained == "train"
+    return DataSet(
+        train, validation, left_out, choice="" if is_plain else f"{subset.name}/{trained}"
+    )
 
 
 def select_files(data: str, found: Mapping[str, TextFile]) -> DataSet:
@@ -109,17 +195,7 @@ def _split_of(name: str, of_file: str) -> str | None:
     return None
 
 
-def hub_revision(data: str) -> str | None:
-    """The commit that a data set on the Hugging Face hub is at; None for other sources."""
-    if not (named := _ON_HUB.fullmatch(data)):
-        return None
-    try:
-        return str(import_hf("huggingface_hub").dataset_info(named[1], revision=named[2]).sha)
-    except Exception as error:  # of the hub's client or its HTTP library
-        raise Trouble(f"training.data {data!r}: {summary_of(error)}; try again") from None
-
-
 def at_revision(data: str, revision: str | None) -> str:
-    """`training.data` with the result of `hub_revision`."""
-    named = _ON_HUB.fullmatch(data)
+    """An address on the hub with this commit; any other as it is."""
+    named = ON_HUB.fullmatch(data)
     return f"hf://datasets/{named[1]}@{revision}{named[3] or ''}" if named and revision else data

@@ -19,11 +19,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import IO, Any
 
+from decodiloco.training.text.downloads import RemoteFile
 from decodiloco.training.text.files import TextFile
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.records import RECORD_CHARACTERS_MAX, NotText, Record, array_items
 from decodiloco.training.text.tables import parquet_rows, table_rows
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import AskedWrongly, Failure, Trouble
 from streams.sanitize import sanitize
 
 PIECE_CHARACTERS = 2**20
@@ -66,8 +67,20 @@ class Document:
     source: Record | None = None
 
 
+@dataclass(slots=True)
+class Reading:
+    """Part `part` of `parts` of a Parquet file's row groups, or all of another file.
+
+    The reader keeps `stored_bytes` at about how much of the file its documents have taken.
+    """
+
+    part: int = 0
+    parts: int = 1
+    stored_bytes: float = 0.0
+
+
 def read_documents(
-    files: Iterable[TextFile], form: RecordFormat = PLAIN_TEXT
+    files: Iterable[TextFile], form: RecordFormat = PLAIN_TEXT, reading: Reading | None = None
 ) -> Iterator[Document]:
     """Yields the documents of the files in order.
 
@@ -76,7 +89,15 @@ def read_documents(
     """
     for file in files:
         with _opened(file) as stream:
-            yield from _documents(stream, file, form)
+            yield from _documents(stream, file, form, reading or Reading())
+
+
+def row_groups(file: TextFile) -> int:
+    """How many a Parquet file has."""
+    with _opened(file) as stream:
+        if stream.read(5) != b"PAR1\x15":
+            return 1  # reading it tells what it is
+        return int(_import_extra("pyarrow.parquet", "Parquet").read_metadata(stream).num_row_groups)
 
 
 def can_seek(file: TextFile) -> bool:
@@ -136,10 +157,17 @@ def _opened(file: TextFile, **options: int) -> Iterator[IO[bytes]]:
     """Opens a file, and names it in the errors of reading and decoding."""
     where = f"training text {sanitize(file.path)}"
     try:
-        with file.filesystem.open(file.path, "rb", **options) as stream:
+        stream: Any = (
+            RemoteFile(file, **options)
+            if file.version
+            else file.filesystem.open(file.path, "rb", **options)
+        )
+        with stream:
             yield stream
     except NotText as error:
         raise AskedWrongly(f"{where}: {error}, or leave it out of training.data") from None
+    except Failure:
+        raise
     except Exception as error:  # each fsspec backend and each codec has its own error classes
         reason = sanitize(str(error))
         if _is_damage(error):
@@ -156,11 +184,20 @@ def _is_damage(error: Exception) -> bool:
     return is_codec or isinstance(error, kinds)
 
 
-def _documents(stored: IO[bytes], file: TextFile, form: RecordFormat) -> Iterator[Document]:
-    name, (head, stream) = file.name, _peek(stored)
+def _documents(
+    stored: IO[bytes], file: TextFile, form: RecordFormat, reading: Reading
+) -> Iterator[Document]:
+    head, stream = _peek(stored)
     if head.startswith(b"PAR1\x15"):
-        return _parquet_rows(stored, name, form)
-    head, stream = _peek(_decompress(stream, head))
+        yield from _parquet_rows(stored, file, form, reading)
+        return
+    for document in _text_documents(_decompress(stream, head), file, form):
+        reading.stored_bytes = stored.tell()
+        yield document
+
+
+def _text_documents(stream: IO[bytes], file: TextFile, form: RecordFormat) -> Iterator[Document]:
+    name, (head, stream) = file.name, _peek(stream)
     _check_format(head)
     if name.lower().endswith(".parquet"):
         raise NotText("not a Parquet file despite its name; get the file again")
@@ -254,11 +291,17 @@ def _json_array(text: IO[str], name: str, form: RecordFormat) -> Iterator[Docume
         yield from _record(name, number, form, record, "record")
 
 
-def _parquet_rows(stream: IO[bytes], name: str, form: RecordFormat) -> Iterator[Document]:
+def _parquet_rows(
+    stream: IO[bytes], file: TextFile, form: RecordFormat, reading: Reading
+) -> Iterator[Document]:
     parquet = _import_extra("pyarrow.parquet", "Parquet")
     table = parquet.ParquetFile(stream, buffer_size=PIECE_CHARACTERS, pre_buffer=False)
-    for number, row in enumerate(parquet_rows(table, form), 1):
-        yield from _record(name, number, form, row, "row")
+    first, stop = (table.num_row_groups * (reading.part + n) // reading.parts for n in (0, 1))
+    before = sum(table.metadata.row_group(group).num_rows for group in range(first))
+    row_bytes = file.stored_bytes / max(1, table.metadata.num_rows)
+    for number, row in enumerate(parquet_rows(table, form, range(first, stop)), before + 1):
+        reading.stored_bytes += row_bytes
+        yield from _record(file.name, number, form, row, "row")
 
 
 def _record(

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+import uuid
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
+from decodiloco.training.text.hf_source import summary_of
 from streams.errors import AskedWrongly, Failure, Trouble
 
 FILES_MAX = 1_000_000
+PINNED = "pinned"  # the version of a file whose path names a commit
+ON_HUB = re.compile(r"hf://datasets/([\w.-]+/[\w.-]+)(?:@(refs/\w+/\w+|[^/]+))?(/.*)?")
+_VERSION_KEYS = ("blob_id", "ETag", "etag", "generation", "mtime", "LastModified")
+
+
+class SourceAway(Trouble):
+    """A server with training text fails in a way that may pass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +36,7 @@ class TextFile:
     name: str
     stored_bytes: int
     is_table: bool = False  # the byte decoder and runs of earlier releases read CSV as plain text
+    version: str = ""  # of a remote file; it changes with the content
 
 
 def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
@@ -36,11 +48,12 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
     """
     try:
         filesystem, glob = fsspec.core.url_to_fs(pattern)
+        entries: dict[str, Any] = {}
         if like_shell and isinstance(filesystem, LocalFileSystem):
             paths = islice(_expand(Path("/"), Path(glob).parts[1:], set()), FILES_MAX + 1)
             sizes = {str(path): path.stat().st_size for path in paths}
         else:
-            found = filesystem.glob(glob, detail=True).items()
+            found = (entries := filesystem.glob(glob, detail=True)).items()
             sizes = {path: entry["size"] or 0 for path, entry in found if entry["type"] == "file"}
     except Failure:
         raise
@@ -49,7 +62,7 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
     except (ValueError, ImportError) as error:
         raise AskedWrongly(f"training.data {pattern!r}: {error}") from None
     except Exception as error:  # each fsspec backend has its own error classes
-        raise Trouble(f"training.data {pattern!r}: {type(error).__name__}: {error}") from None
+        raise source_error(f"training.data {pattern!r}", error) from None
     if not sizes and pattern.startswith("hf://"):
         raise AskedWrongly(
             f"training.data {pattern!r} matches no file; write hf://datasets/OWNER/NAME, check "
@@ -64,11 +77,46 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
         raise AskedWrongly(
             f"training.data {pattern!r} matches more than {FILES_MAX:,} files; narrow the glob"
         )
-    fixed = _fixed_part(glob)
+    fixed, is_remote = fixed_part(glob), not isinstance(filesystem, LocalFileSystem)
     return [
-        TextFile(filesystem, path, path.removeprefix(fixed).lstrip("/"), sizes[path])
+        TextFile(
+            filesystem,
+            path,
+            path.removeprefix(fixed).lstrip("/"),
+            sizes[path],
+            version=_version(path, entries[path]) if is_remote else "",
+        )
         for path in sorted(sizes)
     ]
+
+
+def split_choice(data: str) -> tuple[str, str]:
+    """`training.data` without its `#SUBSET/SPLIT`, and that. Names of files may have a `#`."""
+    root, _, choice = data.rpartition("#")
+    if on_hub := ON_HUB.fullmatch(root):
+        return (root, choice) if on_hub[3] in (None, "/") else (data, "")
+    local = LocalFileSystem()
+    is_choice = root and local.isfile(f"{root}/README.md") and not local.glob(data)
+    return (root, choice) if is_choice else (data, "")
+
+
+def source_error(where: str, error: Exception) -> Failure:
+    """Tells a server's refusal, which needs the user, from an outage."""
+    causes = (error, error.__cause__)
+    statuses = {getattr(getattr(each, "response", None), "status_code", 0) for each in causes}
+    if statuses & {401, 403, 404} or isinstance(error, FileNotFoundError | PermissionError):
+        login = "; a private or gated data set needs `hf auth login`" * ("datasets/" in where)
+        return AskedWrongly(f"{where}: {summary_of(error)}; check its name and your rights{login}")
+    if "OfflineMode" in type(error).__name__ + str(error):
+        return AskedWrongly(f"{where} is on the hub; unset HF_HUB_OFFLINE, or name a folder")
+    return SourceAway(f"{where}: {summary_of(error)}; check the network and the server")
+
+
+def _version(path: str, entry: Mapping[str, Any]) -> str:
+    """A file of which the server tells none is never taken for one that was seen before."""
+    if "blob_id" in entry and re.search("@[0-9a-f]{40}/", path):
+        return PINNED
+    return next((str(entry[key]) for key in _VERSION_KEYS if entry.get(key)), uuid.uuid4().hex)
 
 
 def _expand(path: Path, parts: tuple[str, ...], seen: set[tuple[Path, int]]) -> Iterator[Path]:
@@ -110,7 +158,7 @@ def _has_wildcard(part: str) -> bool:
     return any(wildcard in part for wildcard in "*?[")
 
 
-def _fixed_part(pattern: str) -> str:
+def fixed_part(pattern: str) -> str:
     """The folders of a glob before its first wildcard: they differ from machine to machine."""
     parts = pattern.split("/")
     for index, part in enumerate(parts):

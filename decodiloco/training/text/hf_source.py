@@ -123,6 +123,8 @@ def check_installed() -> None:
 def import_hf(package: str) -> Any:
     """Imports a package on first use: transformers takes seconds."""
     check_installed()
+    if find_spec(name := package.partition(".")[0]) is None:
+        raise AskedWrongly(f'the package {name} is missing; pip install "decodiloco[hf]"')
     return import_module(package)
 
 

@@ -23,7 +23,7 @@ from decodiloco.training.evaluation import keeps_records_apart
 from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.text.audit import FieldAudit
 from decodiloco.training.text.chats import TEMPLATE_ADVICE, ChatEncoder, ChatFormat
-from decodiloco.training.text.data_set import DataSet, at_revision, hub_revision, select_files
+from decodiloco.training.text.data_set import DataSet
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import (
     END_TOKEN_FILE,
@@ -42,7 +42,7 @@ from decodiloco.training.text.hf_source import (
     training_tokenizer,
 )
 from decodiloco.training.text.losses import loss_lines, unused_warning
-from decodiloco.training.text.plan import PLAN_FILE, StoredPlan, TextPlan, find_text, plan_text
+from decodiloco.training.text.plan import PLAN_FILE, StoredPlan, TextPlan, plan_text
 from decodiloco.training.text.records import ANY_FIELD
 from decodiloco.training.text.shards import window_order
 from decodiloco.training.text.stops import GENERATION_CONFIG, with_stops
@@ -79,7 +79,7 @@ class ChosenText:
 
 
 def prepare_text(
-    config: Config, found: Mapping[str, TextFile], model: Any, source: Any
+    config: Config, found: DataSet, model: Any, source: Any
 ) -> tuple[RunConfig, dict[str, bytes]]:
     """The settings with the defaults that fit model and text, and the files of the text.
 
@@ -89,6 +89,8 @@ def prepare_text(
     rows, tokenizer = len(model.get_input_embeddings().weight), source.tokenizer
     text = choose_text(config, found, tokenizer, model.config, rows, parameters)
     log.info("chose defaults for this model", parameters=parameters, **text.defaults)
+    if found.choice:
+        log.info("chose the subset and split", choice=found.choice)
     if left_out := [f"{name} ({reason})" for name, reason in text.files.left_out.items()]:
         log.warning("files are left out", files=len(left_out), first=left_out[:NAMES_LOGGED])
     if held := [*text.files.validation]:
@@ -128,17 +130,14 @@ def stop_warning(text: ChosenText, files: Mapping[str, bytes]) -> str | None:
 
 def choose_text(
     config: Config,
-    found: Mapping[str, TextFile],
+    files: DataSet,
     tokenizer: Any,
     model_config: Any,
     rows: int,
     parameters: int,
 ) -> ChosenText:
-    """Selects the files, and sees whether they have chats. `rows` are those of the embedding."""
+    """Plans the files, and sees whether they have chats. `rows` are those of the embedding."""
     training = config.run.training
-    if revision := hub_revision(training.data):
-        found = find_text(at_revision(training.data, revision))
-    files = select_files(training.data, found)
     field = training.text_field if "text_field" in training.model_fields_set else ANY_FIELD
     if field and training.columns.user:
         raise AskedWrongly("set training.text_field or training.columns.user, not both")
@@ -169,8 +168,8 @@ def choose_text(
         files=[*plan.files],
         field=field,
         held_out_share=0 if files.validation else share,
-        other_files=len(found) - len(files.train),
-        revision=revision,
+        other_files=files.files_found - len(files.train),
+        revision=files.revision,
         chat=chat,
         columns=training.columns,
     )

@@ -15,12 +15,12 @@ from decodiloco.training.hf_model import CONFIG_FILE, parse_model_config
 from decodiloco.training.hf_opening import find_source
 from decodiloco.training.text.audit import FieldAudit
 from decodiloco.training.text.corpus import STDLIB, read_corpus
+from decodiloco.training.text.data_set import find_data_set
 from decodiloco.training.text.documents import read_documents
 from decodiloco.training.text.encoding import UNTRAINED, TextEncoder
 from decodiloco.training.text.files import find_files
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.losses import LOSSES
-from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.sample import (
     COUNTED_BLOCKS,
     ChosenText,
@@ -34,6 +34,7 @@ from decodiloco.training.text.shards import window_order
 from streams.errors import AskedWrongly
 
 BYTE_FILES_CHECKED, BYTE_RECORDS_CHECKED = 100, 1000  # for unused fields; records of each file
+MEASURED_BYTES_MIN = 2**20  # of a shard; the reader of a compressed file is up to 64 KiB ahead
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +59,14 @@ class Survey:
     end_tokens: int | None = None
     stop_tokens: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    subset: str = ""  # and split, as `DataSet.choice`
 
 
 def survey_data(config: Config, read_all: bool = False) -> Survey:
     """Reads the data as an opening would. Raises AskedWrongly for what it cannot train on."""
     if not config.run.model.source:
         return _survey_bytes(config)
-    found = find_text(config.run.training.data)
+    found = find_data_set(config.run.training.data)
     source = find_source(config.run, with_weights=False)
     model = parse_model_config(source.files[CONFIG_FILE])
     rows = getattr(model.get_text_config(), "vocab_size", None) or len(source.tokenizer)
@@ -97,6 +99,7 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
         end_tokens=text.run.end.tokens,
         stop_tokens=[encoder.decode(np.array([each])) for each in encoder.stops()],
         warnings=[*filter(None, [stop_warning(text, source.files)])],
+        subset=found.choice,
     )
 
 
@@ -105,7 +108,7 @@ def _count(
 ) -> float | None:
     """Counts some blocks. Unless these are all, returns the factor that gives the total.
 
-    A shard is read to its end, since only that shows how much text its stored bytes are.
+    A small shard is read to its end, since only that shows how much text its stored bytes are.
     """
     plan, console = text.plan(), Console(stderr=True)
     shards = window_order(1, 0, plan.shards).tolist()
@@ -114,12 +117,18 @@ def _count(
     for shard in track(
         shards, "counting", console=console, transient=True, disable=not console.is_terminal
     ):
-        for block in plan.blocks(shard, text.files.train):
+        measured = 0.0
+        for block, block_bytes in plan.measured_blocks(shard, text.files.train):
             if read_all or len(characters) < COUNTED_BLOCKS:
                 encoder.encode_block(block, text.stored.held_out_share, held_out=False)
                 audit.add(block)
             characters.append(sum(len(document.text) for document in block))
-        stored_bytes, unread = stored_bytes + plan.stored_bytes(shard), unread - 1
+            measured += block_bytes
+            if not read_all and len(characters) > COUNTED_BLOCKS and measured > MEASURED_BYTES_MIN:
+                break
+        else:
+            unread -= 1
+        stored_bytes += measured if measured > MEASURED_BYTES_MIN else plan.stored_bytes(shard)
         if not read_all and len(characters) >= COUNTED_BLOCKS:
             break
     if read_all or (not unread and len(characters) <= COUNTED_BLOCKS):

@@ -78,8 +78,8 @@ def _find_header(head: list[str], form: RecordFormat) -> tuple[int, str, list[st
     raise form.no_field("its header has no column", [first.strip()])
 
 
-def parquet_rows(table: Any, form: RecordFormat) -> Iterator[Record]:
-    """The rows of a `ParquetFile`. Columns that nothing reads are not decoded."""
+def parquet_rows(table: Any, form: RecordFormat, groups: range) -> Iterator[Record]:
+    """The rows in some row groups of a `ParquetFile`. Columns that nothing reads are skipped."""
     schema, field = table.schema_arrow, form.field
     if (field or "text") not in schema.names and not form.has_chat(schema.names):
         raise form.no_field("it has no column", schema.names)
@@ -90,7 +90,7 @@ def parquet_rows(table: Any, form: RecordFormat) -> Iterator[Record]:
     wanted = form.keys if has_more and not is_text else {field or "text"}
     kinds = {each.name: each.type for each in schema if each.name in wanted}
     unread = dict.fromkeys(schema.names, UNREAD)
-    for batch in table.iter_batches(PARQUET_BATCH_ROWS, columns=[*kinds], use_threads=False):
+    for batch in table.iter_batches(PARQUET_BATCH_ROWS, [*groups], [*kinds], use_threads=False):
         for row in batch.to_pylist():
             if form.columns is None:
                 yield row

@@ -5,11 +5,8 @@ import json
 import os
 import subprocess
 import sys
-import threading
 import tomllib
-from contextlib import closing, contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import unquote, urlsplit
+from contextlib import closing
 
 import pytest
 
@@ -30,6 +27,7 @@ from decodiloco.store.run.model_files import store_model_files
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.survey import survey_data
 from streams.errors import AskedWrongly
+from tests.support.hub import hub_with
 from tests.support.invoke import invoke
 from tests.support.tiny_chats import chat_run, numbered_chats, turns, write_records
 from tests.support.tiny_hf import (
@@ -42,7 +40,6 @@ from tests.support.tiny_hf import (
 )
 
 PLAIN = "{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}"
-COMMIT = "c" * 40
 
 
 def run_data(folder, data, *options, **environment):
@@ -87,61 +84,13 @@ def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
     ]
 
 
-class Hub(BaseHTTPRequestHandler):
-    """The data set or model o/n. It serves the content of files only at `COMMIT`."""
-
-    def do_GET(self):
-        path, files = unquote(urlsplit(self.path).path), self.server.files
-        entries = [{"type": "file", "path": n, "size": len(files[n]), "oid": "0"} for n in files]
-        if "/o/n" not in path:
-            return self.answer(404, b"{}", {"X-Error-Code": "RepoNotFound"})
-        if f"/resolve/{COMMIT}/" in path:
-            first, last = self.headers.get("Range", "bytes=0-")[6:].split("-")
-            payload = files[path.rpartition("/")[2]]
-            return self.answer(206, payload[int(first) : int(last or len(payload)) + 1])
-        siblings = [{"rfilename": name} for name in files]
-        body = entries if "/tree/" in path else {"id": "o/n", "sha": COMMIT, "siblings": siblings}
-        return self.answer(200, json.dumps(body).encode())
-
-    def do_HEAD(self):
-        payload = self.server.files[urlsplit(self.path).path.rpartition("/")[2]]
-        self.answer(
-            200,
-            b"",
-            {"Content-Length": len(payload), "X-Repo-Commit": COMMIT, "ETag": len(payload)},
-        )
-
-    def answer(self, status, body, headers=()):
-        self.send_response(status)
-        for name, value in {"Content-Length": len(body), **dict(headers)}.items():
-            self.send_header(name, value)
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_):
-        pass
-
-
-@contextmanager
-def hub_with(files, home):
-    """Yields the environment for a client."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server:
-        server.files = files
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        hub = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HUB_OFFLINE": "0"}
-        try:
-            yield hub | {"HF_HOME": str(home), "HF_TOKEN": "", "NO_PROXY": "127.0.0.1"}
-        finally:
-            server.shutdown()
-
-
 @pytest.mark.long
 def test_an_adapter_on_the_hub_comes_with_its_weights(tmp_path):
     files = {"adapter_config.json": b"{}", "adapter_model.safetensors": b"weights", "a.bin": b"a"}
     script = "from decodiloco.training.text.hf_source import *; fetch_folder('', 'o/n', True)"
 
-    with hub_with(files, tmp_path) as hub:
-        subprocess.run([sys.executable, "-c", script], env=os.environ | hub, check=True)
+    with hub_with({"o/n": files}, tmp_path) as hub:
+        subprocess.run([sys.executable, "-c", script], env=os.environ | hub.environment, check=True)
 
     assert sorted(each.name for each in tmp_path.glob("**/snapshots/*/*")) == [*files][:2]
 
@@ -150,9 +99,9 @@ def test_an_adapter_on_the_hub_comes_with_its_weights(tmp_path):
 def test_a_data_set_on_the_hub_is_read_at_one_commit(tmp_path):
     lines = "".join(json.dumps(each) + "\n" for each in numbered_chats(3)).encode()
     files = dict.fromkeys((".gitattributes", "README.md", "train.jsonl"), lines)
-    with hub_with(files, tmp_path / "home") as hub:
-        found = run_data(tmp_path, "hf://datasets/o/n@v1", "--json", **hub)
-        missing = run_data(tmp_path, "hf://datasets/o/other", **hub)
+    with hub_with({"o/n": files}, tmp_path / "home") as hub:
+        found = run_data(tmp_path, "hf://datasets/o/n@v1", "--json", **hub.environment)
+        missing = run_data(tmp_path, "hf://datasets/o/other", **hub.environment)
 
     assert found.returncode == 0, found.stderr
     report = json.loads(found.stdout)

@@ -1,0 +1,177 @@
+"""Remote files are read through a bounded cache, and an outage of their server is waited out."""
+
+import gzip
+import random
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+from fsspec import AbstractFileSystem
+from structlog.testing import capture_logs
+
+from decodiloco.training.text import downloads
+from decodiloco.training.text.documents import read_documents
+from decodiloco.training.text.downloads import RemoteFile, wait_out
+from decodiloco.training.text.files import SourceAway, TextFile, split_choice
+from decodiloco.training.text.forms import RecordFormat
+from decodiloco.training.text.plan import plan_text
+from streams.errors import AskedWrongly
+from tests.support.hub import parquet_of
+from tests.support.tiny_hf import json_lines, numbered_texts
+
+PAYLOAD = random.Random(0).randbytes(2**20)
+
+
+class Server(AbstractFileSystem):
+    """Every path has the same content. `error` is raised for ranges past `fails_from`."""
+
+    cachable = False
+
+    def __init__(self, payload):
+        super().__init__()
+        self.payload, self.sent, self.error, self.fails_from = payload, [], None, 0
+
+    def cat_file(self, path, start, stop):
+        if self.error and stop > self.fails_from:
+            raise self.error
+        self.sent.append(stop - start)
+        return self.payload[start:stop]
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    return tmp_path / "decodiloco/text"
+
+
+def remote(payload=PAYLOAD, name="a"):
+    return TextFile(Server(payload), name, name, len(payload), version="1")
+
+
+def read(file, start=0, size=2**20):
+    with RemoteFile(file, block_size=1000) as stream:
+        stream.seek(start)
+        return stream.read(size)
+
+
+def test_readers_of_any_ranges_download_each_byte_once():
+    file, draws = remote(), random.Random(1)
+    ranges = [(draws.randrange(2**20 + 9), draws.randrange(30_000)) for _ in range(200)]
+
+    with ThreadPoolExecutor(4) as pool:
+        found = [*pool.map(lambda each: read(file, *each), ranges)]
+
+    assert found == [PAYLOAD[start : start + size] for start, size in ranges]
+    assert read(file) == PAYLOAD and sum(file.filesystem.sent) == len(PAYLOAD)
+
+
+def test_another_version_of_a_file_is_downloaded_again():
+    read(remote())
+
+    assert read(replace(remote(PAYLOAD[::-1]), version="2")) == PAYLOAD[::-1]
+
+
+def test_a_full_cache_drops_what_was_used_least_recently(cache, monkeypatch):
+    monkeypatch.setattr(downloads, "CACHE_BYTES_MAX", 3.5 * len(PAYLOAD))
+    files = [remote(name=name) for name in "abcd"]
+
+    for index in (0, 1, 2, 0, 3, 0, 1):
+        for path in cache.glob("*/*"):  # the clock of a file system is coarse
+            downloads.os.utime(path, (0, path.stat().st_mtime - 1))
+        assert read(files[index]) == PAYLOAD
+        assert len([*cache.glob("*/*")]) == len([*cache.iterdir()]) <= 3
+
+    assert [len(each.filesystem.sent) for each in files] == [1, 2, 1, 1]
+
+
+def test_a_damaged_range_is_downloaded_again(cache):
+    read(file := remote())
+    (path,) = cache.glob("*/*")
+    path.write_bytes(bytes(path.stat().st_size))
+
+    assert read(file) == read(file) == PAYLOAD and len(file.filesystem.sent) == 2
+
+
+def test_a_cache_that_cannot_be_written_is_reported_once(cache):
+    cache.parent.touch()
+
+    with capture_logs() as logs:
+        assert read(remote()) == read(remote()) == PAYLOAD
+
+    assert ["XDG_CACHE_HOME" in each["event"] for each in logs] == [True]
+
+
+def packed(form):
+    import pyarrow
+
+    texts = numbered_texts(400, padding=2000)
+    if form == "parquet":
+        return parquet_of([texts], 1e6)
+    if form == "gz":
+        return gzip.compress(json_lines(texts), 0)
+    return pyarrow.compress(PAYLOAD.hex().encode(), "zstd", asbytes=True)
+
+
+@pytest.mark.parametrize("form", ["parquet", "gz", "zst"])
+@pytest.mark.parametrize(
+    ("error", "raised"),
+    [(OSError("reset"), SourceAway), (EOFError(), SourceAway), (PermissionError(), AskedWrongly)],
+)
+def test_an_outage_is_not_taken_for_a_damaged_file(form, error, raised):
+    file = remote(packed(form), f"a.{form}")
+    file.filesystem.error, file.filesystem.fails_from = error, 300_000
+
+    with pytest.raises(raised, match=f"^training text a.{form}: {type(error).__name__}"):
+        [*read_documents([file])]
+
+
+def test_an_outage_is_waited_out_within_a_limit(monkeypatch):
+    monkeypatch.setattr(downloads, "SOURCE_RETRY_SECONDS", 0.001)
+    failures = [SourceAway("away")] * 3
+
+    def attempt():
+        if failures:
+            raise failures.pop()
+        return "text"
+
+    with pytest.raises(SourceAway, match=r"away \(tried for 0 s\)"):
+        wait_out(attempt, 0)
+    with capture_logs() as logs:
+        assert wait_out(attempt, 600) == "text"
+    assert [each["log_level"] for each in logs] == ["warning", "warning", "info"]
+
+
+def test_planning_reads_a_sample_of_many_files():
+    server = Server(json_lines(numbered_texts(9000)))
+    names = [f"{number}.jsonl" for number in range(5000)]
+    found = {name: TextFile(server, name, name, len(server.payload), version="1") for name in names}
+
+    plan = plan_text(found, RecordFormat(), 2)
+
+    assert {each.access for each in plan.files} == {"spans"} and len(server.sent) == 16
+
+
+@pytest.mark.parametrize(("groups", "access"), [(40, "groups"), (31, "stream")])
+def test_the_shards_of_a_parquet_file_have_each_row_once(groups, access):
+    texts = numbered_texts(groups * 7, padding=600)
+    parts = [texts[at : at + 7] for at in range(0, len(texts), 7)]
+    found = {"a.parquet": remote(parquet_of(parts, len(texts) * 621), "a.parquet")}
+
+    plan = plan_text(found, RecordFormat(), 2)
+
+    blocks = (block for shard in range(plan.shards) for block in plan.blocks(shard, found))
+    assert [(each.record, each.text) for block in blocks for each in block] == [
+        *enumerate(texts, 1)
+    ]
+    assert plan.files[0].access == access
+
+
+def test_only_a_whole_data_set_takes_a_subset(tmp_path):
+    for name in ("C/README.md", "C#/a.txt"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).touch()
+    plain = "hf://datasets/o/n/a#1.txt", f"{tmp_path}/C#", f"{tmp_path}/C#/*.txt", "a#b", "#"
+
+    assert split_choice("hf://datasets/o/n@v1#en/test") == ("hf://datasets/o/n@v1", "en/test")
+    assert split_choice(f"{tmp_path}/C#en") == (f"{tmp_path}/C", "en")
+    assert [*map(split_choice, plain)] == [(each, "") for each in plain]
