@@ -296,7 +296,7 @@ def _parquet_rows(
 ) -> Iterator[Document]:
     parquet = _import_extra("pyarrow.parquet", "Parquet")
     table = parquet.ParquetFile(stream, buffer_size=PIECE_CHARACTERS, pre_buffer=False)
-    first, stop = (table.num_row_groups * (reading.part + n) // reading.parts for n in (0, 1))
+    first, stop = (-(-table.num_row_groups * (reading.part + n) // reading.parts) for n in (0, 1))
     before = sum(table.metadata.row_group(group).num_rows for group in range(first))
     row_bytes = file.stored_bytes / max(1, table.metadata.num_rows)
     for number, row in enumerate(parquet_rows(table, form, range(first, stop)), before + 1):

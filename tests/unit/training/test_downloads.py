@@ -14,7 +14,7 @@ from decodiloco.training.text.documents import read_documents
 from decodiloco.training.text.downloads import RemoteFile, wait_out
 from decodiloco.training.text.files import SourceAway, TextFile, split_choice
 from decodiloco.training.text.forms import RecordFormat
-from decodiloco.training.text.plan import plan_text
+from decodiloco.training.text.plan import PlannedFile, TextPlan, plan_text
 from streams.errors import AskedWrongly
 from tests.support.hub import parquet_of
 from tests.support.tiny_hf import json_lines, numbered_texts
@@ -164,6 +164,16 @@ def test_the_shards_of_a_parquet_file_have_each_row_once(groups, access):
         *enumerate(texts, 1)
     ]
     assert plan.files[0].access == access
+
+
+def test_a_file_with_fewer_row_groups_than_were_estimated_has_empty_shards():
+    found = {"a": remote(parquet_of([["one"], ["two"]], 14), "a")}
+    planned = PlannedFile(name="a", stored_bytes=found["a"].stored_bytes, access="groups", parts=4)
+
+    plan = TextPlan([planned], RecordFormat())
+
+    texts = [[block[0].text for block in plan.blocks(shard, found)] for shard in range(4)]
+    assert texts == [["one"], [], ["two"], []]
 
 
 def test_only_a_whole_data_set_takes_a_subset(tmp_path):
