@@ -161,7 +161,7 @@ S3_CLOCK_SKEW_SECONDS = Timeout(
     300.0, "nothing: the offset from the store's clock", "a denial is blamed on the clocks"
 )
 UPLOAD_IDLE_SECONDS_MAX = Timeout(
-    900.0, "the next part of an unfinished upload; checked this often", "the leader aborts it"
+    900.0, "the next part of an unfinished upload", "the leader or the gateway aborts it"
 )
 UPLOADS_ABORT_SECONDS_MAX = Timeout(
     5.0, "unfinished uploads to be aborted", "the process continues without waiting"
@@ -265,9 +265,11 @@ RELOAD_SECONDS_MAX = Timeout(15.0, "a NATS server to accept or refuse a key", "t
 GATEWAY_IDLE_SECONDS = Timeout(60.0, "the next request on a gateway's connection", "it is closed")
 GATEWAY_NAME_SECONDS = Timeout(5.0, "a gateway to name its run", "the invitation's run is used")
 GATEWAY_STOP_SECONDS = Timeout(1.0, "the requests of a gateway that stops", "they are cancelled")
-GATEWAY_UPLOAD_IDLE_SECONDS = Timeout(
-    6 * 3600.0, "the next part of an upload to a gateway", "the next upload deletes it"
+GATEWAY_PROOF_SECONDS = Timeout(10.0, "a new connection to prove an invitation", "it is closed")
+GATEWAY_ACCEPT_PAUSE_SECONDS = Timeout(
+    0.1, "a gateway without free descriptors", "it accepts again"
 )
+GATEWAY_SWEEP_SECONDS = Timeout(1.0, "an upload to expire or be revoked", "another look")
 TOKENS_POLL_SECONDS = Timeout(1.0, "the run's host to store a block of text", "another look")
 SOURCE_RETRY_SECONDS = Timeout(5.0, "a server with training text to recover", "another attempt")
 DOWNLOAD_LOCK_SECONDS = Timeout(

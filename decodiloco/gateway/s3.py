@@ -6,25 +6,28 @@ A blob is durable before its PUT is answered, and is never overwritten.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import re
 import secrets
-import tempfile
 import time
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from functools import partial
-from typing import IO
+from pathlib import Path
 from xml.sax.saxutils import escape
 
 from aiohttp import web
 
-from decodiloco.config.times import GATEWAY_UPLOAD_IDLE_SECONDS
+from decodiloco.config.times import UPLOAD_IDLE_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.store.backends.local import LocalStore
-from decodiloco.store.blobs import LazyParts, is_key
+from decodiloco.gateway.quota import NoRoom, Quotas
+from decodiloco.process.logs import get_logger
+from decodiloco.store.backends.local import FULL_ERRNOS, LocalStore
+from decodiloco.store.blobs import is_key
 from decodiloco.store.keys import prefixes_of
-from decodiloco.store.run.policies import policy_of
+from decodiloco.store.run.policies import policy_of, writable_prefixes
 from streams.access.permissions import Identity
 from streams.errors import BadName, Failure
 
@@ -32,21 +35,29 @@ BUCKET = "decodiloco"
 BODY_BYTES_MAX = 64 * 1024 * 1024  # of a request or an answer; `S3Store` stays within half of it
 UPLOADS_MAX = 32  # unfinished ones of a guest; the oldest gives way
 PAGE_KEYS_MAX = 1000
+PARTS_MAX = 10_000
 
 _ACTIONS = {"GET": "Get", "HEAD": "Get", "PUT": "Put", "POST": "Put", "DELETE": "Delete"}
 _PART_NUMBER = re.compile(rb"<PartNumber>([0-9]{1,5})</PartNumber>")
 
 
-@dataclass(slots=True)
+@dataclass(eq=False, slots=True)
 class _Upload:
-    """A multipart upload, in a file without a name: nothing is left of it after a crash."""
+    """A multipart upload. Its parts go to their places in the file that becomes the blob.
+
+    All parts but the last have one size. The first part or any two tell it; until then a part is
+    `unwritten`. After a `failure` the file is gone, and each later request gets that error.
+    """
 
     guest: Identity
     key: str
-    file: IO[bytes]
-    used_seconds: float = field(default_factory=time.monotonic)
-    size_bytes: int = 0
-    parts: dict[int, tuple[int, int]] = field(default_factory=dict)  # length and offset
+    file: Path
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    used_seconds: float = field(default_factory=time.time)
+    end_bytes: int = 0
+    places: dict[int, tuple[int, int]] = field(default_factory=dict)  # offset and length
+    unwritten: dict[int, bytes] = field(default_factory=dict)
+    failure: Exception | None = None
 
 
 class S3Service:
@@ -54,7 +65,22 @@ class S3Service:
 
     def __init__(self, store: LocalStore) -> None:
         self._store = store
+        self._quotas = Quotas(store)
         self._uploads: dict[str, _Upload] = {}
+
+    def delete_leftovers(self, guests: Iterable[Identity]) -> None:
+        """Deletes the unfinished uploads that an earlier gateway has left."""
+        for prefix in (prefix for guest in guests for prefix in writable_prefixes(guest)):
+            with suppress(Failure):
+                self._store.abort_uploads(prefix, 0.0)
+
+    async def sweep(self, valid: Collection[Identity]) -> None:
+        """Ends the uploads that are idle, or whose guest is not among these."""
+        oldest_seconds = time.time() - UPLOAD_IDLE_SECONDS_MAX
+        await self._end_uploads(lambda x: x.used_seconds < oldest_seconds or x.guest not in valid)
+        for each in list(self._uploads.values()):
+            with suppress(OSError):  # the leader aborts by this time, and a part may take long
+                await asyncio.to_thread(os.utime, each.file, (each.used_seconds,) * 2)
 
     async def handle(self, request: web.Request, guest: Identity) -> web.Response:
         """Answers the request of an authenticated guest."""
@@ -65,7 +91,7 @@ class S3Service:
             if not key and request.method == "GET" and "list-type" in request.query:
                 return await self._list(request, guest)
             if not key and request.method == "GET" and "uploads" in request.query:
-                return _xml("ListMultipartUploadsResult")  # none needs a guest to abort it
+                return self._list_uploads(guest, request.query.get("prefix", ""))
             is_multipart = "uploads" in request.query or "uploadId" in request.query
             action = "Put" if is_multipart else _ACTIONS.get(request.method)
             if not is_key(key) or not _allows(guest, f"s3:{action}Object", key):
@@ -74,23 +100,27 @@ class S3Service:
                 return s3_error(501, "NotImplemented", "send the bytes as they are")
             if is_multipart:
                 return await self._multipart(request, guest, key)
-            return await self._single(request, key)
+            return await self._single(request, guest, key)
         except BlobMissing:
             return s3_error(404, "NoSuchKey", "there is no such blob")
         except (BadName, BlobCorrupt, ValueError, KeyError) as error:
             return s3_error(400, "InvalidRequest", str(error))
         except ConnectionError:
             raise
+        except NoRoom as error:
+            return s3_error(507, "NoRoom", str(error))
         except (Failure, OSError) as error:
-            return s3_error(507 if "space" in str(error) else 503, "HostDisk", str(error))
+            return _disk_error(error, guest)
 
-    async def _single(self, request: web.Request, key: str) -> web.Response:
+    async def _single(self, request: web.Request, guest: Identity, key: str) -> web.Response:
         store = self._store
         if request.method == "DELETE":
             await asyncio.to_thread(store.delete, key)
             return web.Response(status=204)
         if request.method == "PUT" and not request.query:
-            return await self._create(key, [await request.read()])
+            body = await request.read()
+            async with self._quotas.room_for(guest, key, len(body)):
+                return await self._create(key, lambda: store.put(key, [body]), web.Response())
         if request.method not in ("GET", "HEAD"):
             return s3_error(501, "NotImplemented", "blobs have no attributes")
         size = await asyncio.to_thread(store.size, key)
@@ -109,51 +139,85 @@ class S3Service:
         where = {"Content-Range": f"bytes {start}-{stop - 1}/{size}"}
         return web.Response(status=206, body=body, headers=where)
 
-    async def _create(self, key: str, parts: list[bytes] | LazyParts) -> web.Response:
+    async def _create(
+        self, key: str, write: Callable[[], None], done: web.Response
+    ) -> web.Response:
         try:
-            await asyncio.to_thread(self._store.put, key, parts)
+            await asyncio.to_thread(write)
         except BlobCorrupt:
-            return s3_error(412, "PreconditionFailed", "a blob of another size has this key")
-        is_whole = isinstance(parts, list)
-        return web.Response() if is_whole else _xml("CompleteMultipartUploadResult", Key=key)
+            done = s3_error(412, "PreconditionFailed", "a blob of another size has this key")
+        await self._end_uploads(lambda each: each.key == key)
+        return done
 
     async def _multipart(self, request: web.Request, guest: Identity, key: str) -> web.Response:
         if request.method == "POST" and "uploads" in request.query:
-            return _xml("InitiateMultipartUploadResult", UploadId=self._begin_upload(guest, key))
+            async with self._quotas.room_for(guest, key, 0):
+                new = _Upload(guest, key, await asyncio.to_thread(self._store.stage, key))
+            self._uploads[id_ := secrets.token_hex(16)] = new
+            oldest = [each for each in self._uploads.values() if each.guest == guest][:-UPLOADS_MAX]
+            await self._end_uploads(lambda each: each in oldest)
+            return _xml("InitiateMultipartUploadResult", UploadId=id_)
+        ended = s3_error(404, "NoSuchUpload", "the upload has ended")
         upload = self._uploads.get(id_ := request.query["uploadId"])
         if upload is None or (upload.guest, upload.key) != (guest, key):
-            return s3_error(404, "NoSuchUpload", "the upload has ended")
-        body = await request.read()
-        upload.used_seconds = time.monotonic()
-        if request.method == "PUT":
-            number, offset = int(request.query["partNumber"]), upload.size_bytes
-            upload.size_bytes += len(body)
-            if await asyncio.to_thread(os.pwrite, upload.file.fileno(), body, offset) < len(body):
-                raise OSError("no space is left for the upload")
-            upload.parts[number] = len(body), offset
-            return web.Response(headers={"ETag": f'"{offset}"'})
-        response = web.Response(status=204)
-        if request.method == "POST":
-            places = [upload.parts[int(each)] for each in dict.fromkeys(_PART_NUMBER.findall(body))]
-            read = partial(os.pread, upload.file.fileno())
-            response = await self._create(
-                key, LazyParts([(place[0], partial(read, *place)) for place in places])
-            )
-        self._uploads.pop(id_, None)
-        return response
+            return ended
+        body = await _receive(request, upload)
+        async with upload.lock:  # a request that is repeated waits for the first
+            if id_ not in self._uploads:
+                return ended
+            if request.method == "DELETE":
+                await self._end_uploads(lambda each: each is upload)
+                return web.Response(status=204)
+            if upload.failure is not None:
+                raise upload.failure.with_traceback(None)
+            try:
+                if request.method == "POST":
+                    return await self._complete(upload, body)
+                return await self._add_part(upload, int(request.query["partNumber"]), body)
+            except (Failure, OSError) as error:  # a sync that has failed must not be repeated
+                upload.failure, upload.unwritten = error, {}
+                await asyncio.to_thread(_delete, upload.file)
+                raise
 
-    def _begin_upload(self, guest: Identity, key: str) -> str:
-        """A file closes with its last reference, so not under a request that still uses it."""
-        own = [id_ for id_, each in self._uploads.items() if each.guest == guest]
-        oldest_seconds = time.monotonic() - GATEWAY_UPLOAD_IDLE_SECONDS
-        for id_, each in list(self._uploads.items()):
-            if each.used_seconds < oldest_seconds or id_ in own[: 1 - UPLOADS_MAX]:
-                del self._uploads[id_]
-        id_ = secrets.token_hex(16)
-        # It outlives this request, so no `with` can hold it.
-        file = tempfile.TemporaryFile(dir=self._store.folder, buffering=0)  # noqa: SIM115
-        self._uploads[id_] = _Upload(guest, key, file)
-        return id_
+    async def _add_part(self, upload: _Upload, number: int, body: bytes) -> web.Response:
+        if not 0 < number <= PARTS_MAX:
+            raise ValueError(f"parts have the numbers 1 to {PARTS_MAX}")
+        upload.unwritten[number] = body
+        sizes = {number: size for number, (_, size) in upload.places.items()}
+        sizes |= {number: len(part) for number, part in upload.unwritten.items()}
+        while upload.unwritten and (1 in sizes or len(sizes) > 1):
+            number, body = upload.unwritten.popitem()
+            offset = (number - 1) * sizes[min(sizes)]
+            added_bytes = max(0, offset + len(body) - upload.end_bytes)
+            async with self._quotas.room_for(upload.guest, upload.key, added_bytes):
+                await asyncio.to_thread(_write_synced, upload.file, offset, body)
+            upload.end_bytes += added_bytes
+            upload.places[number] = offset, len(body)
+        return web.Response(headers={"ETag": '"part"'})
+
+    async def _complete(self, upload: _Upload, body: bytes) -> web.Response:
+        """Takes no longer for a large blob: its parts are in place, and synced."""
+        end_bytes, key = 0, upload.key
+        for offset, size in (upload.places[int(each)] for each in _PART_NUMBER.findall(body)):
+            end_bytes = offset + size if offset == end_bytes else -1
+        if end_bytes != upload.end_bytes or upload.unwritten:
+            raise ValueError("name all parts, in order; all but the last must have one size")
+        done = _xml("CompleteMultipartUploadResult", Key=key)
+        return await self._create(key, lambda: self._store.commit(key, upload.file), done)
+
+    async def _end_uploads(self, is_over: Callable[[_Upload], bool]) -> None:
+        ended = [self._uploads.pop(id_) for id_, x in list(self._uploads.items()) if is_over(x)]
+        for upload in ended:
+            await asyncio.to_thread(_delete, upload.file)
+
+    def _list_uploads(self, guest: Identity, prefix: str) -> web.Response:
+        """So that a learner can abort those of its earlier incarnations."""
+        listed = "".join(
+            f"<Upload><Key>{each.key}</Key><UploadId>{id_}</UploadId></Upload>"
+            for id_, each in self._uploads.items()
+            if each.guest == guest and each.key.startswith(prefix)
+        )
+        return _xml("ListMultipartUploadsResult", listed)
 
     async def _list(self, request: web.Request, guest: Identity) -> web.Response:
         query = request.query
@@ -176,6 +240,43 @@ def s3_error(status: int, code: str, message: str) -> web.Response:
     response = _xml("Error", Code=code, Message=message)
     response.set_status(status)
     return response
+
+
+def _disk_error(error: Exception, guest: Identity) -> web.Response:
+    """The guest is told the cause, and no path of this machine."""
+    cause = error if isinstance(error, OSError) else error.__cause__
+    get_logger("gateway").warning("the disk fails", guest=guest.id, reason=str(error))
+    number = getattr(cause, "errno", None) or errno.EIO
+    status, state = (507, "is full") if number in FULL_ERRNOS else (503, "fails")
+    return s3_error(status, "HostDisk", f"the host's disk {state}: {os.strerror(number)}")
+
+
+async def _receive(request: web.Request, upload: _Upload) -> bytes:
+    """The body. While its bytes come, however slowly, the upload is not idle."""
+    body = bytearray()
+    async for chunk in request.content.iter_any():
+        body += chunk
+        upload.used_seconds = time.time()
+        if len(body) > BODY_BYTES_MAX:
+            raise ValueError(f"send at most {BODY_BYTES_MAX} bytes at a time")
+    return bytes(body)
+
+
+def _write_synced(path: Path, offset: int, body: bytes) -> None:
+    """Raises BlobMissing if the upload was aborted meanwhile."""
+    try:
+        with path.open("r+b") as file:
+            file.seek(offset)
+            file.write(body)
+            file.flush()
+            os.fsync(file.fileno())
+    except FileNotFoundError:
+        raise BlobMissing(path.name) from None
+
+
+def _delete(path: Path) -> None:
+    with suppress(OSError):  # what stays is left to the leader
+        path.unlink()
 
 
 def _allows(guest: Identity, action: str, key: str) -> bool:

@@ -13,13 +13,19 @@ import os
 import re
 import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from urllib.parse import urlsplit
 
 from aiohttp import WSMsgType, web
 
-from decodiloco.config.times import GATEWAY_IDLE_SECONDS, GATEWAY_STOP_SECONDS
+from decodiloco.config.times import (
+    GATEWAY_IDLE_SECONDS,
+    GATEWAY_STOP_SECONDS,
+    GATEWAY_SWEEP_SECONDS,
+)
 from decodiloco.gateway.access import AccessFolder
+from decodiloco.gateway.listener import Listener
 from decodiloco.gateway.s3 import BODY_BYTES_MAX, S3Service, s3_error
 from decodiloco.process.logs import get_logger
 from streams.access.current_run import RUN_PATH
@@ -27,6 +33,7 @@ from streams.access.key_file import Key, gateway_secret
 from streams.errors import Failure
 
 CHUNK_BYTES = 256 * 1024
+DISK_THREADS = 32  # writes that wait for a slow disk must not hold up reads
 
 _BEARER = re.compile(r"Bearer (?P<key>\w+):(?P<proof>\w+)", re.ASCII)
 _SIGNED = re.compile(
@@ -38,6 +45,8 @@ _SIGNED = re.compile(
 
 class Gateway:
     """`store` is None if the run's store is a bucket, which guests reach directly."""
+
+    _listener: Listener
 
     def __init__(self, access: AccessFolder, nats_url: str, store: S3Service | None) -> None:
         self._access = access
@@ -65,12 +74,27 @@ class Gateway:
             shutdown_timeout=GATEWAY_STOP_SECONDS,
         )
         await runner.setup()
+        assert runner.server is not None
+        self._listener = Listener(runner.server, tls)
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(DISK_THREADS))
         try:
-            await web.SockSite(runner, listening, ssl_context=tls).start()
-            self._log.info("listening", port=listening.getsockname()[1])
-            await asyncio.Event().wait()
+            async with asyncio.TaskGroup() as group:
+                if self._store is not None:
+                    self._read_keys()
+                    self._store.delete_leftovers(key.identity for key, _ in self._keys.values())
+                    group.create_task(self._sweep(self._store))
+                self._log.info("listening", port=listening.getsockname()[1])
+                await self._listener.serve(listening)
         finally:
+            listening.close()
             await runner.cleanup()
+
+    async def _sweep(self, store: S3Service) -> None:
+        while True:
+            await asyncio.sleep(GATEWAY_SWEEP_SECONDS)
+            with suppress(OSError):  # the folder was moved; each request says so
+                self._read_keys()
+            await store.sweep([key.identity for key, is_valid in self._keys.values() if is_valid])
 
     async def _handle(self, request: web.Request) -> web.StreamResponse:
         key, is_valid = self._authenticate(request)
@@ -80,6 +104,8 @@ class Gateway:
             return refusal
         if not is_valid:
             return s3_error(403, "InvitationRevoked", "the invitation was revoked")
+        if connection := request.get_extra_info("socket"):
+            self._listener.release(connection.fileno())
         if request.path == RUN_PATH:
             return web.Response(text=key.identity.run)
         try:

@@ -18,6 +18,7 @@ from blake3 import blake3
 from decodiloco.config import CONFIG_BYTES_MAX, TrainingConfig, load_config, parse_config
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
+from decodiloco.gateway import listener
 from decodiloco.gateway import s3 as gateway_s3
 from decodiloco.integrations.data import STATE_BYTES_MAX
 from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
@@ -302,6 +303,8 @@ OTHER_LIMITS = f"""
 | a file with an invitation | {invitation.BYTES_MAX:,} bytes | the rest is not read |
 | one request to a gateway's store, or its answer | {gateway_s3.BODY_BYTES_MAX:,} bytes | refused |
 | unfinished uploads of a guest | {gateway_s3.UPLOADS_MAX} | the oldest ends |
+| connections to a gateway that have proven no invitation | {listener.UNPROVEN_MAX} | [the oldest of the largest group](../how-to/invite.md#what-the-port-answers) is closed |
+| a guest's blobs on the host's disk | [by model and retention](../how-to/invite.md#disk) | its uploads are refused |
 """
 
 

@@ -36,7 +36,7 @@ MAPPED_BYTES_MIN = 4 * 1024 * 1024
 WRITE_BYTES_MAX = 64 * 1024 * 1024
 TEMPORARY_PREFIX = ".tmp-"
 
-_FULL = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EMLINK)
 
@@ -65,6 +65,22 @@ class LocalStore:
             # Also when another process wrote it: its name may not have reached the disk yet.
             sync_folder(path.parent)
         check_same_size(key, stored_bytes, body.nbytes)
+
+    def stage(self, key: str) -> Path:
+        """A new, empty temporary file, for a caller that writes and syncs a blob itself."""
+        folder = self._path(key).parent
+        with self._translate_errors(f"cannot write blob {key}"):
+            self._make_durable_folder(folder)
+            (temporary := folder / f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}").touch(0o644)
+        return temporary
+
+    def commit(self, key: str, temporary: Path) -> None:
+        """Like `put`, without a copy. The caller deletes the temporary file."""
+        with self._translate_errors(f"cannot write blob {key}"):
+            size_bytes = temporary.stat().st_size
+            stored_bytes = _link(temporary, self._path(key), size_bytes)
+            sync_folder(temporary.parent)
+        check_same_size(key, stored_bytes, size_bytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         path = self._path(key)
@@ -152,7 +168,7 @@ class LocalStore:
             yield
         except OSError as error:
             reason = f"store {self.url} {what}: {error.strerror or error}"
-            if error.errno in _FULL:
+            if error.errno in FULL_ERRNOS:
                 raise StoreUnreachable(f"{reason}; free some space, then go on") from error
             if error.errno in _DENIED:
                 raise StoreDenied(f"{reason}; give this user write access to it") from error

@@ -71,6 +71,11 @@ def doctor_prefix(run: str, identity: Identity | None) -> str:
     return prefixes_of(run)["doctor"] + own
 
 
+def writable_prefixes(identity: Identity) -> tuple[str, ...]:
+    """Where an identity may store blobs. Those of a learner are its alone."""
+    return _readable_and_writable(identity)[1]
+
+
 def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
     """The prefixes in which a role may delete. The operator's empty prefix matches everything."""
     prefixes = prefixes_of(identity.run)
