@@ -13,7 +13,8 @@
         ├── StreamExists
         ├── StreamUnfit         a stream whose settings would lose or alter events
         └── PermissionDenied
-            └── InvitationRevoked
+            ├── InvitationRevoked
+            └── RunForked       an invitation's host has gone on to a fork of the run
 
 A bug raises AssertionError instead. An offer that is refused raises nothing: the tape records it.
 """
@@ -99,3 +100,7 @@ class PermissionDenied(Trouble):
 
 class InvitationRevoked(PermissionDenied):
     """The run's host has withdrawn our keys; waiting cannot help."""
+
+
+class RunForked(PermissionDenied):
+    """The run's host serves a fork of it. Joining again with the same invitation joins that."""

@@ -13,6 +13,7 @@ STREAM_NOT_CREATED = 10049
 STORE_FAILED = 10077
 
 _REMEDY = "free space or raise max_file_store, then restart nats-server"
+HOST_FULL = "The host answers but stores nothing. Likeliest cause: its disk is full"
 ONLY_READS = f"NATS answers reads but stores nothing. Likeliest cause: disk full; {_REMEDY}"
 """A server whose disk fills while it runs sends no error."""
 

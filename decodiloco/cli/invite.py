@@ -18,7 +18,7 @@ from decodiloco.cli.options import (
     given_command,
     prepare_process,
 )
-from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.config.times import HOST_WAIT_SECONDS
 from decodiloco.process.command_line import DEFAULT_RUN, INTERRUPTED, default_run
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize_lines
@@ -66,15 +66,15 @@ def join(
     context: typer.Context,
     path: Annotated[Path, typer.Argument(metavar="INVITATION", help="Written by `invite`.")],
     settings: Settings = None,
-    wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
+    wait_seconds: WaitForOpen = HOST_WAIT_SECONDS,
 ) -> None:
     """Train in another machine's run. Config, model and text come from the run.
 
     With `-- COMMAND`, your script trains instead, on its own data, and is restarted if it dies.
     An invitation never carries code or a command.
 
-    It opens no port, and obeys HTTPS_PROXY. Run it again to continue after a stop. Under
-    `torchrun -m decodiloco join`, all ranks together are one learner.
+    It waits for the host, and follows it through restarts and forks. It opens no port, and obeys
+    HTTPS_PROXY. Under `torchrun -m decodiloco join`, all ranks together are one learner.
     """
     from streams.access.invitation import MARK, read_invitation
     from streams.access.key_file import OTHER_USERS_MODE
@@ -93,11 +93,12 @@ def join(
     if not command:
         roles.learner(path, settings=settings, wait_seconds=wait_seconds)
         return
+    from decodiloco.connect.guest import stay
     from decodiloco.connect.wait_for_open import wait_for_open
     from decodiloco.local.guest_script import run_guest
 
     config, _ = prepare_process(path, settings, "learner", None)
-    wait_for_open(config, "learner", wait_seconds)
+    stay(config, wait_seconds, lambda served: wait_for_open(served, "learner", wait_seconds))
     if not run_guest(config, path, settings or (), command):
         raise typer.Exit(INTERRUPTED)
 

@@ -8,6 +8,7 @@ import re
 import tomllib
 import unicodedata
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
@@ -20,6 +21,7 @@ from decodiloco.config.times import GATEWAY_NAME_SECONDS
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import ConfigInvalid
 from streams.access.invitation import Invitation, read_invitation
+from streams.errors import Failure
 from streams.sanitize import sanitize
 
 CONFIG_BYTES_MAX = 1024 * 1024
@@ -42,7 +44,8 @@ def read_tables(path: Path | str) -> dict[str, Any]:
     if invitation := read_invitation(path):
         from streams.access.current_run import follow_fork  # keys load only where they are used
 
-        invitation = follow_fork(invitation, str(path), GATEWAY_NAME_SECONDS)
+        with suppress(Failure):  # the connection that follows reports it, or waits
+            invitation = follow_fork(invitation, str(path), GATEWAY_NAME_SECONDS)
         return _tables_of(invitation, str(Path(path).absolute()))
     try:
         with Path(path).open("rb") as file:

@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 OPEN_WAIT_SECONDS = Timeout(900.0, "the run to be opened", "the command fails")
 OPEN_POLL_SECONDS = Timeout(0.5, "the run to be opened, between looks at the tape", "another look")
 OPEN_LOG_SECONDS = Timeout(30.0, "the run to be opened", "a line in the log, a look at the store")
+HOST_WAIT_SECONDS = Timeout(12 * 3600.0, "an invitation's host to answer", "the guest fails")
+HOST_POLL_SECONDS = Timeout(1.0, "that host, between requests", "another request")
+HOST_LOG_SECONDS = Timeout(300.0, "that host", "another line in the log")
 TAPE_RECHECK_SECONDS = Timeout(0.2, "a tape that is behind the store", "it is read again")
 
 # The syncer:

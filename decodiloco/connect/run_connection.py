@@ -17,7 +17,7 @@ from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams.address import parse_run_address, redacted_address, strip_credentials
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
+from streams.errors import AskedWrongly, ServerUnreachable
 from streams.events import RunOpened
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
@@ -157,7 +157,9 @@ async def read_first_event(connection: Connection, run: str) -> RunOpened:
     """Raises StreamMissing if the run is not open."""
     first = await connection.tape(run).read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
-        raise StreamMissing(f"run {run} at {connection.address} is not open; run `decodiloco open`")
+        raise connection.link.missing(
+            f"run {run} at {connection.address} is not open; run `decodiloco open`"
+        )
     return first[0].event
 
 

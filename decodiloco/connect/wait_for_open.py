@@ -95,6 +95,8 @@ async def _why_not_open(connection: Connection, address: RunAddress, asks_store:
                 await check_tape(backends)
             elif await asyncio.to_thread(backends.store.keys_after, openings, "", 1):
                 return ""
+    if invitation := connection.link.endpoint.invitation:
+        return invitation.describe_unopened()
     reason = (
         f"run {run} is not open at {connection.address}: open it with `decodiloco open`, or "
         "correct the run's name"

@@ -35,6 +35,7 @@ class AccessFolder:
         self.tls_file = self.path / "gateway.pem"
         self._revoked = self.path / "revoked"
         self._address = self.path / "address"
+        self.endpoint_file = self.path / "store-endpoint"
 
     def exists(self) -> bool:
         return self.operator_key.is_file()
@@ -94,6 +95,11 @@ class AccessFolder:
     def address(self) -> str:
         """host:port, as other machines reach the gateway; empty if the run was not listening."""
         return self._address.read_text() if self._address.exists() else ""
+
+    @property
+    def store_endpoint(self) -> str:
+        """What the environment of `up` names; `invite` may run in a terminal without it."""
+        return self.endpoint_file.read_text() if self.endpoint_file.exists() else ""
 
     def forget_address(self) -> None:
         self._address.unlink(missing_ok=True)

@@ -34,8 +34,7 @@ class ListenAddress:
                 f"--listen {listen}: give the name or address by which other machines reach this "
                 "one, such as rented.example:443; --bind chooses the interface and the inside port"
             )
-        is_local = host == "localhost" or (ip is not None and ip.is_loopback)
-        inside = host if is_local else ""
+        inside = host if is_loopback(host) else ""
         if bind is None:
             return cls(host, port, inside, port)
         if bind.isdigit():
@@ -65,6 +64,11 @@ class ListenAddress:
                 "another port with --listen HOST:PORT, or forward that one to --bind PORT. Ports "
                 "below 1024 need root"
             ) from None
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine is reached by this name or address."""
+    return host == "localhost" or ((ip := _ip_address(host)) is not None and ip.is_loopback)
 
 
 def _split(option: str, text: str, default_port: int) -> tuple[str, int]:

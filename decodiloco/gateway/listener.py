@@ -34,11 +34,11 @@ class _Unproven:
     deadline: asyncio.TimerHandle
 
 
-class Listener:
+class Acceptor:
     """At the cap, the oldest of the largest group with one address and one stage gives way.
 
     So a flood displaces itself. It reaches a guest only if it has the guest's address, as behind a
-    tunnel, stops in the handshake, and brings the whole cap within the guest's round trip.
+    tunnel, stops at its stage, and brings the whole cap within the guest's round trip.
     """
 
     def __init__(self, protocol: Callable[[], asyncio.Protocol], tls: ssl.SSLContext) -> None:
@@ -91,11 +91,15 @@ class Listener:
 
     def _on_readable(self, each: _Unproven) -> None:
         self._loop.remove_reader(each.descriptor)
-        if self._advance(each, "handshake"):
+        has_spoken = False  # TLS costs too much for one that has only closed
+        with suppress(OSError):
+            has_spoken = bool(each.socket.recv(1, socket.MSG_PEEK))
+        if has_spoken and self._advance(each, "handshake"):
             self._handshakes.add(task := self._loop.create_task(self._shake_hands(each)))
             task.add_done_callback(self._handshakes.discard)
         else:
             each.socket.close()
+            self.release(each.descriptor)
 
     async def _shake_hands(self, each: _Unproven) -> None:
         with suppress(OSError):

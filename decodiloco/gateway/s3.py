@@ -88,6 +88,9 @@ class S3Service:
         try:
             if bucket != BUCKET:
                 return s3_error(404, "NoSuchBucket", f"the bucket is {BUCKET}")
+            run, slash, _ = (key or request.query.get("prefix", "")).partition("/")
+            if slash and run != guest.run:  # as a guest asks until it has followed a fork
+                return s3_error(403, "OtherRun", f"the host serves run {guest.run}")
             if not key and request.method == "GET" and "list-type" in request.query:
                 return await self._list(request, guest)
             if not key and request.method == "GET" and "uploads" in request.query:

@@ -25,10 +25,11 @@ from decodiloco.config.times import (
     GATEWAY_SWEEP_SECONDS,
 )
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.gateway.listener import Listener
+from decodiloco.gateway.listener import Acceptor
 from decodiloco.gateway.s3 import BODY_BYTES_MAX, S3Service, s3_error
 from decodiloco.process.logs import get_logger
 from streams.access.current_run import RUN_PATH
+from streams.access.invitation import RUN_HEADER
 from streams.access.key_file import Key, gateway_secret
 from streams.errors import Failure
 
@@ -46,7 +47,7 @@ _SIGNED = re.compile(
 class Gateway:
     """`store` is None if the run's store is a bucket, which guests reach directly."""
 
-    _listener: Listener
+    _listener: Acceptor
 
     def __init__(self, access: AccessFolder, nats_url: str, store: S3Service | None) -> None:
         self._access = access
@@ -75,7 +76,7 @@ class Gateway:
         )
         await runner.setup()
         assert runner.server is not None
-        self._listener = Listener(runner.server, tls)
+        self._listener = Acceptor(runner.server, tls)
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(DISK_THREADS))
         try:
             async with asyncio.TaskGroup() as group:
@@ -108,6 +109,8 @@ class Gateway:
             self._listener.release(connection.fileno())
         if request.path == RUN_PATH:
             return web.Response(text=key.identity.run)
+        if request.headers.get(RUN_HEADER, key.identity.run) != key.identity.run:
+            return web.Response(status=410)
         try:
             if request.headers.get("Upgrade", "").lower() == "websocket":
                 return await self._relay_nats(request, key)

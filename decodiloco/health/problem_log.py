@@ -13,15 +13,16 @@ class ProblemLog:
 
     def __init__(self, logger: Any) -> None:
         self._log = logger
-        self._subjects: dict[str, str] = {}
+        self._logged: dict[str, Problem] = {}
 
     def update(self, problems: Sequence[Problem], is_complete: bool = True) -> None:
         """Takes the current problems. Only a complete list shows that another one has ended."""
         for problem in problems:
-            if self._subjects.get(problem.kind) != problem.subject:
-                self._subjects[problem.kind] = problem.subject
+            known = self._logged.get(problem.kind)
+            if known is None or known.subject != problem.subject:
+                self._logged[problem.kind] = problem
                 self._log.warning(problem.text, problem=problem.kind, advice=problem.advice)
         if is_complete:
-            for kind in sorted(self._subjects.keys() - {each.kind for each in problems}):
-                del self._subjects[kind]
-                self._log.info(f"resolved: {KINDS[kind].headline}", problem=kind)
+            for kind in sorted(self._logged.keys() - {each.kind for each in problems}):
+                headline = self._logged.pop(kind).headline or KINDS[kind].headline
+                self._log.info(f"resolved: {headline}", problem=kind)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 NAMES_SHOWN_MAX = 4
@@ -115,12 +115,17 @@ KINDS = {
 }
 """A cause comes before its effects. The keys are public: they are in JSON and in metrics."""
 
+MISSING_LEARNERS = ("too_few_joined", "no_quorum")
+_OF_LEARNERS = ("duplicate_id", "quarantined", "clipping", "disk_unwritable")
+_GUEST_HEADLINES = {"log_full": "the host's disk is full", "no_leader": "the host does not merge"}
+
 
 @dataclass(frozen=True, slots=True)
 class Problem:
     """One problem. A log reports it again only if its `subject` changes.
 
-    `since_seconds` is Unix time, if it is known. `instead` replaces the advice of the kind.
+    `since_seconds` is Unix time, if it is known. `instead` replaces the advice of the kind, and
+    `headline` its headline.
     """
 
     kind: str
@@ -128,10 +133,11 @@ class Problem:
     since_seconds: float | None = None
     subject: str = ""
     instead: str = ""
+    headline: str = ""
 
     @property
     def text(self) -> str:
-        return f"{KINDS[self.kind].headline}: {self.detail}"
+        return f"{self.headline or KINDS[self.kind].headline}: {self.detail}"
 
     @property
     def advice(self) -> str:
@@ -146,6 +152,14 @@ class Problem:
             "advice": self.advice,
             "since": self.since_seconds,
         }
+
+
+def for_guest(problem: Problem) -> Problem:
+    """As an invited machine shows it, which can mend only what is wrong with a learner."""
+    if problem.kind in _OF_LEARNERS:
+        return problem
+    advice = "nothing here; if it lasts, ask the run's host, whose status says what helps"
+    return replace(problem, instead=advice, headline=_GUEST_HEADLINES.get(problem.kind, ""))
 
 
 def worst_first(problems: Iterable[Problem]) -> list[Problem]:

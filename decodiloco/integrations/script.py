@@ -25,7 +25,7 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.process.signals import handle_sigterm
-from streams.errors import AskedWrongly
+from streams.errors import AskedWrongly, RunForked
 
 
 class ScriptSession(Session):
@@ -122,7 +122,13 @@ class ScriptSession(Session):
         if self._steps == self._member.opened.inner_steps:
             self._launch.mark("steady")
         epoch = self._epoch_from(0)
-        super()._step(tokens, loss, cursor, "preempted" if self._has_sigterm else leave)
+        try:
+            super()._step(tokens, loss, cursor, "preempted" if self._has_sigterm else leave)
+        except RunForked:
+            if not self._launch.stage_file:
+                raise
+            self._launch.mark("steady")  # so the launcher restarts it, however early this came
+            raise SystemExit("the host has gone on to a fork; the next start joins it") from None
         self._was_extended |= self._epoch_from(0) < epoch
         if self.finished:
             self._launch.mark("finished")

@@ -17,6 +17,7 @@ from decodiloco.config.settings import EndConfig
 from decodiloco.config.training import LARGE_PARAMETERS
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.close import random_incarnation
+from decodiloco.connect.guest import await_host
 from decodiloco.connect.run_connection import RunAddress, connect_run
 from decodiloco.errors import ConfigDiffers
 from decodiloco.fragments.trained_tensors import trained_tensors
@@ -63,7 +64,7 @@ def join_script(
             "this script trains a second time, but a run is one training of one model; start the "
             "launcher once for each fold, seed or stage"
         )
-    config = launch.config() if config is None else as_config(config)
+    config = await_host(launch.config()) if config is None else as_config(config)
     if dist.is_available() and dist.is_initialized():
         tokens: list[Any] = [None] * dist.get_world_size(group)
         dist.all_gather_object(tokens, length.batch_tokens, group)

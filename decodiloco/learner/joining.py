@@ -12,6 +12,7 @@ import torch
 from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.resolving import first_difference
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.guest import await_host
 from decodiloco.errors import (
     BlobCorrupt,
     BlobMissing,
@@ -42,8 +43,8 @@ built-in trainer. Retraining a tape is bit-exact only under the same version."""
 
 
 def as_config(config: Path | str | Config) -> Config:
-    """The config itself, read from its file if a path was given."""
-    return config if isinstance(config, Config) else load_config(config)
+    """The config itself, read from its file if a path was given. A guest waits for its host."""
+    return config if isinstance(config, Config) else await_host(load_config(config))
 
 
 async def read_run_opened(backends: Backends) -> tuple[RunOpened | None, bytes]:

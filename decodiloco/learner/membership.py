@@ -303,7 +303,7 @@ class Membership:
         self._check_digest(digest)
         if not has_left:
             raise Orphaned(
-                f"run {self._core.run.name}: the model is final, but no syncer admitted the last "
+                f"run {self._core.run.name}: the model is final, but nobody admitted the last "
                 f"message of learner {self._core.state.learner} for {timeout_seconds:.0f} s"
             )
 

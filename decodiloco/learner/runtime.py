@@ -16,10 +16,13 @@ from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import (
     CONNECTIONS_CLOSE_SECONDS,
+    HOST_WAIT_SECONDS,
     NETWORK_CALL_MARGIN_SECONDS,
     TRANSFER_WAIT_LOG_SECONDS,
 )
 from decodiloco.connect.backends import Backends, check_key, open_backends
+from decodiloco.connect.guest import invitation_of
+from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
 from decodiloco.health.problems import format_size
@@ -58,7 +61,7 @@ class LearnerRuntime:
         self.host = REAL_HOST if backends is None else backends.host
         self._config = config
         self._learner = learner
-        self.waits = WaitLog(config.run.name, learner, self.host)
+        self.waits = WaitLog(config.run.name, learner, self.host, invitation_of(config))
         self._network = self.host.loop_thread(f"decodiloco-{learner}")
         self._given_backends = backends
         self._own_backends: Backends | None = None
@@ -66,9 +69,17 @@ class LearnerRuntime:
 
     def start(self, open_tensors: Callable[[Opening], LearnerTensors]) -> None:
         """Checks config and model against the run, loads the run into the model, and joins."""
+        self.waits.is_joining = True
         backends = self._given_backends
         if backends is None:
             check_key(self._config, "learner", self._learner)
+            if self.waits.invitation is not None:
+                from decodiloco.connect.wait_for_open import wait_until_open  # it loads NATS
+
+                address = RunAddress(self._config.here.nats_endpoint, self._config.run.name)
+                self._result(
+                    self.submit(wait_until_open(address, "learner", HOST_WAIT_SECONDS)), None
+                )
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self.submit(connecting))
         log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max

@@ -82,7 +82,7 @@ class Transport:
                     raise Orphaned(
                         f"run {self.core.run.name}: learner {self.core.state.learner} has read its "
                         f"tape up to {reached} of {position}, and no further in "
-                        f"{seconds_max:.0f} s; check its NATS server, then join again"
+                        f"{seconds_max:.0f} s; {self._advice('check its NATS server')}"
                     )
                 reached = self.core.state.position
         self.wait_log.end("tape")
@@ -119,10 +119,13 @@ class Transport:
             await UploadCleaner(self.store, host, run, state.learner).abort(0.0)
 
     def _why_not_admitted(self) -> str:
+        why = "no syncer has admitted it yet; start one with `decodiloco syncer --id ID`"
+        why = "the host has not admitted it yet" if self.wait_log.invitation else why
+        return self._inbox_error or self.core.state.complaint or why
+
+    def _advice(self, check: str) -> str:
         return (
-            self._inbox_error
-            or self.core.state.complaint
-            or ("no syncer has admitted it yet; start one with `decodiloco syncer --id ID`")
+            "the host does not answer" if self.wait_log.invitation else f"{check}, then join again"
         )
 
     async def _follow_tape(self) -> None:
@@ -160,10 +163,10 @@ class Transport:
             if not state.incarnation and self.silent_seconds > times.orphan_seconds_max:
                 raise Orphaned(self.describe_silence())
             if self.silent_seconds > times.lost_seconds and state.incarnation:
-                why = "no syncer heartbeat and no new record; training continues"
-                self.wait_log.begin(
-                    "syncer", f"{why}, for {times.orphan_seconds_max:.0f} s at most"
-                )
+                why = "no syncer heartbeat and no new record"
+                why = "the host does not answer" if self.wait_log.invitation else why
+                limit = f"for {times.orphan_seconds_max:.0f} s at most"
+                self.wait_log.begin("syncer", f"{why}; training continues, {limit}")
             if state.incarnation and not (state.left or state.ended_by):
                 values: dict[str, int | float | str] = {
                     "incarnation": state.incarnation,
@@ -181,7 +184,7 @@ class Transport:
         """For how long nothing was heard, and what to do about it."""
         return (
             f"run {self.core.run.name}: nothing was heard for {self.silent_seconds:.0f} s; "
-            "check that its NATS server and a syncer are running, then join again"
+            + self._advice("check that its NATS server and a syncer are running")
         )
 
     async def _send_messages(self) -> None:
@@ -204,9 +207,9 @@ class Transport:
                     self._leave_wait_seconds = 0.0  # no leader: do not wait for later ones
                     core.release_in_flight()
                 elif is_delivered:
-                    self.wait_log.begin(
-                        "tape", f"{message.kind} is not recorded yet{self._refusal_suffix()}"
-                    )
+                    why = f"{message.kind} is not recorded yet"
+                    why = "the host does not answer" if self.wait_log.invitation else why
+                    self.wait_log.begin("tape", why + self._refusal_suffix())
 
     async def _wait_recorded(self, message: LearnerMessage) -> bool:
         """Waits a limited time for the message, or its refusal, to appear on the tape."""

@@ -6,19 +6,34 @@ from collections.abc import Callable
 
 from decodiloco.config.times import DIAGNOSIS_SECONDS, DOWNLOAD_LOG_SECONDS
 from decodiloco.health.problem_log import ProblemLog
-from decodiloco.health.problems import Problem, format_age, format_size, kind_of_wait
+from decodiloco.health.problems import (
+    MISSING_LEARNERS,
+    Problem,
+    for_guest,
+    format_age,
+    format_size,
+    kind_of_wait,
+)
 from decodiloco.health.relay import is_leading, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.process.host import REAL_HOST, Host
+from streams.access.invitation import Invitation
 from streams.heartbeats import Heartbeat, HeartbeatValue
 
 
 class WaitLog:
-    """The waits of one learner, by what is waited for: store, inbox, syncer."""
+    """The waits of one learner, by what is waited for: store, inbox, syncer.
 
-    def __init__(self, run: str, learner: str, host: Host = REAL_HOST) -> None:
+    In a guest's log, all that is on its host is one wait.
+    """
+
+    def __init__(
+        self, run: str, learner: str, host: Host = REAL_HOST, invitation: Invitation | None = None
+    ) -> None:
+        self.invitation = invitation
         self.learning_rate = 0.0
         self.held_for = ""
+        self.is_joining = False
         self._clock = host.monotonic
         self._log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
@@ -31,20 +46,25 @@ class WaitLog:
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, and each further kind of cause once."""
-        kinds, kind = self._kinds.setdefault(what, set()), kind_of_wait(what, why)
+        name, kind = self._name_of(what), kind_of_wait(what, why)
+        kinds = self._kinds.setdefault(name, set())
         self._since_seconds.setdefault(what, self._clock())
         self._reasons[what] = why
         if kind not in kinds:
             kinds.add(kind)
-            self._log.warning(f"waits for the {what}", reason=why)
+            self._log.warning(f"waits for the {name}", reason=why)
 
     def end(self, what: str) -> None:
         """Logs the end of a wait, if there was one."""
-        self._kinds.pop(what, None)
-        since_seconds = self._since_seconds.pop(what, None)
-        if since_seconds is not None:
+        name, since_seconds = self._name_of(what), self._since_seconds.pop(what, None)
+        if since_seconds is not None and name not in map(self._name_of, self._since_seconds):
+            del self._kinds[name]
             seconds = round(self._clock() - since_seconds, 1)
-            self._log.info(f"the {what} answers again", after_seconds=seconds)
+            self._log.info(f"the {name} answers again", after_seconds=seconds)
+
+    def _name_of(self, what: str) -> str:
+        is_hosted = self.invitation and (what != "store" or self.invitation.has_hosted_store)
+        return "host" if is_hosted else what
 
     def begin_slow(self, transfer: object, why: str) -> None:
         """Notes a transfer that takes long. Logs it unless another is slow, or the store fails."""
@@ -81,7 +101,7 @@ class WaitLog:
     def heartbeat_values(self, tokens_trained: int) -> dict[str, HeartbeatValue]:
         """The longest wait and the current rates. Call it for each heartbeat."""
         what = self.longest()
-        if "syncer" in self._since_seconds:
+        if "syncer" in self._since_seconds and not self.invitation:
             self._problems.update([Problem("no_leader", self._reasons["syncer"])], False)
         return {
             **(wait_values(what, self._reasons[what]) if what else {"waiting": self.held_for}),
@@ -93,6 +113,7 @@ class WaitLog:
     def joined(self, **fields: object) -> None:
         """Logs the join. The leader's last diagnosis may still miss this very learner."""
         self._deaf_until_seconds = self._clock() + 2 * DIAGNOSIS_SECONDS
+        self.is_joining = False
         self._log.info("joined", **fields)
 
     def hear(self, heartbeat: Heartbeat) -> None:
@@ -101,7 +122,12 @@ class WaitLog:
             return
         if is_leading(heartbeat) and "problems" in heartbeat.values:
             problems = problems_in(heartbeat)
-            self._problems.update(problems, len(problems) == heartbeat.count("problems"))
+            is_complete = len(problems) == heartbeat.count("problems")
+            if self.is_joining:  # it may be the one that is missed
+                problems = [each for each in problems if each.kind not in MISSING_LEARNERS]
+            self._problems.update(
+                [*map(for_guest, problems)] if self.invitation else problems, is_complete
+            )
 
     def info(self, event: str, **fields: object) -> None:
         """Logs a line with the names of the run and the learner."""

@@ -10,11 +10,14 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from pathlib import Path
 from shlex import quote
+from urllib.parse import urlsplit
 
 from decodiloco.config import Config
 from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
 from decodiloco.gateway.access import OPERATOR, AccessFolder, write_secret
+from decodiloco.gateway.address import is_loopback
 from decodiloco.local.run_folder import command_suffix, existing_config, existing_summary
+from decodiloco.store.backends.open_store import configured_endpoint
 from decodiloco.store.run.policies import policy_of
 from streams.access.invitation import Invitation, read_invitation
 from streams.access.key_file import Key, gateway_secret, make_key
@@ -45,7 +48,7 @@ def invite(
         raise AskedWrongly(
             f"run {run.name} was last started without --listen; restart it with that"
         )
-    store = _store_fields(config, store_profile)
+    store = _store_fields(config, access, store_profile)
     _check_output(path, identity)
     with access.changing():
         guests = access.guests()
@@ -70,6 +73,8 @@ def invite(
     _write(path, invitation.text())
     keys = "the keys that it had" if is_known else "new keys"
     yield f"wrote {path} for {identity}, with {keys}; keep it secret"
+    if invitation.store.startswith("s3://") and store:
+        yield from _describe_endpoint(invitation)
     if store and not invitation.store_key:
         yield from _bucket_advice(config, identity, path)
     if not is_live:
@@ -167,14 +172,15 @@ def _gateway_store(access: AccessFolder, key: Key) -> dict[str, str]:
     }
 
 
-def _store_fields(config: Config, profile: str | None) -> dict[str, str]:
+def _store_fields(config: Config, access: AccessFolder, profile: str | None) -> dict[str, str]:
     """Those of the user's bucket, never with this machine's own keys; none for a folder."""
     here = config.here
     if profile is not None and not here.store.startswith("s3://"):
         raise AskedWrongly("--store-profile is for a run whose here.store is an S3 bucket; omit it")
     if here.store.startswith("file://"):
         return {}
-    fields = {"store": here.store, "store_endpoint": here.store_endpoint or ""}
+    endpoint = here.store_endpoint or access.store_endpoint or configured_endpoint(here.store)
+    fields = {"store": here.store, "store_endpoint": endpoint}
     if profile is None:
         return fields
     from botocore.session import Session
@@ -183,7 +189,18 @@ def _store_fields(config: Config, profile: str | None) -> dict[str, str]:
     key, secret = found.get("aws_access_key_id"), found.get("aws_secret_access_key")
     if not key or not secret or "aws_session_token" in found:
         raise AskedWrongly(f"--store-profile {profile}: ~/.aws has no such profile with fixed keys")
+    fields["store_endpoint"] = endpoint or configured_endpoint(here.store, profile)
     return {**fields, "store_key": key, "store_secret": secret}
+
+
+def _describe_endpoint(invitation: Invitation) -> Iterator[str]:
+    endpoint = invitation.store_endpoint
+    yield f"it names the store {invitation.store} at {endpoint or 'AWS'}"
+    if is_loopback(urlsplit(endpoint).hostname or ""):
+        yield (
+            f"WARNING: other machines cannot reach {endpoint}; set here.store_endpoint to an "
+            "address that they reach, and invite again"
+        )
 
 
 def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[str]:

@@ -16,7 +16,7 @@ from decodiloco.config.changes import parse_assignments
 from decodiloco.config.overrides import apply_override
 from decodiloco.connect.backends import disk_folder
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.problems import format_size
+from decodiloco.health.problems import format_size, format_some
 from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.local.run_folder import (
     COMMAND_FILE,
@@ -80,6 +80,7 @@ class ForkReport:
     values: ChangedValues
     learners: dict[str, str]
     next: tuple[str, ...]
+    guests: tuple[str, ...] = ()
 
     def as_plain(self) -> dict[str, Any]:
         """The fields that --json prints."""
@@ -103,6 +104,11 @@ class ForkReport:
         yield from (f"  learner {name}: {text}" for name, text in self.learners.items())
         yield f"{self.parent} is unchanged. To train {self.run}:"
         yield from (f"  {line}" for line in self.next)
+        if self.guests:
+            yield (
+                f"invitations stay valid ({format_some(self.guests)}): a `join` that is running "
+                "follows by itself, and one that has exited needs only the same command"
+            )
 
 
 def fork_run(
@@ -151,6 +157,7 @@ def fork_run(
         values=changed,
         learners={each.id: _describe(each) for each in opening.inherited.values()},
         next=commands,
+        guests=tuple(key.identity.id for key in AccessFolder(folder).guests()),
     )
 
 

@@ -76,17 +76,15 @@ class Ranks:
         """Calls `compute` on rank 0. All ranks return its result, or raise its Failure."""
         if self.count == 1:
             return compute()
-        outcome: list[Any] = [None, 0]
+        outcome: list[Any] = [None, None]
         if self.rank == 0:
             try:
-                outcome = [compute(), 0]
+                outcome = [compute(), None]
             except Failure as error:
-                outcome = [str(error), error.exit_code]
+                outcome = [None, error]
         dist.broadcast_object_list(outcome, src=0, group=self.waiting)
         if outcome[1]:
-            failure = Failure(outcome[0])
-            failure.exit_code = outcome[1]
-            raise failure
+            raise outcome[1]
         value: Value = outcome[0]
         return value
 

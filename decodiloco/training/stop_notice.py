@@ -44,6 +44,12 @@ class StopNotice:
         now_seconds = time.monotonic()
         return (self._first_seconds or now_seconds) + STOP_NOTICE_SECONDS - now_seconds
 
+    def end_grace(self) -> None:
+        """There is nothing to save any more, so a signal exits, also one that came earlier."""
+        self.is_graceful = False
+        if self.reason is not None:
+            self.exit_process(3, "stopped while the host is away; the same command joins again")
+
     def exit_process(self, code: int, message: str = "") -> NoReturn:
         """Prints `message`, if any, to stderr and exits immediately.
 

@@ -32,6 +32,7 @@ from decodiloco.config.times import (
     TRAINER_LOG_SECONDS,
     TRAINER_STEP_LOG_SECONDS,
 )
+from decodiloco.connect.guest import stay
 from decodiloco.errors import ConfigInvalid
 from decodiloco.health.problems import format_age
 from decodiloco.health.time_left import seconds_left
@@ -71,7 +72,18 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
     """
     stop = StopNotice()
     torch.set_num_threads(config.here.threads)
-    with process_group(config.here.device, learner_id) as ranks, ExitStack() as stack:
+    with process_group(config.here.device, learner_id) as ranks:
+        take_part = partial(_take_part, learner_id, wait_seconds, ranks, stop)
+        stay(config, wait_seconds, take_part, stop.end_grace)
+        if ranks.count > 1:
+            stop.exit_process(0)  # a process group's threads can abort the interpreter's shutdown
+
+
+def _take_part(
+    learner_id: str, wait_seconds: float, ranks: Ranks, stop: StopNotice, config: Config
+) -> None:
+    """One incarnation, from the run's config to its end."""
+    with ExitStack() as stack:
         # Only one rank may read the tape: with keys, a learner has a single consumer for that.
         read_config = partial(opened_config, config, "learner", wait_seconds)
         run = ranks.from_first(lambda: asyncio.run(read_config()).run)
@@ -88,8 +100,6 @@ def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT
             stop.is_graceful = True
             batches = resume_batches(session)
             _train(run, session, model, optimizer, batches, ranks, stop)
-        if ranks.count > 1:
-            stop.exit_process(0)  # a process group's threads can abort the interpreter's shutdown
 
 
 def fit_to_device(run: RunConfig, ranks: Ranks) -> RunConfig:

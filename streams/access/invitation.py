@@ -21,6 +21,7 @@ from streams.errors import AskedWrongly
 SUFFIX = ".invite"
 MARK = b"decodiloco-invitation-"
 VERSION = b"1"
+RUN_HEADER = "Decodiloco-Run"  # of a guest's request for a WebSocket: the run that it expects
 BYTES_MAX = 64 * 1024
 CHECKSUM_BYTES = 8
 
@@ -54,12 +55,46 @@ class Invitation(BaseModel):
         regions = (self.region,) if self.role == "learner" else self.regions
         return Identity(self.run, self.role, self.id, regions)
 
+    @property
+    def has_hosted_store(self) -> bool:
+        """Whether the gateway serves the store too, and not a bucket."""
+        return self.store_endpoint == f"https://{self.address}"
+
     def tls_context(self) -> ssl.SSLContext:
         """Trusts the gateway's own certificate and no other, so its name does not matter."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.load_verify_locations(cadata=self.certificate)
         return context
+
+    def describe_silence(self, why: str) -> str:
+        """The message for a host that does not answer."""
+        return (
+            f"the host at {self.address} does not answer ({why}): `up --listen` is stopped there, "
+            "the run has ended, or its port is closed"
+        )
+
+    def describe_unopened(self) -> str:
+        """The message for a host that answers, but has no run for us yet."""
+        return f"the host at {self.address} has not opened run {self.run} yet: wait until it has"
+
+    def describe_fork(self) -> str:
+        """The message of RunForked."""
+        return (
+            f"the host at {self.address} has gone on from run {self.run} to a fork; start again "
+            "with the same invitation to follow it"
+        )
+
+    def describe_foreign(self, is_untrusted: bool) -> str:
+        """The message for a server with another certificate, or one that does not know our key."""
+        start = f"the invitation of {self.id} is foreign to {self.address}, which"
+        if not is_untrusted:
+            return f"{start} does not know its key: ask the host for a new invitation"
+        return (
+            f"{start} has another certificate. If a tunnel or proxy there ends TLS, the host needs "
+            "one that passes TCP through: its provider's TCP port, `ngrok tcp` or `ssh -R`. If "
+            "another run listens there, ask its host for an invitation"
+        )
 
     def text(self) -> str:
         """The content of its file."""

@@ -10,6 +10,7 @@ import ssl
 from dataclasses import dataclass
 from typing import Any
 
+from streams.access.invitation import Invitation
 from streams.access.key_file import Key, read_key
 from streams.access.permissions import API
 from streams.address import NatsAddress, parse_address
@@ -40,6 +41,11 @@ class Endpoint:
         return cls(address, key, tls)
 
     @property
+    def invitation(self) -> Invitation | None:
+        """That of a guest, whose messages speak of its host: it cannot mend the servers there."""
+        return self.key.invitation if self.key else None
+
+    @property
     def api_prefix(self) -> str:
         """Prefix of JetStream requests."""
         return self.key.identity.api_prefix if self.key else API
@@ -56,10 +62,10 @@ class Endpoint:
 
     def unknown_key_message(self) -> str:
         """Error message for a server that does not accept our credentials."""
+        if self.invitation is not None:
+            return f"the host has not taken in invitation {self.key}: ask it to restart its run"
         if self.key is None:
             reason = "set here.nats_key to the file of a key that it knows"
-        elif self.key.invitation is not None:
-            reason = f"it does not know invitation {self.key}; restart the run's `decodiloco up`"
         else:
             reason = (
                 f"it does not know the key {self.key}; give it the accounts file that "
@@ -72,6 +78,8 @@ class Endpoint:
         """Error message for an action that the server does not allow."""
         if self.key is None:
             return f"{name} may not {action}: grant it in the NATS server's accounts"
+        if self.invitation is not None:
+            return f"the host does not let invitation {self.key} {action}"
         return (
             f"{name} may not {action}: its key is {self.key}, which does not permit it; use "
             "the key made for this purpose, or check its permissions in accounts.conf"

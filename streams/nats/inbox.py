@@ -11,9 +11,9 @@ from blake3 import blake3
 
 from streams.codec import encode_event
 from streams.envelope import Source
-from streams.errors import ServerUnreachable, StreamMissing, StreamUnfit, Trouble
+from streams.errors import ServerUnreachable, StreamUnfit, Trouble
 from streams.events import LearnerMessage, sender_of
-from streams.full_disk import ONLY_READS
+from streams.full_disk import HOST_FULL, ONLY_READS
 from streams.inbox import InboxMessage
 from streams.nats.ephemeral_consumer import follow_stream
 from streams.nats.link import (
@@ -138,13 +138,13 @@ class JetStreamInbox:
             with suppress(Trouble):
                 call = f"STREAM.INFO.{self._stream}"
                 await link.api_request(call, seconds=API_RETRY_SECONDS, region=self.region)
-                return f". {ONLY_READS}"
+                return f". {HOST_FULL if link.endpoint.invitation else ONLY_READS}"
         return ""
 
     def _raise_missing(self, error: ApiError) -> NoReturn:
         if error.code != STREAM_NOT_FOUND:
             raise error
-        raise StreamMissing(
+        raise self._link.missing(
             f"run {self.run} has no inbox {self.region!r} at {self._link.address}: "
             "open the run with `decodiloco open`, or correct `region`"
         ) from None

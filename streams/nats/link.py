@@ -198,9 +198,9 @@ class Link:
             if _AUTH_ERROR.search(f"{reason} {error}".lower()):
                 raise PermissionDenied(self.endpoint.unknown_key_message()) from None
             advice = f"start one there, or correct the address{_tls_hint(error, reason)}"
-            if self.endpoint.key is not None and self.endpoint.key.invitation is not None:
-                advice = "the run has ended, `up --listen` is stopped there, or its port is closed"
             kind = HandshakeCut if _is_cut(error) else ServerUnreachable
+            if invitation := self.endpoint.invitation:
+                raise kind(invitation.describe_silence(reason)) from None
             raise kind(f"no NATS server answers at {shown} ({reason}): {advice}") from None
         try:
             self.require_version("a tape", VERSION_MIN)
@@ -293,6 +293,8 @@ class Link:
         try:
             reply = await self.request(message, seconds=seconds, again_seconds=again_seconds)
         except NoResponders:
+            if invitation := self.endpoint.invitation:
+                raise NoAnswer(invitation.describe_silence("it is starting or stopping")) from None
             if not subject.startswith(self.endpoint.api_prefix):
                 raise NoResponders(
                     f"a NATS server answers, but not that of region {region} ({subject}): is its "

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from streams.access.permissions import Identity, consumers_of
 from streams.envelope import Envelope
-from streams.errors import PermissionDenied, ServerUnreachable, StreamMissing
+from streams.errors import PermissionDenied, ServerUnreachable
 from streams.last_known_record import LastKnownRecord
 from streams.nats import durable_consumer
 from streams.nats.link import ApiError
@@ -104,7 +104,7 @@ class LearnerTape(_ReadOnlyTape):
     def _raise_no_consumer(self, error: ApiError) -> NoReturn:
         if error.code != CONSUMER_NOT_FOUND:
             self._raise_missing(error)
-        raise StreamMissing(
+        raise self._link.missing(
             f"run {self.run} has no consumer for learner {self._identity.id} at "
             f"{self._link.address}: its operator creates one with "
             "`decodiloco keys --apply --out DIR`"

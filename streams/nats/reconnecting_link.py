@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any
 
-from streams.errors import InvitationRevoked, ServerUnreachable, Trouble
+from streams.errors import InvitationRevoked, RunForked, ServerUnreachable, StreamMissing, Trouble
 from streams.nats.endpoint import Endpoint
 from streams.nats.link import HandshakeCut, Link, NoAnswer
 from streams.times import (
@@ -93,6 +93,8 @@ class ReconnectingLink:
                 await self._ready.wait()
         except TimeoutError:
             reason = self._last_error or "no connection"
+            if invitation := self.endpoint.invitation:
+                raise ServerUnreachable(invitation.describe_silence(reason)) from None
             raise ServerUnreachable(
                 f"no NATS server answers at {self.address} ({reason}): is it running?"
             ) from None
@@ -102,9 +104,14 @@ class ReconnectingLink:
 
     def _check_open(self) -> None:
         if not self._closed and self._reconnect_task is not None and self._reconnect_task.done():
-            self._reconnect_task.result()  # raises InvitationRevoked, or a bug
+            self._reconnect_task.result()  # raises InvitationRevoked, RunForked, or a bug
         if self._closed:
             raise Trouble(f"the connection to {self.address} was closed")
+
+    def missing(self, message: str) -> StreamMissing:
+        """The error for a stream or consumer that is not there. A guest can only wait for it."""
+        invitation = self.endpoint.invitation
+        return StreamMissing(invitation.describe_unopened() if invitation else message)
 
     async def api_request(
         self,
@@ -155,7 +162,7 @@ class ReconnectingLink:
                 try:
                     self._use_link(await self._open_link())
                     break
-                except InvitationRevoked:
+                except (InvitationRevoked, RunForked):
                     raise
                 except Trouble as error:
                     if not isinstance(error, ServerUnreachable):

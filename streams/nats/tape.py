@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from streams.codec import decode_envelope, encode_envelope
 from streams.envelope import Envelope
-from streams.errors import ChainBroken, ServerUnreachable, StreamMissing, StreamUnfit
+from streams.errors import ChainBroken, ServerUnreachable, StreamUnfit
 from streams.full_disk import STORE_FAILED
 from streams.last_known_record import LastKnownRecord, truncated_error
 from streams.nats.ephemeral_consumer import follow_stream
@@ -245,7 +245,7 @@ class JetStreamTape:
     def _raise_missing(self, error: ApiError) -> NoReturn:
         if error.code != STREAM_NOT_FOUND:
             raise error
-        raise StreamMissing(
+        raise self._link.missing(
             f"run {self.run} has no tape at {self._link.address}: "
             "open it with `decodiloco open`, or correct the run's name; if it had one, restore "
             "it with `decodiloco restore`"

@@ -10,11 +10,19 @@ import aiohttp
 from nats.aio.client import Client
 from nats.aio.transport import WebSocketTransport
 
+from streams.access.invitation import RUN_HEADER
 from streams.access.key_file import gateway_secret
-from streams.errors import InvitationRevoked, PermissionDenied, ServerUnreachable, Trouble
+from streams.errors import (
+    InvitationRevoked,
+    PermissionDenied,
+    RunForked,
+    ServerUnreachable,
+    Trouble,
+)
 from streams.nats.endpoint import Endpoint, describe_error
 
-UNKNOWN_STATUS, REVOKED_STATUS = 401, 403  # of a run's gateway
+UNKNOWN_STATUS, REVOKED_STATUS, FORKED_STATUS = 401, 403, 410  # of a run's gateway
+STARTING_STATUS = 502
 
 
 class WebSocket(WebSocketTransport):
@@ -44,6 +52,7 @@ class WebSocket(WebSocketTransport):
         key, headers = self._endpoint.key, {}
         if key is not None and key.invitation is not None:
             headers["Authorization"] = f"Bearer {key.public}:{gateway_secret(key)}"
+            headers[RUN_HEADER] = key.identity.run
         try:
             self._ws = await self._session.ws_connect(
                 uri.geturl(), ssl=ssl_context, proxy=proxy, headers=headers, max_msg_size=0
@@ -51,7 +60,10 @@ class WebSocket(WebSocketTransport):
         except (aiohttp.ClientError, ValueError) as error:
             self.refusal = self._refusal_of(error, proxy or "")
             cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
-            raise ConnectionError(describe_error(cause)) from None
+            is_starting = getattr(error, "status", None) == STARTING_STATUS
+            raise ConnectionError(
+                "it is starting or stopping" if is_starting else describe_error(cause)
+            ) from None
 
     async def release(self) -> None:
         """Closes the socket, whatever its state."""
@@ -72,10 +84,8 @@ class WebSocket(WebSocketTransport):
             return None
         if status == REVOKED_STATUS:
             return InvitationRevoked(f"invitation {key} was revoked: ask its host for a new one")
+        if status == FORKED_STATUS:
+            return RunForked(key.invitation.describe_fork())
         if is_untrusted or status == UNKNOWN_STATUS:
-            why = "has another certificate" if is_untrusted else "does not know its key"
-            return PermissionDenied(
-                f"invitation {key} is foreign to {server}, which {why}: another run listens "
-                "there, or a proxy intercepts TLS. Ask the run's host for a new invitation"
-            )
+            return PermissionDenied(key.invitation.describe_foreign(is_untrusted))
         return None

@@ -112,7 +112,7 @@ async def test_an_invitation_of_another_run_is_named_foreign(hosted, guest, tmp_
     other = await asyncio.to_thread(other_invitation)
     ours = read_invitation(guest)
     for fields, why in (
-        ({}, "another certificate"),
+        ({}, "another certificate.*`ngrok tcp` or `ssh -R`"),
         ({"certificate": ours.certificate}, "its key"),
     ):
         with pytest.raises(PermissionDenied, match=f"is foreign to .*{why}"):

@@ -303,8 +303,8 @@ OTHER_LIMITS = f"""
 | a file with an invitation | {invitation.BYTES_MAX:,} bytes | the rest is not read |
 | one request to a gateway's store, or its answer | {gateway_s3.BODY_BYTES_MAX:,} bytes | refused |
 | unfinished uploads of a guest | {gateway_s3.UPLOADS_MAX} | the oldest ends |
-| connections to a gateway that have proven no invitation | {listener.UNPROVEN_MAX} | [the oldest of the largest group](../how-to/invite.md#what-the-port-answers) is closed |
-| a guest's blobs on the host's disk | [by model and retention](../how-to/invite.md#disk) | its uploads are refused |
+| connections to a gateway without an invitation | {listener.UNPROVEN_MAX} | an old one ends |
+| a guest's blobs on the host | [its quota](../how-to/invite.md#disk) | refused |
 """
 
 

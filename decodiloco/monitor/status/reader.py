@@ -124,7 +124,10 @@ class StatusReader:
             self.disks.measure(self._wait_seconds, lambda *_: None),
         )
         streams = await self._stream_sizes()
-        return ProbeResults([_problem_of(self.failure)] if self.failure else [], streams, disks)
+        problems = [_problem_of(self.failure)] if self.failure else []
+        return ProbeResults(
+            problems, streams, disks, bool(self.connection.link.endpoint.invitation)
+        )
 
     async def _read_tail(self, probes: ProbeResults) -> StatusReport:
         tail = RunActivity()

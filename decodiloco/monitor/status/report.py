@@ -18,6 +18,7 @@ from decodiloco.health.diagnosis import (
     repeated_replacements,
 )
 from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
+from decodiloco.health.problems import for_guest
 from decodiloco.health.relay import TEXT_BYTES_MAX
 from decodiloco.health.time_left import seconds_left
 from decodiloco.monitor.status.learner_time import total
@@ -142,7 +143,9 @@ def _activity_report(
     problems = diagnose(activity, quorum, heartbeats, now_seconds, observed)
     leader = heartbeats.get(f"syncer/{activity.leader}")
     return {
-        "problems": [problem.as_plain() for problem in problems],
+        "problems": [
+            (for_guest(each) if probes.is_guest else each).as_plain() for each in problems
+        ],
         "phase": activity.phase,
         "position": activity.position,
         "step": activity.step,

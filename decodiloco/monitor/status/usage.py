@@ -24,6 +24,7 @@ class ProbeResults:
     problems: Sequence[Problem] = ()
     streams: Sequence[StreamSize] = ()
     disks: Sequence[DiskSpace] = ()
+    is_guest: bool = False
 
 
 def disk_report(activity: RunActivity, probes: ProbeResults, now_seconds: float) -> dict[str, Any]:

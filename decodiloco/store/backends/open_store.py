@@ -54,6 +54,26 @@ def open_store(
     return S3Store(url, endpoint, limit_seconds=limit_seconds)
 
 
+def configured_endpoint(url: str, profile: str | None = None) -> str:
+    """The endpoint that botocore takes from variables and profiles; empty for AWS, or no S3."""
+    if not url.startswith("s3://"):
+        return ""
+    from botocore.configprovider import ConfiguredEndpointProvider
+    from botocore.exceptions import BotoCoreError
+    from botocore.session import Session
+
+    session = Session(profile=profile)
+    try:
+        if session.get_config_variable("ignore_configured_endpoint_urls"):
+            return ""
+        provider = ConfiguredEndpointProvider(
+            session.full_config, session.get_scoped_config(), "s3"
+        )
+    except BotoCoreError as error:
+        raise ConfigInvalid(f"store {url}: {error}") from None
+    return provider.provide() or ""
+
+
 def url_to_record(url: str, endpoint: str | None) -> str:
     """A store's URL as `RunOpened` holds it."""
     return url + ENDPOINT_MARK * (url.startswith("s3://") and _has_endpoint(endpoint))

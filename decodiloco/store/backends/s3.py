@@ -287,4 +287,4 @@ class S3Store:
         return f"{self._prefix}/{checked_key(key)}" if self._prefix else checked_key(key)
 
     def _describe(self, key: str) -> str:
-        return f"blob {key} of {self.url} at {self._endpoint}"
+        return f"blob {key}" + f" of {self.url} at {self._endpoint}" * (not self._client.hosted)

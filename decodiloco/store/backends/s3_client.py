@@ -32,7 +32,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, is_answer, to_store_error
 from decodiloco.store.backends.s3_progress import WatchedAttempt, WatchedSession
 from decodiloco.store.blobs import CallProgress, hide_credentials
-from streams.access.invitation import read_invitation
+from streams.access.invitation import Invitation, read_invitation
 
 T = TypeVar("T")
 
@@ -78,8 +78,11 @@ class S3Client:
     ) -> None:
         self._bucket = bucket
         self._session_class = WatchedSession
+        self.hosted: Invitation | None = None  # if the server is an invitation's gateway
         if endpoint is not None and "?key=" in endpoint:
-            endpoint, credentials, self._session_class = _invited_access(endpoint)
+            endpoint, credentials, self.hosted = _invited_access(endpoint)
+        if self.hosted is not None:
+            self._session_class = _trusting(self.hosted)
         self._endpoint, self._addressing = parse_endpoint(endpoint, bucket)
         self._credentials = credentials
         self._limit_seconds = limit_seconds
@@ -87,8 +90,7 @@ class S3Client:
         self.progress = CallProgress()
         self._reload_lock = threading.Lock()
         self._reloaded_seconds = -math.inf
-        is_gateway = self._session_class.trusted is not None
-        self._files = self._connect(AioSession(_WITHOUT_AWS_SETTINGS if is_gateway else None))
+        self._files = self._connect(AioSession(_WITHOUT_AWS_SETTINGS if self.hosted else None))
 
     def call(self, where: str, method: str, **request: Any) -> Any:
         """The response to a method of botocore's client."""
@@ -182,7 +184,7 @@ class S3Client:
                 deadline = min(deadline, moved_at() + self._limit_seconds)
                 expired = time.monotonic() + pause_seconds > deadline
                 if kind is not ErrorKind.RETRY or expired:
-                    raise to_store_error(error, kind, where) from error
+                    raise to_store_error(error, kind, where, self.hosted) from error
             time.sleep(pause_seconds)
             wait_seconds = min(2 * wait_seconds, S3_PAUSE_SECONDS_MAX)
 
@@ -215,20 +217,21 @@ class S3Client:
         return key
 
 
-def _invited_access(endpoint: str) -> tuple[str | None, Credentials, type[WatchedSession]]:
-    """Endpoint, keys and trust for `ENDPOINT?key=INVITATION`. An empty ENDPOINT is AWS."""
+def _invited_access(endpoint: str) -> tuple[str | None, Credentials, Invitation | None]:
+    """Endpoint, keys and gateway for `ENDPOINT?key=INVITATION`. An empty ENDPOINT is AWS."""
     server, _, path = endpoint.partition("?key=")
     invitation = read_invitation(unquote(path))
     if invitation is None:
         raise ConfigInvalid(f"store endpoint: there is no invitation at {unquote(path)}")
-    is_gateway = invitation.store_endpoint == f"https://{invitation.address}"
-    context = invitation.tls_context() if is_gateway else None
-
-    class InvitedSession(WatchedSession):
-        trusted = context
-
     credentials = Credentials(invitation.store_key, invitation.store_secret)
-    return server or None, credentials, InvitedSession
+    return server or None, credentials, invitation if invitation.has_hosted_store else None
+
+
+def _trusting(invitation: Invitation) -> type[WatchedSession]:
+    class InvitedSession(WatchedSession):
+        trusted = invitation.tls_context()
+
+    return InvitedSession
 
 
 async def _answers(files: S3FileSystem, bucket: str, path: str) -> bool:

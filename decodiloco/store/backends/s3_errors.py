@@ -7,7 +7,9 @@ classification walks the chain of causes.
 from __future__ import annotations
 
 import asyncio
+import os
 import re
+import ssl
 import time
 from collections.abc import Iterator, Mapping
 from email.utils import parsedate_to_datetime
@@ -31,7 +33,9 @@ from botocore.parsers import ResponseParserError
 
 from decodiloco.config.times import S3_CLOCK_SKEW_SECONDS
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
-from streams.errors import Failure
+from streams.access.invitation import Invitation
+from streams.errors import Failure, RunForked
+from streams.sanitize import sanitize
 
 
 class AlreadyExists(StoreUnreachable):
@@ -90,7 +94,6 @@ _DENIAL_CAUSES = {
     "ExpiredToken": _EXPIRED,
     "InvalidToken": _EXPIRED,
     "TokenRefreshRequired": _EXPIRED,
-    "InvitationRevoked": "ask the run's host for a new invitation",
     "InvalidAccessKeyId": f"the key is wrong, revoked or not active yet; check {_KEYS}",
     "SignatureDoesNotMatch": f"a wrong secret; check {_KEYS}, then AWS_DEFAULT_REGION",
 }
@@ -126,8 +129,12 @@ def classify_error(error: BaseException) -> ErrorKind:
     raise error
 
 
-def to_store_error(error: BaseException, kind: ErrorKind, where: str) -> Failure:
-    """The error to raise. `where` describes the blob and the store."""
+def to_store_error(
+    error: BaseException, kind: ErrorKind, where: str, hosted: Invitation | None = None
+) -> Failure:
+    """The error to raise. `where` describes the blob and the store; `hosted` names a gateway."""
+    if hosted is not None and kind in (ErrorKind.DENIED, ErrorKind.FULL, ErrorKind.RETRY):
+        return _host_error(error, kind, where, hosted)
     detail = " ".join(f"{type(error).__name__}: {error}".split())[:300]
     match kind:
         case ErrorKind.MISSING:
@@ -155,6 +162,28 @@ def to_store_error(error: BaseException, kind: ErrorKind, where: str) -> Failure
             is_region = re.search(r"region|authorization header", detail.lower())
             hint = "; set AWS_DEFAULT_REGION to the store's region" if is_region else ""
             return RequestRefused(f"{where}: the request is refused. {detail}{hint}")
+
+
+def _host_error(error: BaseException, kind: ErrorKind, where: str, hosted: Invitation) -> Failure:
+    """A guest has no bucket and no keys of its own to check, and the gateway names its causes."""
+    answer = _response_of(error).get("Error", {})
+    code, message = answer.get("Code", ""), sanitize(str(answer.get("Message", "")))[:300]
+    if code == "OtherRun":
+        return RunForked(hosted.describe_fork())
+    if kind is ErrorKind.DENIED:
+        why = hosted.describe_foreign(False) if code == "401" else message
+        return StoreDenied(f"{where}: access is denied by the host: {why}")
+    if answer:  # without a body, the code is the status
+        why = message if code.isalpha() else f"the host answers {code}"
+        return StoreUnreachable(f"{where}: {why}")
+    cause = error
+    while inner := cause.__cause__ or getattr(cause, "kwargs", {}).get("error"):  # botocore's
+        cause = inner
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return StoreUnreachable(hosted.describe_foreign(True))
+    number = cause.errno if isinstance(cause, ConnectionError) else None
+    why = os.strerror(number) if number else str(cause) or "no answer in time"
+    return StoreUnreachable(hosted.describe_silence(why))
 
 
 def server_time(response: Mapping[str, Any]) -> float | None:

@@ -1,0 +1,89 @@
+"""Keeps an invited machine with its host: waits while the host is away, and follows its forks."""
+
+from __future__ import annotations
+
+import gc
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from structlog.contextvars import bind_contextvars
+
+from decodiloco.config import Config
+from decodiloco.config.times import (
+    GATEWAY_NAME_SECONDS,
+    HOST_LOG_SECONDS,
+    HOST_POLL_SECONDS,
+    HOST_WAIT_SECONDS,
+)
+from decodiloco.errors import BlobMissing, LifeEnded, Orphaned, RankFailed, StoreUnreachable
+from decodiloco.health.problems import format_age
+from decodiloco.process.logs import get_logger
+from streams.access.invitation import Invitation, read_invitation
+from streams.errors import RunForked, ServerUnreachable, Trouble
+
+OUTAGES = (Orphaned, ServerUnreachable, StoreUnreachable, RunForked)
+REJOINS_MAX = 3  # in a row, after an outage of a host that answers again with the same run
+
+
+def invitation_of(config: Config) -> Invitation | None:
+    """None unless this machine is a guest."""
+    return read_invitation(config.here.nats_key) if config.here.nats_key else None
+
+
+def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config:
+    """The config with the run that the host serves; at once for a machine that is no guest.
+
+    Raises ServerUnreachable after `seconds_max`.
+    """
+    began_seconds, logged_seconds = time.monotonic(), -math.inf
+    while True:
+        try:
+            name = _served_run(config)
+            return config.model_copy(update={"run": config.run.model_copy(update={"name": name})})
+        except ServerUnreachable as error:
+            waited = time.monotonic() - began_seconds
+            if not waited < seconds_max:
+                raise ServerUnreachable(f"{error} (waited {format_age(waited)})") from None
+            if waited - logged_seconds >= HOST_LOG_SECONDS:
+                logged_seconds, left = waited, format_age(seconds_max - waited)
+                get_logger("guest").info("waits for the host", reason=str(error), at_most=left)
+        time.sleep(HOST_POLL_SECONDS)
+
+
+def stay(
+    config: Config,
+    seconds_max: float,
+    train: Callable[[Config], None],
+    on_rejoin: Callable[[], None] = lambda: None,
+) -> None:
+    """Calls `train`, and for a guest again after each failure that its host explains."""
+    rejoins = 0
+    while True:
+        config = await_host(config, seconds_max)
+        bind_contextvars(run=config.run.name)
+        try:
+            return train(config)
+        except (Trouble, BlobMissing) as error:
+            if invitation_of(config) is None or isinstance(error, LifeEnded | RankFailed):
+                raise
+            is_unchanged = False
+            with suppress(ServerUnreachable):
+                is_unchanged = _served_run(config) == config.run.name
+            rejoins = rejoins + 1 if is_unchanged else 0
+            if is_unchanged and (rejoins > REJOINS_MAX or not isinstance(error, OUTAGES)):
+                raise
+            on_rejoin()
+            if not isinstance(error, RunForked):  # following it has said so
+                get_logger("guest").info("joins again", reason=str(error))
+        gc.collect()  # the model that `train` built
+
+
+def _served_run(config: Config) -> str:
+    """Raises ServerUnreachable."""
+    if (invitation := invitation_of(config)) is None:
+        return config.run.name
+    from streams.access.current_run import follow_fork  # keys load only where they are used
+
+    return follow_fork(invitation, config.here.nats_key or "", GATEWAY_NAME_SECONDS).run
