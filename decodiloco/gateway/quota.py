@@ -51,6 +51,17 @@ def quota_bytes(opening: Opening | None, versions: int) -> float:
     return BASE_BYTES + (kept + SPARE_CHECKPOINTS) * checkpoint + cycle * versions / run.fragments
 
 
+def reserve_bytes(opening: Opening | None) -> int:
+    """The free space that only merges may take."""
+    return BASE_BYTES + (MERGED_MODELS * _model_bytes(opening) if opening else 0)
+
+
+def free_bytes(store: LocalStore) -> float:
+    """Infinite on a file system that tells no size."""
+    disk = shutil.disk_usage(store.folder if store.folder.exists() else store.folder.parent)
+    return disk.free if disk.total else math.inf
+
+
 @dataclass(slots=True)
 class _Account:
     """`free_bytes` is as of the last count, less what was granted since."""
@@ -102,9 +113,7 @@ class Quotas:
                     f"the quota of {guest.id} is full: it has {format_size(used)} of "
                     f"{format_size(quota)} on the host's disk, more than training needs"
                 )
-        reserve = BASE_BYTES + (MERGED_MODELS * _model_bytes(opening) if opening else 0)
-        disk = shutil.disk_usage(store.folder if store.folder.exists() else store.folder.parent)
-        if disk.total and disk.free - writing_bytes - size_bytes < reserve:
+        if free_bytes(store) - writing_bytes - size_bytes < (reserve := reserve_bytes(opening)):
             return (
                 f"the host's disk is full: it keeps its last {format_size(reserve)} for merges, "
                 f"and takes nothing from {guest.id} until space is freed there"

@@ -14,8 +14,14 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import TOKENS_POLL_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
+from decodiloco.gateway.quota import free_bytes, reserve_bytes
+from decodiloco.health.problems import format_size
 from decodiloco.process.host import REAL_HOST
+from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.run.stored_opening import find_opening
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.order import first_in_block, parse_cursor, shard_at, start_of
 from streams.codec import unpack
@@ -122,6 +128,7 @@ async def follow_learners(config: Config) -> dict[str, int]:
     backends = await open_backends(config, "tokenize")
     try:
         blocks = await asyncio.to_thread(TokenBlocks, config, backends.store, True)
+        opening = await asyncio.to_thread(find_opening, backends.store, config.run.name)
         needs = Needs(config.run, blocks.shards)
         position = await backends.tape.last()
         async for envelope in read_events(backends.tape, position):
@@ -129,7 +136,7 @@ async def follow_learners(config: Config) -> dict[str, int]:
         async with asyncio.TaskGroup() as group:
             listeners = _follow_tape(backends, needs, position), _follow_heartbeats(backends, needs)
             tasks = [group.create_task(each) for each in listeners]
-            counts = await _store_needed(blocks, needs)
+            counts = await _store_needed(blocks, needs, backends.store, reserve_bytes(opening))
             for task in tasks:
                 task.cancel()
         return counts
@@ -139,18 +146,39 @@ async def follow_learners(config: Config) -> dict[str, int]:
         await backends.close()
 
 
-async def _store_needed(blocks: TokenBlocks, needs: Needs) -> dict[str, int]:
+async def _store_needed(
+    blocks: TokenBlocks, needs: Needs, store: BlobStore, reserve: int
+) -> dict[str, int]:
     executor, tokens, count = REAL_HOST.daemon_executor(1, "tokens"), 0, 0
     while (block := needs.nearest()) or not needs.is_closed:
         if block is None:
             await asyncio.sleep(TOKENS_POLL_SECONDS / 4)
             continue
+        if not await await_room(store, reserve, needs):
+            break
         blocks.readers_max = 2 * len(needs.places)
         stored = await asyncio.wrap_future(executor.submit(blocks.read, *block))
         needs.add(block, None if stored is None else len(stored))
         if stored is not None:
             tokens, count = tokens + len(stored), count + 1
     return {"tokens": tokens, "blocks": count, "new_blocks": blocks.tokenized}
+
+
+async def await_room(store: BlobStore, reserve: int, needs: Needs) -> bool:
+    """Tokens leave the reserve of a local store to merges. False if the run closes meanwhile."""
+    if not isinstance(store, LocalStore) or free_bytes(store) > reserve:
+        return True
+    log = get_logger("trainer")
+    log.warning(
+        "the training text cannot be stored for guests; free space on the disk of the store",
+        reason=f"its last {format_size(reserve)} are kept for merges",
+    )
+    while free_bytes(store) <= reserve:
+        if needs.is_closed:
+            return False
+        await asyncio.sleep(TOKENS_POLL_SECONDS)
+    log.info("the training text can be stored again")
+    return True
 
 
 async def _follow_tape(backends: Backends, needs: Needs, position: int) -> None:

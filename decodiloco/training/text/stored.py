@@ -21,6 +21,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.training.text.corpus import Corpus, read_corpus
+from streams.errors import Failure
 
 CORPUS_BLOCK_BYTES = 16 * 2**20
 
@@ -47,13 +48,14 @@ def await_block(store: BlobStore, prefix: str, config: Config) -> bytes:
     end_seconds = time.monotonic() + config.run.times.orphan_seconds_max
     while True:
         reason = f"{prefix} is not stored yet; `up --listen` or `decodiloco tokenize` stores it"
+        failure: type[Failure] = BlobMissing
         try:
             if (payload := read_block(store, prefix)) is not None:
                 return payload
         except StoreUnreachable as error:
-            reason = str(error)
+            reason, failure = str(error), StoreUnreachable
         if time.monotonic() > end_seconds:
-            raise BlobMissing(f"run {config.run.name} gives no more text: {reason}")
+            raise failure(f"run {config.run.name} gives no more text: {reason}")
         if time.monotonic() > log_at_seconds:
             get_logger("trainer").info("waits for text", reason=reason)
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS

@@ -1,19 +1,22 @@
 """Which blocks the host tokenizes for its learners, and in which order."""
 
+import asyncio
 import random
 
 import numpy as np
 import pytest
 import torch
+from structlog.testing import capture_logs
 
 from decodiloco.config import RunConfig
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import TokenBatches
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.text.ahead import Needs
+from decodiloco.training.text.ahead import Needs, await_room
 from decodiloco.training.text.order import shard_at
 from streams.codec import pack
 from streams.heartbeats import Heartbeat
-from tests.support.builders import joined, offered, sealed
+from tests.support.builders import closed, joined, offered, sealed
 
 SHARDS = 1000
 
@@ -82,6 +85,16 @@ def test_a_learner_that_claims_endless_steps_starves_nobody():
     assert (500, 0) in fill(needs, 2)
     needs.hear(at_step("b", 3, 10))
     assert (500, 1) in fill(needs, 2)
+
+
+def test_tokens_leave_the_reserve_of_the_disk_to_merges(tmp_path):
+    store, needs = open_store(f"file://{tmp_path}"), needs_of(closed())
+
+    with capture_logs() as logs:
+        assert asyncio.run(await_room(store, 1, needs))
+        assert not asyncio.run(await_room(store, 2**60, needs))
+
+    assert ["free space" in each["event"] for each in logs] == [True]
 
 
 class StoredBlocks:
