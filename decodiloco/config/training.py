@@ -169,9 +169,9 @@ class TrainingConfig(ConfigTable):
     )
     precision: Literal["auto", "fp32", "bf16"] = Field(
         "auto",
-        description="`bf16` uses autocast, and on a GPU also TF32 and FSDP2 gathers in bf16; "
-        "weights and optimizer state stay in float32. `auto`: each learner takes `bf16` if its "
-        "GPU has it, and otherwise `fp32`.",
+        description="`bf16` uses autocast, and on a GPU also FSDP2 gathers in bf16, and TF32 for "
+        "the built-in decoder; weights and optimizer state stay in float32. `auto`: each learner "
+        "takes `bf16` if its GPU has it, and otherwise `fp32`.",
     )
     activation_checkpointing: bool = Field(
         False, description="Recompute each block's activations in the backward pass."

@@ -36,8 +36,12 @@ class HostTensors(dict[str, torch.Tensor]):
 
 
 def is_gpu(device: torch.device) -> bool:
-    """Whether it has streams and pinned memory, as CUDA and XPU do; Apple's `mps` does not."""
-    return device.type != "cpu" and hasattr(getattr(torch, device.type, None), "Stream")
+    """Whether it has streams and pinned memory, as CUDA and XPU do.
+
+    Apple's `mps` has a `Stream` from torch 2.15 on, but not the other calls of a `DeviceLink`.
+    """
+    has_streams = hasattr(getattr(torch, device.type, None), "Stream")
+    return has_streams and device.type not in ("cpu", "mps")
 
 
 def formats_of(tensors: Tensors) -> Formats:

@@ -27,7 +27,7 @@ from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.device_run import check_run, fitting_batch, synchronize
 from decodiloco.operate.doctor import DoctorReport
 from decodiloco.process.logs import configure_logging
-from decodiloco.training.devices import first_line
+from decodiloco.training.devices import build_advice, first_line
 from decodiloco.training.ranks import Ranks
 from streams.errors import AskedWrongly
 
@@ -71,14 +71,14 @@ def _collect(report: DoctorReport, doing: dict[Connection, str], barrier: Barrie
         ready = wait(list(doing), DEVICE_CHECK_SECONDS_MAX)
         for pipe in [each for each in doing if each in ready or not ready]:
             try:
-                silence = False, f"no result within {DEVICE_CHECK_SECONDS_MAX:.0f} s"
+                silence = False, f"no result within {DEVICE_CHECK_SECONDS_MAX:.0f} s; {ADVICE}"
                 told = pipe.recv() if ready else silence
             except EOFError:
-                told = False, "its process has died"
+                told = False, f"its process has died; {ADVICE}"
             if isinstance(told, str):
                 doing[pipe] = told
             elif not told[0]:
-                report.add_failure(doing[pipe], DeviceFailed(f"{told[1]}; {ADVICE}"))
+                report.add_failure(doing[pipe], DeviceFailed(told[1]))
                 doing[pipe] = ""
                 barrier.abort()
             elif told[1]:
@@ -106,7 +106,8 @@ def _check(ranks: Ranks, folder: Path, pipe: Connection, barrier: Barrier) -> No
                 backend.set_device(device)
             pipe.send((True, check()))
         except Exception as error:  # whatever torch raises is the finding
-            pipe.send((False, f"{type(error).__name__}: {first_line(error)}"))
+            advice = build_advice(error, device) or ADVICE
+            pipe.send((False, f"{type(error).__name__}: {first_line(error)}; {advice}"))
             return
     pipe.send("")
 

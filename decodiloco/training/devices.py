@@ -57,8 +57,23 @@ def usable_device(setting: str, local_rank: int = 0) -> torch.device:
             torch.get_device_module(device.type).set_device(device)
         torch.zeros(1, device=device).add_(1).cpu()
     except (RuntimeError, AssertionError, ImportError, NotImplementedError) as error:
-        raise _unusable(setting, first_line(error)) from None
+        raise _unusable(setting, first_line(error), build_advice(error, device)) from None
     return device
+
+
+def build_advice(error: BaseException, device: torch.device) -> str | None:
+    """Which torch to install, if the error says that this one has no kernels for the GPU."""
+    module = getattr(torch, device.type, None)
+    if "no kernel image" not in str(error) or not hasattr(module, "get_arch_list"):
+        return None
+    (major, minor), built = module.get_device_capability(device), module.get_arch_list()
+    build = "a build that lists it"
+    if device.type == "cuda" and not torch.version.hip and (5, 0) <= (major, minor) < (7, 5):
+        build = "torch 2.14 or older, built for CUDA 12.6 (cu126)"  # CUDA 13 begins with Turing
+    return (
+        f"{module.get_device_name(device)} has compute capability {major}.{minor}, and torch "
+        f"{torch.__version__} has kernels only for {', '.join(built)}; install {build}"
+    )
 
 
 def check_enough(setting: str, gpus: int, ranks: int) -> None:
@@ -70,7 +85,7 @@ def check_enough(setting: str, gpus: int, ranks: int) -> None:
         )
 
 
-def choose_precision(setting: str, device: torch.device) -> str:
+def choose_precision(setting: str, device: torch.device, with_tf32: bool = True) -> str:
     """`training.precision` without `auto`. With bf16 on a GPU, float32 products may use TF32."""
     if not is_gpu(device):
         return "fp32" if setting == "auto" else setting
@@ -78,7 +93,7 @@ def choose_precision(setting: str, device: torch.device) -> str:
         supported = getattr(torch.get_device_module(device.type), "is_bf16_supported", None)
         native = {"including_emulation": False} if device.type == "cuda" else {}
         setting = "bf16" if supported and supported(**native) else "fp32"
-    if setting == "bf16":
+    if setting == "bf16" and with_tf32:
         torch.set_float32_matmul_precision("high")
     return setting
 
@@ -100,8 +115,10 @@ def first_line(error: BaseException) -> str:
     return shorten(str(error).strip().partition("\n")[0], 160, placeholder=" ...")
 
 
-def _unusable(setting: str, reason: str) -> ConfigInvalid:
-    return ConfigInvalid(
-        f"here.device {setting!r} cannot be used on this machine ({reason}); "
+def _unusable(setting: str, reason: str, advice: str | None = None) -> ConfigInvalid:
+    others = (
         "use 'auto', 'cpu', or GPUs that `decodiloco doctor --device` lists, as in 'cuda:0,cuda:1'"
+    )
+    return ConfigInvalid(
+        f"here.device {setting!r} cannot be used on this machine ({reason}); {advice or others}"
     )

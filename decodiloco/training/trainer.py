@@ -104,7 +104,8 @@ def _take_part(
 
 def fit_to_device(run: RunConfig, ranks: Ranks) -> RunConfig:
     """The settings with this learner's own precision. Raises ConfigInvalid without a compiler."""
-    precision = choose_precision(run.training.precision, ranks.device)
+    # Older transformers get rotary angles from a product, where TF32 rounds positions above 2,048.
+    precision = choose_precision(run.training.precision, ranks.device, not run.model.source)
     get_logger("trainer").info("chose the device", device=str(ranks.device), precision=precision)
     ranks.check_same("the precision of the device", precision)
     if run.training.compile:

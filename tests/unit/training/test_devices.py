@@ -4,6 +4,7 @@ import importlib
 import os
 import queue
 import socket
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,16 +15,18 @@ from decodiloco.config import ModelConfig, RunConfig, TrainingConfig, parse_conf
 from decodiloco.config.resolving import stored_run_config
 from decodiloco.errors import ConfigInvalid
 from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.learner.device_link import DeviceLink
 from decodiloco.local.placement import place_learners
+from decodiloco.operate import device_check
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.training.devices import choose_precision, usable_device
+from decodiloco.training.devices import choose_precision, device_name, usable_device
 from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, process_group
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.step_watch import StepWatch
-from decodiloco.training.trainer import train_on_batch
+from decodiloco.training.trainer import fit_to_device, train_on_batch
 from tests.support.process_cluster import tiny
 from tests.support.ranks import run_ranks
 
@@ -118,6 +121,10 @@ def test_auto_is_the_cpu_without_a_gpu_and_changes_nothing_there():
 
 def precisions():
     module, found = simulator().module, []
+    module.is_bf16_supported = lambda: True
+    tuned = RunConfig(name="r", model={"from": "a/b"})
+    chosen = fit_to_device(tuned, Ranks(torch.device("sim", 0))).training.precision
+    found.append((chosen, torch.get_float32_matmul_precision()))
     for setting, has_bf16 in (("auto", False), ("fp32", True), ("auto", True)):
         module.is_bf16_supported = lambda has_bf16=has_bf16: has_bf16
         chosen = choose_precision(setting, torch.device("sim", 0))
@@ -126,10 +133,60 @@ def precisions():
 
 
 @pytest.mark.long
-def test_a_gpu_that_has_bf16_uses_it_and_tf32_unless_the_run_asks_for_fp32():
+def test_a_gpu_that_has_bf16_uses_it_and_tf32_only_for_the_built_in_decoder():
     assert run_ranks(1, precisions) == [
-        [("fp32", "highest"), ("fp32", "highest"), ("bf16", "high")]
+        [("bf16", "highest"), ("fp32", "highest"), ("fp32", "highest"), ("bf16", "high")]
     ]
+
+
+def test_mps_with_a_stream_class_is_still_not_taken_for_a_gpu(monkeypatch):
+    mps = torch.device("mps")
+    monkeypatch.setattr(torch.mps, "Stream", object, raising=False)
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: True)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: mps)
+    monkeypatch.setattr(torch, "zeros", lambda *_, **__: torch.ones(1))
+
+    assert (device_name("auto"), usable_device("mps")) == ("cpu", mps)
+    assert not DeviceLink(mps).is_async and choose_precision("auto", mps) == "fp32"
+
+
+@pytest.mark.parametrize(
+    ("capability", "build"),
+    [
+        ((7, 0), "torch 2.14 or older, built for CUDA 12.6"),
+        ((13, 0), "lists it"),
+    ],
+)
+def test_a_gpu_without_kernels_is_told_which_build_to_install(
+    monkeypatch, tmp_path, capability, build
+):
+    def kernel(*_, **__):
+        raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
+
+    answers = {
+        "is_available": True,
+        "device_count": 1,
+        "set_device": None,
+        "get_device_name": "A GPU",
+    }
+    answers |= {"get_device_capability": capability, "get_arch_list": ["sm_75", "sm_120"]}
+    for name, answer in answers.items():
+        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
+    monkeypatch.setattr(torch, "zeros", kernel)
+    monkeypatch.setattr(device_check, "_copy_rates", kernel)
+    for name in ("die_with_parent", "stay_on_loopback", "configure_logging"):
+        monkeypatch.setattr(device_check, name, lambda *_: None)
+    monkeypatch.setattr(device_check.signal, "signal", lambda *_: None)
+    sent = []
+
+    device_check._check(
+        Ranks(torch.device("cuda", 0)), tmp_path, SimpleNamespace(send=sent.append), None
+    )
+
+    for message in (outcome(usable_device, "cuda"), sent[-1][1]):
+        assert "A GPU has compute capability {}.{}".format(*capability) in message
+        assert "only for sm_75, sm_120" in message and build in message
+        assert "gpu-test" not in message and "use 'auto'" not in message
 
 
 def test_only_a_new_run_leaves_the_precision_to_the_device():
