@@ -92,6 +92,11 @@ LEAVE_SECONDS_MAX = Timeout(
     "a leaving learner's last messages to be sent",
     "it exits without them; LearnerLost is recorded later",
 )
+LATENCY_PROBE_SECONDS_MAX = Timeout(
+    2.0,
+    "a learner's probe of the store's latency, on top of the time of six requests",
+    "its transfers go on, with the latency that it knew",
+)
 UPLOAD_OVERHEAD_SECONDS = Timeout(
     0.4,
     "encoding and round trips in the upload of a delta",
@@ -263,6 +268,9 @@ SCRIPT_BAR_SECONDS = Timeout(
 SIGTERM_SECONDS = Timeout(30.0, "a process to exit after SIGTERM", "it gets SIGKILL")
 PAGE_EXIT_SECONDS = Timeout(6.0, "the page to exit after SIGTERM", "it gets SIGKILL")
 SIGKILL_SECONDS = Timeout(5.0, "a process to exit after SIGKILL", "it is abandoned")
+LAST_EVENTS_SECONDS_MAX = Timeout(
+    20.0, "the last events of a run that `up` has stopped", "it names the last merge that it saw"
+)
 RELOAD_POLL_SECONDS = Timeout(0.1, "a NATS server to reload its accounts", "the key is tried")
 RELOAD_SECONDS_MAX = Timeout(15.0, "a NATS server to accept or refuse a key", "the command fails")
 GATEWAY_IDLE_SECONDS = Timeout(60.0, "the next request on a gateway's connection", "it is closed")

@@ -63,6 +63,7 @@ class RunActivity:
     leader: str = ""
     fence: int = 0
     step: int | None = None
+    term_merges: int = 0  # since the leader took over
     pace_seconds: float = 0.0
     round_seconds: float = 0.0
     learners: dict[str, Presence] = field(default_factory=dict)
@@ -76,7 +77,7 @@ class RunActivity:
         """Apply the next event."""
         self.position, self.time_seconds = envelope.position, envelope.time_seconds
         if envelope.fence != self.fence:
-            self.leader, self.fence = envelope.writer, envelope.fence
+            self.leader, self.fence, self.term_merges = envelope.writer, envelope.fence, 0
         self.growth.apply(envelope)
         match event := envelope.event:
             case events.DeltaOffered():
@@ -164,7 +165,7 @@ class RunActivity:
             round_.answered.discard(sender)
             self._refuse(sender, each.reason)
         if isinstance(merge, events.FragmentMerged):
-            self.step = merge.step
+            self.step, self.term_merges = merge.step, self.term_merges + 1
             self.clipped.pop(merge.fragment, None)
             if merge.clipped:
                 self.clipped[merge.fragment] = sanitize(merge.clipped)

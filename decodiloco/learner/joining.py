@@ -84,9 +84,13 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
     """
 
     def describe(record: CheckpointRecord, place: Literal["disk", "store"]) -> Moments:
+        step, inherited = record.step, state.opening.inherited.get(record.learner)
+        if inherited and record.position == 1 and uses_disk(state):  # written before the fork
+            found = inherited.on_disk if place == "disk" else inherited.stored
+            step = min(step, found.step) if found else step
         return Moments(
             source="own" if record.learner == state.learner else "borrowed",
-            age_steps=max(0, state.step - record.step),
+            age_steps=max(0, state.step - step),
             position=record.position if uses_disk(state) else 0,
             place=place if uses_disk(state) else None,
         )

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from decodiloco.config import Config
 from decodiloco.config.availability import Availability
 from decodiloco.config.times import (
+    LAST_EVENTS_SECONDS_MAX,
     LEARNER_EXIT_SECONDS_MAX,
     LEARNERS_JOIN_SECONDS_MAX,
     LEARNERS_LEAVE_SECONDS_MAX,
@@ -129,6 +130,10 @@ class LocalCluster:
             async with self._server(), self._gateway(), self._after_stop:
                 try:
                     return await self._run_processes(kills)
+                except asyncio.CancelledError:
+                    await asyncio.shield(self._stop())
+                    await self._read_last_events()
+                    raise
                 finally:
                     await asyncio.shield(self._stop())
         finally:
@@ -301,7 +306,19 @@ class LocalCluster:
             self._display.note(
                 f"continuing run {state.run} at merge {state.step} (position {state.position})"
             )
-        progress.leader = None
+        progress.restart(each.id for each in self._learners)
+
+    async def _read_last_events(self) -> None:
+        """The run merges on while its processes stop."""
+        if (progress := self.progress) is None:
+            return
+        with suppress(Failure, TimeoutError):
+            async with asyncio.timeout(LAST_EVENTS_SECONDS_MAX):
+                backends = await open_backends(self._config, "demo")
+                self._after_stop.push_async_callback(backends.close)
+                last = await backends.tape.last()
+                async for envelope in read_events(backends.tape, last, progress.state.position):
+                    progress.apply(envelope, 0.0)
 
     async def _supervise(
         self, backends: Backends, progress: RunProgress, kills: Sequence[Kill]
@@ -447,7 +464,10 @@ class LocalCluster:
             await self._supervisor.wait_ended(learners, LEARNER_EXIT_SECONDS_MAX)
         elif state and state.closing:
             await self._supervisor.stop(syncers)
-        await self._supervisor.stop([*learners, "evaluator", "open", "tokenize"])
+        # To SIGTERM a learner answers that it was preempted. One that has joined handles SIGINT.
+        joined = {*self.progress.live_learners} - self.progress.starting if self.progress else ()
+        asked = [each.name for each in self._learners if each.module and each.id in joined]
+        await self._supervisor.stop([*learners, "evaluator", "open", "tokenize"], interrupted=asked)
         await self._supervisor.stop(syncers)
         await self._supervisor.stop([process.name for process in self._mergers])
         await self._supervisor.stop(["recorder", "archive"])

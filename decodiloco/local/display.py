@@ -22,6 +22,7 @@ from decodiloco.monitor.status.report import StatusReport
 
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}
+STATE_STYLES |= {"starting": "yellow", "stopped": "yellow"}
 STEP_BAR_CELLS = 14
 PROGRESS_BAR_CELLS = 24
 LEARNER_COLUMNS = (  # headings and minimum widths, so that the columns do not move
@@ -65,7 +66,7 @@ def versions_text(report: StatusReport) -> str:
 
 def render_screen(report: StatusReport, events: Sequence[str], page_url: str = "") -> Group:
     """The run, its learners, fragments and rounds, and the newest events."""
-    is_alarm = not report["leader"] and report["fence"] and report["phase"] != "closed"
+    is_alarm = not report["leader"] and _has_led(report) and report["phase"] != "closed"
     rounds = (
         f"{each['round']} (fragment {each['fragment']}): {', '.join(each['answered']) or 'none'}"
         for each in report["rounds"]
@@ -210,7 +211,12 @@ def _loss_text(report: StatusReport) -> str:
 def _leader_text(report: StatusReport) -> str:
     if report["leader"]:
         return f"{report['leader']} leads (fence {report['fence']})"
-    return "no leader; learners keep training" if report["fence"] else "no leader yet"
+    return "no leader; learners keep training" if _has_led(report) else "no leader yet"
+
+
+def _has_led(report: StatusReport) -> bool:
+    """Whether a syncer has led since this start."""
+    return bool(report["fence"]) and not report.get("is_starting")
 
 
 def _learner_text(learner: StatusReport) -> str:

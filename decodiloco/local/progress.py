@@ -5,7 +5,7 @@ Pure: the caller passes the time of its own clock with everything that it report
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
@@ -30,6 +30,8 @@ from streams.events import (
 )
 from streams.heartbeats import Heartbeat
 
+SYNCERS = "the syncers"  # no learner id
+
 
 @dataclass(slots=True)
 class LeaderOutage:
@@ -53,6 +55,7 @@ class RunProgress:
         self.leader: str | None = None
         self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
+        self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
         self.injected_faults: list[HardshipInjected] = []
         self.outages: list[LeaderOutage] = []
         self.merge_gap_seconds = 0.0
@@ -67,6 +70,11 @@ class RunProgress:
     def state(self) -> RunState:
         return self.view.state
 
+    def restart(self, learners: Iterable[str]) -> None:
+        """The events so far are of earlier starts. Syncers and these learners are starting."""
+        self.leader = None
+        self.starting = {SYNCERS, *(each for each in learners if not self.has_finished(each))}
+
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""
         self.view.apply(envelope)
@@ -76,6 +84,7 @@ class RunProgress:
         match envelope.event:
             case LearnerJoined(learner=learner):
                 self._killed.discard(learner)
+                self.starting.discard(learner)
                 self._heartbeats.pop(learner, None)
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
                 self._killed.discard(learner)
@@ -94,6 +103,7 @@ class RunProgress:
                 self.injected_faults.append(fault)
             case SyncerTookOver(syncer=syncer):
                 self.leader = syncer
+                self.starting.discard(SYNCERS)
                 for outage in self.outages:
                     if outage.seconds is None:
                         outage.seconds = now_seconds - outage.began_seconds
@@ -157,7 +167,9 @@ class RunProgress:
                 learner["state"] = "silent"
         report["problems"] = [each.as_plain() for each in self._problems(now_seconds)]
         report["awaited"] = [id_ for id_ in self.expected if id_ not in self.state.learners]
-        report["leader"] = self.leader
+        report["leader"], report["is_starting"] = self.leader, SYNCERS in self.starting
+        if self.leader is None:
+            report["seconds_left"] = None
         trained = sum(learner["tokens"] for learner in report["learners"])
         report["tokens"] = self.state.opening.tokens + trained
         report["tokens_per_second"] = sum(each["tokens_per_second"] for each in report["learners"])
@@ -179,10 +191,13 @@ class RunProgress:
             if now_seconds - seconds <= self.state.config.times.lost_seconds
         }
         tape_seconds = self.view.time_seconds + now_seconds - self._applied_seconds
-        low = low_share_problems(merged_shares(self.state, heard))
-        return diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low)
+        low = low_share_problems(merged_shares(self.state, heard, self.view.activity))
+        found = diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low)
+        return [each for each in found if not (self.starting and each.kind == "no_quorum")]
 
     def _learner_state(self, learner: str, reported: str) -> str:
+        if learner in self.starting:
+            return "starting"
         if self.state.learners[learner].status == "left":
-            return self.view.departures[learner].reason
+            return self.view.departures[learner].reason.replace("asked", "stopped")
         return "killed" if learner in self._killed else reported

@@ -97,12 +97,18 @@ class Supervisor:
         """Wait at most `seconds` for these processes to exit."""
         await _wait_all([self._running[name] for name in names if self.pid(name)], seconds)
 
-    async def stop(self, names: Sequence[str], seconds: float = SIGTERM_SECONDS) -> None:
-        """Send SIGTERM to these processes, then SIGKILL to those that do not exit in time."""
+    async def stop(
+        self,
+        names: Sequence[str],
+        seconds: float = SIGTERM_SECONDS,
+        interrupted: Sequence[str] = (),
+    ) -> None:
+        """Send SIGTERM, or SIGINT to the `interrupted`; then SIGKILL to those that stay."""
         self._stopping.update(names)
-        processes = [self._running[name] for name in names if self.pid(name) is not None]
-        for process in processes:
-            _signal_group(process.pid, signal.SIGTERM)
+        names = [name for name in names if self.pid(name) is not None]
+        processes = [self._running[name] for name in names]
+        for name, process in zip(names, processes, strict=True):
+            _signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
         for timeout_seconds in (seconds, SIGKILL_SECONDS):
             if not await _wait_all(processes, timeout_seconds):
                 for process in processes:

@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from statistics import median_low
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.config.changes import allowed_codecs, with_chosen_limits
+from decodiloco.config.changes import allowed_codecs, with_chosen_limits, with_texts
 from decodiloco.config.recipe import with_recipe
-from decodiloco.config.resolving import with_values
 from decodiloco.config.times import DOCTOR_READ_SECONDS_MAX
 from decodiloco.connect.backends import open_backends
 from decodiloco.connect.tape_check import check_tape
@@ -35,7 +34,7 @@ READ_RECORDS = 128
 
 @dataclass(frozen=True, slots=True)
 class RunOutline:
-    """`run` has the settings of the opening, and `source` says where the layout comes from.
+    """`run` has the settings of the opening with the present end; `source` names the layout's.
 
     The last four fields are what the tape tells, if anything.
     """
@@ -124,9 +123,12 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
         step = median_low(each for each in steps.values() if each)
         most = run.adapt.inner_steps_max or run.inner_steps
         values["inner_steps"] = str(round(min(most, max(run.inner_steps, cycle_seconds / step))))
-    now = LineSettings.of(with_values(run, values))
+    now = with_texts(run, values)
+    run = run.model_copy(update={"end": now.end})
     source = "the open run" + ("" if is_whole else f", from its last {len(records):,} events")
-    return RunOutline(run, opening.layout, now, source, step, tokens, merge, len(steps))
+    return RunOutline(
+        run, opening.layout, LineSettings.of(now), source, step, tokens, merge, len(steps)
+    )
 
 
 async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:

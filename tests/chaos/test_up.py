@@ -62,6 +62,7 @@ async def test_only_an_untrained_run_is_replaced_and_a_trained_one_keeps_its_tap
 
     output = await run_until(lambda: any(tmp_path.glob("store/*/global/f0/2-*")), log, *command)
     assert "merged nothing" in output and holds_tape(folder / "untrained-1")
+    stopped_at = output.rpartition("stopped at merge ")[2].partition(";")[0]
 
     refused = decodiloco(*command, "--set=quorum=2")
     assert refused.returncode == 2 and "run.quorum: 1 in the folder" in refused.stderr
@@ -75,6 +76,8 @@ async def test_only_an_untrained_run_is_replaced_and_a_trained_one_keeps_its_tap
         output = await run_until(lambda: "continuing run" in log.read_text(), log, *command, taken)
     finally:
         other.stop()
+    assert f"continuing run tiny at merge {stopped_at} " in output and "preempted" not in output
+    assert "learners keep training" not in output and "merging begins" not in output
     assert "the tape is in this folder" in output and not holds_tape(tmp_path / "other")
     assert load_config(folder / "run.toml").here.nats != other.url
 

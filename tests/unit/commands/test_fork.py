@@ -12,9 +12,11 @@ from torch import nn
 from decodiloco import open_run
 from decodiloco.config import load_config
 from decodiloco.config.changes import parse_assignments, with_chosen_limits, with_texts
-from decodiloco.config.resolving import first_difference
+from decodiloco.config.resolving import first_difference, with_values
 from decodiloco.connect.evidence import key_after_opening
 from decodiloco.errors import BlobCorrupt
+from decodiloco.learner.joining import checkpoint_candidates
+from decodiloco.learner.machine.fold import begin
 from decodiloco.operate.fork import fork_settings
 from decodiloco.operate.set_settings import checked_message
 from decodiloco.protocol.fork_point import NEWEST, find_fork_point
@@ -120,6 +122,20 @@ def test_a_rollback_takes_only_checkpoints_of_steps_that_are_merged(tmp_path):
             assert found == sorted(past, reverse=True)
             taken += len(found)
     assert taken
+
+
+def test_the_age_of_inherited_optimizer_state_counts_from_its_own_merge(parent):
+    _, opening, _ = fork(parent, "--at-merge", 5)
+    earlier = ParentCheckpoint(learner_step=2, step=2, manifests=opening.fragments[:1])
+    learner = opening.parent.learners[0].model_copy(update={"stored": None, "on_disk": earlier})
+    run = with_values(opening.run, {"training.checkpoint_steps": None})
+    opening = replace(
+        opening, run=run, parent=opening.parent.model_copy(update={"learners": (learner,)})
+    )
+
+    ((_, moments),) = checkpoint_candidates(replace(begin(opening, learner.id), rules=4))
+
+    assert (moments.place, moments.age_steps) == ("disk", 3)
 
 
 def test_a_fork_of_an_old_rollback_drops_the_later_moments_that_it_took(parent):

@@ -84,6 +84,25 @@ def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat():
     assert "STALLED: b" in "\n".join(summary_lines(summarize(progress, "runs/demo")))
 
 
+def test_a_restart_raises_no_alarm_until_its_processes_have_started():
+    driver, progress = run_of_two()
+    for learner in "ab":
+        leave(driver, learner, reason="asked")
+    advance(progress, driver)
+
+    progress.restart(["a"])
+
+    assert progress_line(progress.report(60.0)).endswith(
+        "a 8 (starting), b 8 (stopped) | no leader yet"
+    )
+    driver.write(took_over("syncer-2", 2), fence=2)
+    driver.join("a")
+    advance(progress, driver)
+    progress.record_kill("syncer-2", 61.0)
+    assert "no leader; learners keep training" in progress_line(progress.report(61.0))
+    assert not progress.starting
+
+
 def test_a_killed_learner_is_live_again_once_it_has_rejoined():
     driver, progress = run_of_two()
     heartbeat(progress, "b", 9, 4.0)
