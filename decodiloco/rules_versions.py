@@ -80,6 +80,10 @@ class RuleSet:
     keeps_buffers: bool
     """Learners may store the running statistics of their norms."""
 
+    measures_latency: bool
+    """Learners report the latency of their line apart from its rate. Otherwise the rate includes
+    it, and a long round trip lowers the codec."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -100,6 +104,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             remembers_earlier_senders=False,
             compares_like_work=False,
             keeps_buffers=False,
+            measures_latency=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -118,6 +123,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             remembers_earlier_senders=False,
             compares_like_work=False,
             keeps_buffers=False,
+            measures_latency=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -136,6 +142,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             remembers_earlier_senders=True,
             compares_like_work=False,
             keeps_buffers=False,
+            measures_latency=False,
         ),
         # Its opening names the outer step, which a build of rules 3 would not take.
         4: RuleSet(
@@ -155,6 +162,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             remembers_earlier_senders=True,
             compares_like_work=True,
             keeps_buffers=True,
+            measures_latency=True,
         ),
     }
 )

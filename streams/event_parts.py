@@ -74,10 +74,15 @@ class Traffic(EventPart):
 
 
 class LineRates(EventPart):
-    """Bytes per second from a learner to the store, and back; 0 while not measured."""
+    """Bytes per second from a learner to the store, and back; 0 while not measured.
+
+    A latency is the time of a request without bytes. While it is 0, the rate includes that time.
+    """
 
     up: Count
     down: Count
+    up_latency_seconds: Duration = 0.0
+    down_latency_seconds: Duration = 0.0
 
 
 class ChangedSetting(EventPart):

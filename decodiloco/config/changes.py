@@ -134,8 +134,12 @@ def with_chosen_limits(run: RunConfig) -> RunConfig:
 
 
 def inner_steps_limit(run: RunConfig, is_stated: bool) -> int:
-    """The default of `adapt.inner_steps_max`."""
-    is_fixed = is_stated or run.end.steps is not None
+    """The default of `adapt.inner_steps_max`.
+
+    Under `end.merges` a larger H means more steps. A config that leaves them to the recipe has not
+    counted on their number.
+    """
+    is_fixed = is_stated or (run.end.steps is not None and run.training.recipe == "none")
     return min(INNER_STEPS_MAX, run.inner_steps * (1 if is_fixed else INNER_STEPS_GROWTH_MAX))
 
 

@@ -263,8 +263,9 @@ class AdaptConfig(ConfigTable):
         None,
         ge=1,
         le=INNER_STEPS_MAX,
-        description="H may rise to this, and to a 32nd of the run's steps at most. Default: 4 "
-        "times H; H itself if `inner_steps` is set, or `end.merges`, which it would prolong.",
+        description="H may rise to this, and with `end.tokens` to a 32nd of a learner's steps at "
+        "most. Default: 4 times H; H itself if `inner_steps` is set, or `end.merges` without "
+        "`training.recipe`.",
     )
     staleness_versions_max: int | None = Field(
         None,

@@ -10,8 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from decodiloco.config import RunConfig
+from decodiloco.health.activity import RunActivity
 from decodiloco.health.problems import Problem, format_some
-from decodiloco.protocol.lines import LineLoad, LineSettings
+from decodiloco.health.relay import is_leading
+from decodiloco.protocol.lines import Line, LineLoad, LineSettings, line_load
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
@@ -21,6 +23,7 @@ HEALTHY_SHARE = 0.8
 UNBOUNDED_SHARE = 0.95  # from here on, only a line that does not keep up is named
 FRAGMENT_GAP = 0.05  # a fragment is named if it is this far below its learner's share
 OVERDUE_CYCLES = 3
+STOP_CYCLES = 2  # the most that one stop loses of a learner whose line keeps up
 EXCUSED_LOAD_MAX = 3.0  # a slow line takes part less often, so its work may wait longer
 SPEED_MAX = 1e6  # relative to the pace; keeps products finite whatever a learner reports
 JUDGED_CYCLES, JUDGED_VERSIONS = 4, 2  # of the learner and of the run, before a share is a problem
@@ -30,7 +33,7 @@ _ADVICE = {
     "merge": "start mergers (`decodiloco merger --id ID`), or raise inner_steps",
     "CPU": "leave the learner more cores for coding, or raise inner_steps",
     "transfers": "raise inner_steps; `decodiloco doctor` measures the line",
-    "restarts": "keep the learner running: a kill loses its unmerged steps",
+    "restarts": "keep the learner running: each stop or kill loses its unmerged steps",
     "refusals": "`replay show` prints why its offers were refused or left out",
     "late offers": "raise inner_steps",
     "run length": "a longer run: the steps after the last merge cannot be merged",
@@ -62,12 +65,20 @@ class MergedShare:
         return dict(zip(SHARE_KEYS, values, strict=True))
 
 
-def merged_shares(state: RunState, heartbeats: Mapping[str, Heartbeat]) -> dict[str, MergedShare]:
+def merged_shares(
+    state: RunState, heartbeats: Mapping[str, Heartbeat], activity: RunActivity | None = None
+) -> dict[str, MergedShare]:
     """By learner id. Open work counts once it is overdue, or the run is closed.
 
     `heartbeats`, by `role/id`, show the work of a learner whose offers do not reach the tape.
+    With `activity`, nothing is overdue without a leader, or before a new one has had time to merge
+    what the learners trained meanwhile.
     """
     pace, shares = pace_of(state), {}
+    is_interrupted = activity is not None and (
+        activity.term_merges < JUDGED_VERSIONS * len(state.fragments)
+        or (bool(heartbeats) and not any(map(is_leading, heartbeats.values())))
+    )
     for id_, learner in sorted(state.learners.items()):
         heard = heartbeats.get(f"learner/{id_}")
         if heard and learner.status == "live" and heard.count("incarnation") == learner.incarnation:
@@ -76,7 +87,7 @@ def merged_shares(state: RunState, heartbeats: Mapping[str, Heartbeat]) -> dict[
                 learner_step=max(learner.learner_step, heard.count("learner_step")),
                 tokens_trained=max(learner.tokens_trained, heard.count("tokens_trained")),
             )
-        shares[id_] = _share_of(state, learner, pace)
+        shares[id_] = _share_of(state, learner, pace, is_interrupted)
     return shares
 
 
@@ -89,11 +100,8 @@ def low_share_problems(shares: Mapping[str, MergedShare]) -> list[Problem]:
     return [Problem("low_merged_share", format_some(parts), instead=shares[low[0][1]].advice or "")]
 
 
-def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
-    settings, line, load = state.settings, learner.line, LineLoad(0.0, 0.0)
-    if line is not None:  # as `line_load`, which would sort all learners again
-        step = pace.step_seconds
-        load = LineSettings.of(settings).load(state.layout, line.up * step, line.down * step)
+def _share_of(state: RunState, learner: Learner, pace: Pace, is_interrupted: bool) -> MergedShare:
+    settings, load = state.settings, line_load(state, learner, pace.step_seconds)
     step_tokens = learner.tokens_trained / max(1, learner.learner_step)
     speed = pace.step_seconds / (learner.step_seconds or pace.step_seconds or 1.0)
     speed = min(max(1.0, speed), SPEED_MAX)
@@ -108,8 +116,10 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
         if state.closed:  # every run ends with steps that no round can take
             last_tokens = (learner.learner_step - account.merged_step) * step_tokens
             tail += min(last_tokens, waiting_tokens, count - each["merged"])
+        elif has_begun and not is_interrupted:
+            count -= round(min(each["open"], waiting_tokens))
         else:
-            count -= round(min(each["open"], waiting_tokens)) if has_begun else each["open"]
+            count -= each["open"]
         counts.append(count)
     totals = {fate: sum(each[fate] for each in fates) for fate in fates[0]}
     merged, counted = totals["merged"], sum(counts)
@@ -124,12 +134,23 @@ def _share_of(state: RunState, learner: Learner, pace: Pace) -> MergedShare:
         bound = "restarts" if is_killed else "run length"
     is_judged = has_begun and learner.learner_step >= JUDGED_CYCLES * state.config.inner_steps
     is_present = learner.status == "live" or state.closed is not None
-    is_low = is_judged and is_present and merged < HEALTHY_SHARE * (counted - tail)
+    # Every stop, also a clean one, loses the last steps; only repeated ones are a problem.
+    stop_tokens = STOP_CYCLES * settings.inner_steps * step_tokens * speed
+    stop = sum(min(each["lost"], stop_tokens) for each in fates)
+    is_low = is_judged and is_present and merged < HEALTHY_SHARE * (counted - tail - stop)
     by_fragment = [(fates[at]["merged"] / count, at) for at, count in enumerate(counts) if count]
     least, fragment = min(by_fragment, default=(1.0, 0))
     worst = (fragment, least) if merged > (least + FRAGMENT_GAP) * counted else (None, None)
-    advice = _advice(settings, bound) if bound else None
+    advice = _advice(settings, bound, _is_far(state, learner, pace)) if bound else None
     return MergedShare(merged, counted, worst[0], worst[1], bound, advice, is_low)
+
+
+def _is_far(state: RunState, learner: Learner, pace: Pace) -> bool:
+    """Whether fewer bits would not help this learner's line."""
+    if learner.line is None:
+        return False
+    line = Line.of(learner.line, state.config, state.layout, pace.step_seconds)
+    return LineSettings.of(state.settings).is_latency_bound(state.layout, line)
 
 
 def _misses_lost_work(state: RunState, fates: Mapping[str, int], counted: int, tail: float) -> bool:
@@ -163,7 +184,7 @@ def _bound(
     return "late offers" if state.config.adoption.carry else "overwrite"
 
 
-def _advice(settings: RunConfig, bound: str) -> str:
+def _advice(settings: RunConfig, bound: str, is_far: bool) -> str:
     carry = "set adoption.carry = true" + (" instead of alpha" if settings.adoption.alpha else "")
     if bound == "overwrite":
         return carry
@@ -172,7 +193,7 @@ def _advice(settings: RunConfig, bound: str) -> str:
     else:
         key = "fragment" if bound == "line down" else "delta"
         advice = "raise inner_steps or adapt.inner_steps_max"
-        if getattr(settings.codecs, key) != "q2":
+        if getattr(settings.codecs, key) != "q2" and not is_far:
             advice = f'set codecs.{key} = "q2", or {advice}'
         if bound == "no offer admitted":
             advice = f"see its log; if its uploads are slow, {advice}"

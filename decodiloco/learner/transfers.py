@@ -6,13 +6,12 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import assert_never
 
-from decodiloco.config.times import (
-    TRANSFER_WAIT_LOG_SECONDS,
-)
+from decodiloco.config.times import LATENCY_PROBE_SECONDS_MAX, TRANSFER_WAIT_LOG_SECONDS
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import (
     BlobMissing,
@@ -37,25 +36,31 @@ from decodiloco.learner.jobs import (
     UploadJob,
     WriteJob,
 )
-from decodiloco.learner.line_meter import LineMeter, MeteredStore
+from decodiloco.learner.line_meter import PROBES, LineMeter, MeteredStore
+from decodiloco.learner.machine.local_events import LatencyMeasured
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
+from decodiloco.protocol.pace import DOWNLOADS_AT_ONCE
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import progress_of
-from decodiloco.store.keys import initial_blobs
+from decodiloco.store.keys import initial_blobs, prefixes_of
 from streams.errors import Corrupt, Failure, ServerUnreachable, Trouble
 
-TRANSFERS_AT_ONCE = 4  # in each direction
+TRANSFERS_AT_ONCE = DOWNLOADS_AT_ONCE  # threads in each direction
 
 Transfer = StoreJob | FetchCheckpointJob
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Lane:
     """What the jobs of one kind share."""
 
     executor: Executor
     meter: LineMeter
     denials: DenialLimit  # a job may be replaced before the limit, and only writes may be denied
+    attempts: int = 0  # under way
+    is_paused: bool = False  # no attempt begins, so that a probe finds the line free
+    is_probing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +141,45 @@ class Transfers:
             for job in self._core.take_jobs():
                 group.create_task(self._run_job(job))
                 del job  # its tensors must be freed when it ends, not when the next one starts
-            await self._changes.wait(self._core.has_jobs)
+            for lane in self._lanes_to_probe():
+                lane.is_probing = True
+                group.create_task(self._probe(lane))
+            await self._changes.wait(lambda: self._core.has_jobs() or any(self._lanes_to_probe()))
+
+    def _lanes_to_probe(self) -> list[_Lane]:
+        lanes = self._deltas, self._versions
+        return [each for each in lanes if each.is_paused and not each.is_probing]
+
+    async def _probe(self, lane: _Lane) -> None:
+        """Measures the latency of a paused lane, with blobs where `doctor` has its own."""
+        state, store, is_up = self._core.state, self._store, lane is self._deltas
+        prefix = f"{prefixes_of(state.opening.run.name)['doctor']}{state.learner}/"
+        keys = [f"{prefix}up-{index}" for index in range(PROBES)] if is_up else [f"{prefix}down"]
+        seconds_max = LATENCY_PROBE_SECONDS_MAX + 2 * PROBES * lane.meter.request_seconds
+        try:
+            async with asyncio.timeout(seconds_max):
+                await self._changes.wait(lambda: not lane.attempts)
+                probe = lane.executor.submit(lane.meter.probe, store, keys, is_up)
+                await asyncio.wrap_future(probe)
+        except (Failure, TimeoutError) as error:
+            self._wait_log.info("cannot measure the latency", reason=str(error) or "timed out")
+        lane.is_paused = False
+        self._changes.notify()
+        with suppress(Failure):  # the next probe has the same keys
+            for key in keys:
+                await asyncio.wrap_future(lane.executor.submit(store.delete, key))
+        lane.is_probing = False
+
+    def _line_seconds(self, lane: _Lane, store: MeteredStore) -> float:
+        """The time of a successful attempt; 0 if the latency in it must be probed first."""
+        state = self._core.state
+        is_measured = rules_of(state.rules).measures_latency and lane is not self._checkpoints
+        if is_measured and state.pace_seconds and state.is_active and not state.closing:
+            if not lane.is_probing:
+                lane.is_paused |= lane.meter.begins_probe(state.pace_seconds)
+            up, down = (each.meter.latency_seconds for each in (self._deltas, self._versions))
+            self._core.fold(LatencyMeasured(up, down))
+        return 0.0 if lane.is_paused else store.seconds
 
     async def _run_job(self, job: Job) -> None:
         started_seconds = self._clock()
@@ -233,9 +276,9 @@ class Transfers:
         failures = retries.Failures()
         while is_wanted():
             store = MeteredStore(self._store, lane.meter, self._on_read)
-            attempt = await self._attempt(job, store, lane.executor, policy)
+            attempt = await self._attempt(job, store, lane, policy)
             try:
-                done = _Done(attempt.result(), store.seconds)
+                done = _Done(attempt.result(), self._line_seconds(lane, store))
             except (RankFailed, DeviceFailed):
                 raise
             except (Corrupt, Trouble) as error:
@@ -280,16 +323,20 @@ class Transfers:
         return True
 
     async def _attempt(
-        self, job: Transfer, store: MeteredStore, executor: Executor, policy: retries.RetryPolicy
+        self, job: Transfer, store: MeteredStore, lane: _Lane, policy: retries.RetryPolicy
     ) -> asyncio.Future[Result]:
         """The attempt, once it has ended. One that hangs keeps its thread, and is not repeated."""
-        submitted: Future[Result] = executor.submit(job.run_on, store)
+        await self._changes.wait(lambda: not lane.is_paused)
+        lane.attempts += 1
+        submitted: Future[Result] = lane.executor.submit(job.run_on, store)
         running = asyncio.wrap_future(submitted)
         running.add_done_callback(self._on_attempt_ended)
         seconds_max = self._core.run.times.orphan_seconds_max if policy.limits_silence else math.inf
         try:
             await self._watch(running, job.description, seconds_max)
         finally:
+            lane.attempts -= 1
+            self._changes.notify()
             self._wait_log.end_slow(running)
         return running
 

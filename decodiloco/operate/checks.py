@@ -116,7 +116,7 @@ def check_store_folder(config: Config) -> None:
 
 
 def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine | None]:
-    """Put and read blobs of the size of the run's fragments, and measure the line with them.
+    """Put and read blobs, and measure the line with them.
 
     Only the policies of learners and the operator allow that. Other roles must be able to list.
     """
@@ -134,9 +134,10 @@ def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine 
             return f"{store.url} answers; only a learner's credentials can measure the line", None
     left = f"; {line.blobs_left} blobs stay in {prefix}" if line.blobs_left else ""
     return (
-        f"{store.url}: {8e-6 * line.up:,.1f} Mbit/s up, {8e-6 * line.down:,.1f} down; a fragment "
-        f"has {up_bytes:,} bytes up in {settings.delta} and {down_bytes:,} down in "
-        f"{settings.fragment} ({outline.source}){left}"
+        f"{store.url}: {8e-6 * line.up:,.1f} Mbit/s up, {8e-6 * line.down:,.1f} down, "
+        f"{1000 * line.read_seconds:,.1f} ms round trip ({1000 * line.put_seconds:,.1f} for a "
+        f"put); a fragment has {up_bytes:,} bytes up in {settings.delta} and "
+        f"{down_bytes:,} down in {settings.fragment} ({outline.source}){left}"
     ), line
 
 

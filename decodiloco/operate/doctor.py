@@ -86,6 +86,8 @@ class Outlook:
             "lost_share": found.overwritten_share,
             "up_bytes_per_second": self.speeds.up,
             "down_bytes_per_second": self.speeds.down,
+            "round_trip_seconds": self.speeds.read_seconds,
+            "put_seconds": self.speeds.put_seconds,
             "step_seconds": self.speeds.step_seconds,
             "step_source": self.step_source,
             "steps": self.steps,
@@ -107,10 +109,11 @@ class Outlook:
         speeds, count = self.speeds, self.outline.layout.fragments
         up_bytes, down_bytes = fragment_bytes(self.outline)
         up, down = up_bytes / speeds.up, down_bytes / speeds.down
-        busy = 2 * (speeds.step_seconds + speeds.latency_seconds) + up + down + speeds.merge_seconds
+        busy = 2 * speeds.step_seconds + up + down + speeds.fixed_seconds
         pace = self.outline.settings.inner_steps / count * speeds.step_seconds
-        across = max(up, down, busy / max(1, count - 1))
-        return math.ceil(busy / pace), math.ceil(count * across / speeds.step_seconds)
+        load, steps = self.forecast.load, self.outline.settings.inner_steps
+        across = count * busy / max(1, count - 1) / speeds.step_seconds
+        return math.ceil(busy / pace), math.ceil(max(load.up * steps, load.down * steps, across))
 
     def _advice(self) -> list[str]:
         found, run, speeds = self.forecast, self.outline.run, self.speeds
@@ -118,9 +121,11 @@ class Outlook:
         if found.bound in ("line up", "line down"):
             limits = {"adapt.codecs": True, "adapt.inner_steps_max": INNER_STEPS_MAX}
             free = with_values(run, {**limits, "codecs.delta": "q4", "codecs.fragment": "q4"})
-            step = speeds.step_seconds
-            fit = fit_line(free, self.outline.layout, speeds.up * step, speeds.down * step)
-            advice.append("a faster line, or longer steps, as with larger batches")
+            line = speeds.line(free, self.outline.layout)
+            fit = fit_line(free, self.outline.layout, line)
+            is_far = found.settled.is_latency_bound(self.outline.layout, line)
+            better = "a shorter round trip" if is_far else "a faster line"
+            advice.append(f"{better}, or longer steps, as with larger batches")
             # In a short run, a larger H costs more than the learner gains.
             if fit.inner_steps <= max(run.inner_steps, (self.steps or math.inf) / VERSIONS_MIN):
                 advice.append(
@@ -155,9 +160,8 @@ def outlook_of(
         )
     elif step_seconds:
         step, source = step_seconds, "--step-seconds"
-    # Two transfers ran at once, so the rates already have half of a request's time.
-    latency = message_seconds + line.request_seconds / 2
-    speeds = LearnerSpeeds(step, line.up, line.down, latency, outline.merge_seconds or 0.0)
+    fixed = message_seconds, outline.merge_seconds or 0.0, line.put_seconds, line.read_seconds
+    speeds = LearnerSpeeds(step, line.up, line.down, *fixed)
     tokens = outline.step_tokens or run.training.batch_sequences * run.model.context
     if run.model.source and not outline.step_tokens:  # of chats, only the answers count
         run = run.model_copy(update={"end": run.end.model_copy(update={"tokens": None})})
@@ -221,8 +225,8 @@ def run_checks(
             report.outlook = outlook_of(outline, line, seconds, step_seconds, steps)
         up_bytes, down_bytes = fragment_bytes(outline)
         return message, {
-            "upload_seconds": up_bytes / line.up + line.request_seconds / 2,
-            "download_seconds": down_bytes / line.down + line.request_seconds / 2,
+            "upload_seconds": up_bytes / line.up + line.put_seconds,
+            "download_seconds": down_bytes / line.down + line.read_seconds,
         }
 
     _run_check(report, "installation", lambda: ("; ".join(describe_installation()), {}))

@@ -12,29 +12,44 @@ from dataclasses import dataclass
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.health.merged_share import UNBOUNDED_SHARE
-from decodiloco.learner.machine.turns import UPLOADS_AT_ONCE
 from decodiloco.protocol.lines import (
     REVIEW_ROUNDS_MIN,
     SLOW_REVIEWS,
+    Line,
     LineLoad,
     LineSettings,
     fit_line,
 )
-from decodiloco.protocol.pace import closing_seconds_max
+from decodiloco.protocol.pace import UPLOADS_AT_ONCE, closing_seconds_max
+from streams.event_parts import LineRates
 
 
 @dataclass(frozen=True, slots=True)
 class LearnerSpeeds:
-    """`up` and `down` are bytes per second; `latency_seconds` comes on top of each transfer."""
+    """`up` and `down` are bytes per second; a message and a request come on top of a transfer."""
 
     step_seconds: float
     up: float
     down: float
-    latency_seconds: float = 0.0
+    message_seconds: float = 0.0
     merge_seconds: float = 0.0
+    put_seconds: float = 0.0
+    read_seconds: float = 0.0
 
-    def load(self, layout: Layout, settings: LineSettings) -> LineLoad:
-        return settings.load(layout, self.up * self.step_seconds, self.down * self.step_seconds)
+    @property
+    def fixed_seconds(self) -> float:
+        """From a copy to its merged version, without the bytes."""
+        return 2 * self.message_seconds + self.put_seconds + self.merge_seconds + self.read_seconds
+
+    def line(self, opened: RunConfig, layout: Layout) -> Line:
+        """As the run would see it."""
+        rates = LineRates(
+            up=math.ceil(self.up),
+            down=math.ceil(self.down),
+            up_latency_seconds=self.put_seconds,
+            down_latency_seconds=self.read_seconds,
+        )
+        return Line.of(rates, opened, layout, self.step_seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +89,11 @@ def settled_settings(
     opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds, steps: float | None
 ) -> LineSettings:
     """The settings that a run goes to from `now`, if this line is the one that it fits."""
-    load, step = speeds.load(layout, now), speeds.step_seconds
+    load = now.load(layout, line := speeds.line(opened, layout))
     if max(load.up, load.down) <= 1:
         return now
     run_steps = steps if opened.end.tokens else None  # a run knows no other length
-    fitted = fit_line(opened, layout, speeds.up * step, speeds.down * step, run_steps)
+    fitted = fit_line(opened, layout, line, run_steps)
     return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower line
 
 
@@ -87,7 +102,7 @@ def forecast(
 ) -> Forecast:
     """For a learner that takes `steps` until the closing pass; None gives the steady state."""
     settled = settled_settings(opened, layout, now, speeds, steps)
-    first, load = speeds.load(layout, now), speeds.load(layout, settled)
+    first, load = (each.load(layout, speeds.line(opened, layout)) for each in (now, settled))
     if steps is None:
         kept = _kept_share(opened, layout, settled, speeds)
         overwritten, merged = 1 - kept, kept if load.down <= 1 else 0.0
@@ -128,9 +143,9 @@ def _whole_run(
     review_steps = math.ceil(REVIEW_ROUNDS_MIN / layout.fragments) * first.inner_steps
     early = min(steps, (SLOW_REVIEWS + 0.5) * review_steps)  # until the settings change
     last = settings[1] if early < steps else first
-    load = speeds.load(layout, last)
+    load = last.load(layout, line := speeds.line(run, layout))
     # Downloads fall behind under the first settings, and catch up with what the last ones leave.
-    backlog = max(0.0, speeds.load(layout, first).down - 1) * early
+    backlog = max(0.0, first.load(layout, line).down - 1) * early
     behind = max(0.0, backlog + (load.down - 1) * (steps - early))
     if backlog:
         early = min(steps, early + backlog / max(1e-9, 1 - load.down))
@@ -165,7 +180,7 @@ def _kept_share(
     """The share of the work that adoption does not overwrite, in the steady state."""
     if run.adoption.carry:
         return 1.0
-    load = speeds.load(layout, settings)
+    load = settings.load(layout, speeds.line(run, layout))
     if load.down > 1:
         return 0.15 / load.down
     # From a copy to the adoption of its merge, in cycles. On a full line an upload waits for one.
@@ -178,4 +193,4 @@ def _kept_share(
 
 def _fixed_steps(speeds: LearnerSpeeds) -> float:
     """A copy waits half a step for its round, and a version half a step for its boundary."""
-    return 1 + (2 * speeds.latency_seconds + speeds.merge_seconds) / speeds.step_seconds
+    return 1 + speeds.fixed_seconds / speeds.step_seconds

@@ -1,100 +1,141 @@
-"""Measures the line to the store with random blobs of a fragment's size."""
+"""Measures the line to the store: its latency with tiny blobs, and its rate with large ones."""
 
 from __future__ import annotations
 
+import math
 import secrets
-import statistics
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
 
 from blake3 import blake3
 
 from decodiloco.config.times import LINE_PROBE_SECONDS_MAX
 from decodiloco.errors import Disagreement, StoreDenied
-from decodiloco.learner.machine.turns import UPLOADS_AT_ONCE
 from decodiloco.store.blobs import BlobStore
 
-SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 64 * 1024, 64 * 1024 * 1024
-REQUESTS = 3
+SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 16 * 1024, 16 * 1024 * 1024
+REQUESTS = 5  # the fastest gives the latency: the others have also waited for something else
+BATCH_LATENCIES = 20  # a batch that takes so many hides its latency
+STREAMS = 8  # over a long round trip, fewer connections take many seconds to fill a line
+FRAGMENTS_MIN = 48  # so many have spent a token bucket's burst
+GROWTH_MAX = 8  # from one batch to the next
 # One direction ends at the first of these limits, or after its time.
 BATCHES_MAX, BYTES_MAX = 24, 256 * 1024 * 1024
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class MeasuredLine:
-    """Bytes per second, the time of a small request, and how many blobs could not be deleted."""
+    """Bytes per second, the times of a tiny put and read, and how many blobs stay undeleted.
+
+    A read takes one round trip. A put also waits for the store's disk.
+    """
 
     up: float
     down: float
-    request_seconds: float
-    blobs_left: int
+    put_seconds: float
+    read_seconds: float
+    blobs_left: int = 0
 
 
 def measure_line(store: BlobStore, prefix: str, up_bytes: int, down_bytes: int) -> MeasuredLine:
-    """Puts and reads blobs below `prefix`. Raises Disagreement if one does not read as written."""
-    keys: list[str] = []
-    newest: list[tuple[str, bytes]] = []
-    noise = secrets.token_bytes(min(BLOB_BYTES_MAX, max(SMALL_BYTES, up_bytes)))
+    """Puts and reads blobs below `prefix`, of at least these sizes if there is time.
 
-    def put(size: int) -> None:
-        payload = secrets.token_bytes(16) + noise[16:size]
+    Raises Disagreement if one does not read as written.
+    """
+    keys: list[str] = []
+    largest = "", b""
+
+    def put(payload: bytes) -> None:
+        nonlocal largest
         key = prefix + blake3(payload).hexdigest()[:16]
         store.put(key, [payload])
         keys.append(key)
-        newest[:] = [(key, payload)]
+        largest = key, payload
 
     def read(size: int) -> None:
-        key, payload = newest[0]
+        key, payload = largest
         if bytes(store.read(key, 0, size)) != payload[:size]:
             raise Disagreement(f"blob {key} does not read as written")
 
-    with ThreadPoolExecutor(UPLOADS_AT_ONCE) as pool:
+    with ThreadPoolExecutor(STREAMS) as pool:
 
-        def batch_seconds(transfer: Callable[[int], None], size: int) -> float:
+        def seconds_of(transfer: Callable[[T], None], batch: list[T]) -> float:
+            """Without the wait for the last few, which may be recovering from a lost packet."""
             began_seconds = time.monotonic()
-            list(pool.map(transfer, [size] * UPLOADS_AT_ONCE))
-            return time.monotonic() - began_seconds
 
-        batch_seconds(put, SMALL_BYTES)  # opens the connections
-        store.put(newest[0][0], [newest[0][1]])  # retries repeat a put, so the store must allow it
-        request = statistics.median(batch_seconds(read, SMALL_BYTES) for _ in range(REQUESTS))
-        up = steady_rate(lambda size: batch_seconds(put, size), len(noise))
-        down_bytes = min(down_bytes, len(newest[0][1]))
-        down = steady_rate(lambda size: batch_seconds(read, size), down_bytes)
-    return MeasuredLine(up, down, request, _delete(store, keys))
+            def timed(item: T) -> float:
+                transfer(item)
+                return time.monotonic() - began_seconds
+
+            ends = list(enumerate(sorted(pool.map(timed, batch)), 1))
+            return min(end * len(ends) / count for count, end in ends[len(ends) * 2 // 3 :])
+
+        def put_seconds(size: int, count: int = STREAMS) -> float:
+            noise = secrets.token_bytes(size - 16)
+            return seconds_of(put, [secrets.token_bytes(16) + noise for _ in range(count)])
+
+        def read_seconds(size: int) -> float:
+            """The line down may be far faster than the one that the blob came by."""
+            count = math.ceil(size / len(largest[1]))
+            return seconds_of(read, [size // count] * count * STREAMS)
+
+        put_seconds(SMALL_BYTES)  # opens the connections
+        store.put(largest[0], [largest[1]])  # retries repeat a put, so the store must allow it
+        up_latency = min(put_seconds(SMALL_BYTES, 1) for _ in range(REQUESTS))
+        down_latency = min(seconds_of(read, [SMALL_BYTES]) for _ in range(REQUESTS))
+        up = steady_rate(put_seconds, up_bytes, up_latency)
+        down = steady_rate(read_seconds, down_bytes, down_latency)
+        blobs_left = sum(pool.map(partial(_stays, store), keys))
+    return MeasuredLine(up, down, up_latency, down_latency, blobs_left)
 
 
-def steady_rate(batch_seconds: Callable[[int], float], size_max: int) -> float:
+def steady_rate(
+    batch_seconds: Callable[[int], float], fragment_bytes: int, latency_seconds: float = 0.0
+) -> float:
     """Bytes per second over the last half of the time, when a token bucket's burst is spent.
 
-    A batch is as many transfers as a learner has under way. Their size doubles up to `size_max`,
-    so that a slow line is not held for minutes.
+    A batch is one transfer on each connection. They begin small, so that a slow line
+    is not held for minutes, and grow until they hide the latency and have a fragment's size.
     """
     batches: list[tuple[int, float]] = []
-    size, spent, moved = min(FIRST_BYTES, size_max), 0.0, 0
+    size, spent, moved = max(SMALL_BYTES, min(FIRST_BYTES, fragment_bytes)), 0.0, 0
+    long_seconds = BATCH_LATENCIES * latency_seconds
+    is_far = long_seconds > LINE_PROBE_SECONDS_MAX / 4  # the time may not suffice to hide it
     while len(batches) < BATCHES_MAX and moved < BYTES_MAX:
         seconds = max(1e-9, batch_seconds(size))
-        batches.append((UPLOADS_AT_ONCE * size, seconds))
-        spent, moved = spent + seconds, moved + UPLOADS_AT_ONCE * size
-        if spent + seconds > LINE_PROBE_SECONDS_MAX:
+        is_long = seconds >= long_seconds
+        net_seconds = seconds if is_long else max(seconds - latency_seconds, seconds / GROWTH_MAX)
+        batches.append((STREAMS * size, net_seconds if is_far else seconds))
+        spent, moved = spent + seconds, moved + STREAMS * size
+        left_seconds = LINE_PROBE_SECONDS_MAX - spent
+        is_enough = is_long and moved >= FRAGMENTS_MIN * fragment_bytes
+        if is_enough or seconds > left_seconds:
             break
-        if spent + 2 * seconds <= LINE_PROBE_SECONDS_MAX:
-            size = min(2 * size, size_max)
-    late_bytes, late_seconds = 0, 0.0
+        if not is_long:  # a few long batches: TCP needs several round trips to fill the line
+            growth = min(GROWTH_MAX, min(left_seconds, 2 * long_seconds) / net_seconds)
+            size = min(int(growth * size), BLOB_BYTES_MAX)
+        elif 2 * seconds <= left_seconds:
+            size = max(size, min(2 * size, fragment_bytes, BLOB_BYTES_MAX))
+    late_bytes, late_seconds, spent = 0, 0.0, sum(seconds for _, seconds in batches)
     for size, seconds in reversed(batches):
         if late_bytes and late_seconds + seconds > spent / 2:
             break
         late_bytes, late_seconds = late_bytes + size, late_seconds + seconds
-    return late_bytes / late_seconds
+    # On a far line a lost packet can spoil the last batch, so a long one before it counts too.
+    others = (size / seconds for size, seconds in batches if is_far and seconds > spent / 4)
+    return max([late_bytes / late_seconds, *others])
 
 
-def _delete(store: BlobStore, keys: list[str]) -> int:
-    """Returns how many blobs stay: not every role may delete."""
-    for count, key in enumerate(keys):
-        try:
-            store.delete(key)
-        except StoreDenied:
-            return len(keys) - count
-    return 0
+def _stays(store: BlobStore, key: str) -> bool:
+    """Not every role may delete."""
+    try:
+        store.delete(key)
+    except StoreDenied:
+        return True
+    return False

@@ -1,24 +1,33 @@
 """Fits codecs and H to the lines that learners report, within `[run.adapt]`.
 
 The *load* of a line is the time to move one version of every fragment, over the time of H steps.
-Above 1 its learner has to skip rounds. Lines are reviewed once a cycle. A change needs several
-reviews that agree, and leaves a margin on both sides, so that steady lines cause at most one.
-Each time that more bytes had to be taken back, the next attempt needs twice as many reviews.
+Above 1 its learner has to skip rounds. Fewer bits do not shorten a round trip, so a codec is
+lowered only where the bytes alone fill the line; latency can only raise H.
+
+Lines are reviewed once a cycle. A change needs several reviews that agree, and leaves a margin on
+both sides, so that steady lines cause at most one. Each time that more bytes had to be taken back,
+the next attempt needs twice as many reviews.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import allowed_codecs
 from decodiloco.fragments.layout import Layout
-from decodiloco.protocol.pace import model_bytes, pacing_step_seconds
+from decodiloco.protocol.pace import (
+    DOWNLOADS_AT_ONCE,
+    UPLOADS_AT_ONCE,
+    busy_time,
+    model_bytes,
+    pacing_step_seconds,
+)
 from decodiloco.protocol.state import Learner, LineReview, RunState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import ChangedSetting
+from streams.event_parts import ChangedSetting, LineRates
 from streams.events import SettingsChanged
 from streams.fast_dataclass import replace
 
@@ -29,6 +38,8 @@ IGNORED_SHARE = 0.25  # of the learners, the slowest: they take part as their li
 VERSIONS_MIN = 32  # in a run; with fewer, a larger H costs more than a slow learner gains
 RELAPSES_MAX = 3  # each doubles FAST_REVIEWS
 INNER_STEPS_GRAIN = 4  # H moves in quarters of its first value
+BYTES_SHARE_MIN = 0.5  # of the latency; a shorter time for a fragment's bytes may be its jitter
+UNLIMITED = 1e18  # bytes per step, or steps
 
 WantedChange = tuple[tuple[ChangedSetting, ...], str]  # the values, and the reason
 
@@ -39,6 +50,50 @@ class LineLoad:
 
     up: float
     down: float
+
+
+@dataclass(frozen=True, slots=True)
+class Direction:
+    """One direction of a line: its bytes per step, 0 if unknown, and its latency in steps."""
+
+    step_bytes: float
+    latency: float
+    at_once: int
+
+    def steps(self, layout: Layout, codec: str) -> float:
+        """To move one version of every fragment."""
+        return busy_time(self.bytes_steps(layout, codec), self.latency, layout, self.at_once)
+
+    def bytes_steps(self, layout: Layout, codec: str) -> float:
+        """The same without latency."""
+        return model_bytes(layout, codec) / self.step_bytes if self.step_bytes > 0 else 0.0
+
+    def resolved(self, layout: Layout, codec: str) -> Direction:
+        """Counts the time of the bytes as latency, if it is too short to be told from it."""
+        steps = self.bytes_steps(layout, codec) / layout.fragments
+        if 0 < steps < BYTES_SHARE_MIN * self.latency:
+            return Direction(UNLIMITED, self.latency + steps, self.at_once)
+        return self
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """Both directions."""
+
+    up: Direction
+    down: Direction
+
+    @staticmethod
+    def of(rates: LineRates, opened: RunConfig, layout: Layout, step_seconds: float) -> Line:
+        up, down = (
+            Direction(rate * step_seconds, min(UNLIMITED, seconds / step_seconds), at_once)
+            for rate, seconds, at_once in (
+                (rates.up, rates.up_latency_seconds, UPLOADS_AT_ONCE),
+                (rates.down, rates.down_latency_seconds, DOWNLOADS_AT_ONCE),
+            )
+        )
+        codecs = opened.codecs
+        return Line(up.resolved(layout, codecs.delta), down.resolved(layout, codecs.fragment))
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,42 +113,51 @@ class LineSettings:
         """Lower is better for the loss: a larger H costs more than fewer bits."""
         return self.inner_steps, (self.delta, self.fragment).count("q2")
 
-    def load(self, layout: Layout, up_bytes: float, down_bytes: float) -> LineLoad:
-        """The load of a line that moves so many bytes per step; 0 stands for unknown."""
+    def load(self, layout: Layout, line: Line) -> LineLoad:
         return LineLoad(
-            _steps_to_move(layout, self.delta, up_bytes) / self.inner_steps,
-            _steps_to_move(layout, self.fragment, down_bytes) / self.inner_steps,
+            line.up.steps(layout, self.delta) / self.inner_steps,
+            line.down.steps(layout, self.fragment) / self.inner_steps,
         )
 
+    def is_latency_bound(self, layout: Layout, line: Line) -> bool:
+        """Whether the bytes alone would fit, in the direction of the higher load."""
+        load = self.load(layout, line)
+        way, codec = (line.up, self.delta) if load.up >= load.down else (line.down, self.fragment)
+        return way.latency > 0 and way.bytes_steps(layout, codec) <= self.inner_steps
 
-def line_load(state: RunState, learner: Learner) -> LineLoad:
-    """The load of a learner's line under the settings in force."""
+
+def line_load(state: RunState, learner: Learner, step_seconds: float) -> LineLoad:
+    """The load of a learner's line under the settings in force, at the pacing step time."""
     if learner.line is None:
         return LineLoad(0.0, 0.0)
-    step, line = pacing_step_seconds(state), learner.line
-    return LineSettings.of(state.settings).load(state.layout, line.up * step, line.down * step)
+    line = Line.of(learner.line, state.config, state.layout, step_seconds)
+    return LineSettings.of(state.settings).load(state.layout, line)
 
 
 def fit_line(
     opened: RunConfig,
     layout: Layout,
-    up_bytes: float,
-    down_bytes: float,
+    line: Line,
     run_steps: float | None = None,
     load: float = SLOW_LOAD,
+    inner_steps: int = 0,
 ) -> LineSettings:
-    """The settings for a line that moves so many bytes per step: the least H, then the most bits.
+    """The settings for a line: the least H, then the most bits.
 
     They leave at most `load`, if the limits allow that. `run_steps` is the run's length, if known.
+    A direction with a latency keeps its codec if its bytes alone fit H, or a larger `inner_steps`.
     """
+    first = opened.inner_steps
     directions = [
         [
-            (codec, _steps_to_move(layout, codec, size) / load)
+            (codec, way.steps(layout, codec) / load)
             for codec in allowed_codecs(opened, at)
+            if codec == at
+            or not way.latency
+            or way.bytes_steps(layout, at) / load > max(first, inner_steps)
         ]
-        for at, size in ((opened.codecs.delta, up_bytes), (opened.codecs.fragment, down_bytes))
+        for at, way in ((opened.codecs.delta, line.up), (opened.codecs.fragment, line.down))
     ]
-    first = opened.inner_steps
     most, grain = opened.adapt.inner_steps_max or first, max(1, first // INNER_STEPS_GRAIN)
     if run_steps is not None:
         most = min(most, first + grain * int(max(0.0, run_steps / VERSIONS_MIN - first) / grain))
@@ -112,14 +176,20 @@ def review_lines(state: RunState, round_number: int) -> RunState:
     period = fragments * math.ceil(REVIEW_ROUNDS_MIN / fragments)
     if round_number % period or not rules_of(state.rules).fits_the_lines:
         return state
-    lines = [(each.id, each.line) for each in state.live_learners if each.line is not None]
+    step = pacing_step_seconds(state)
+    lines = {
+        each.id: Line.of(each.line, state.config, state.layout, step)
+        for each in state.live_learners
+        if each.line is not None
+    }
     if not lines:
         return state
-    step = pacing_step_seconds(state)
     review = LineReview(
-        *_slowest([(line.up * step, name) for name, line in lines]),
-        *_slowest([(line.down * step, name) for name, line in lines]),
+        *_slowest([(line.up.step_bytes, name) for name, line in lines.items()]),
+        *_slowest([(line.down.step_bytes, name) for name, line in lines.items()]),
         run_steps=_run_steps(state, step),
+        up_latency=_farthest([(line.up.latency, name) for name, line in lines.items()]),
+        down_latency=_farthest([(line.down.latency, name) for name, line in lines.items()]),
     )
     return replace(state, reviews=(*state.reviews, review)[-_fast_reviews(state) :])
 
@@ -154,17 +224,21 @@ def _fewer_bytes(
     """Follows the best of the reviews, and takes nothing back."""
     up = max(reviews, key=lambda review: review.up_bytes or math.inf)
     down = max(reviews, key=lambda review: review.down_bytes or math.inf)
-    load = now.load(layout, up.up_bytes, down.down_bytes)
+    line = _reviewed_line(reviews, up.up_bytes, down.down_bytes, min)
+    load = now.load(layout, line)
     worst, way, name = max((load.up, "up", up.up_learner), (load.down, "down", down.down_learner))
     if worst <= 1.0:
         return None
-    fitted = fit_line(opened, layout, up.up_bytes, down.down_bytes, reviews[-1].run_steps)
+    fitted = fit_line(opened, layout, line, reviews[-1].run_steps, inner_steps=now.inner_steps)
     fewer = LineSettings(
         max(now.inner_steps, fitted.inner_steps),
         "q2" if now.delta == "q2" else fitted.delta,
         "q2" if now.fragment == "q2" else fitted.fragment,
     )
     reason = f"the line {way} of {name} has a load of {worst:.3g}"
+    if now.is_latency_bound(layout, line) and fewer.cost[1] == now.cost[1]:
+        name, _ = up.up_latency if way == "up" else down.down_latency
+        reason = f"the latency {way} of {name} gives a load of {worst:.3g}"
     return None if fewer == now else (_values(now, fewer), reason)
 
 
@@ -176,11 +250,21 @@ def _more_bytes(
     down_bytes = min(review.down_bytes for review in reviews)
     if now == LineSettings.of(opened) or not (up_bytes and down_bytes):
         return None
+    line = _reviewed_line(reviews, up_bytes, down_bytes, max)
     # Without the run's length: that estimate moves, and H would follow it up and down.
-    more = fit_line(opened, layout, up_bytes, down_bytes, load=FAST_LOAD)
-    load = now.load(layout, up_bytes, down_bytes)
+    more = fit_line(opened, layout, line, load=FAST_LOAD)
+    load = now.load(layout, line)
     reason = f"the lines have room: loads of {load.up:.2g} up, {load.down:.2g} down"
     return (_values(now, more), reason) if more.cost < now.cost else None
+
+
+def _reviewed_line(
+    reviews: Sequence[LineReview], up_bytes: float, down_bytes: float, pick: Callable[..., float]
+) -> Line:
+    return Line(
+        Direction(up_bytes, pick(each.up_latency[1] for each in reviews), UPLOADS_AT_ONCE),
+        Direction(down_bytes, pick(each.down_latency[1] for each in reviews), DOWNLOADS_AT_ONCE),
+    )
 
 
 def _values(now: LineSettings, wanted: LineSettings) -> tuple[ChangedSetting, ...]:
@@ -209,5 +293,6 @@ def _slowest(lines: Sequence[tuple[float, str]]) -> tuple[str, float]:
     return name, size
 
 
-def _steps_to_move(layout: Layout, codec: str, bytes_per_step: float) -> float:
-    return model_bytes(layout, codec) / bytes_per_step if bytes_per_step > 0 else 0.0
+def _farthest(latencies: Sequence[tuple[float, str]]) -> tuple[str, float]:
+    steps, name = sorted(latencies, reverse=True)[int(IGNORED_SHARE * len(latencies))]
+    return name if steps else "", steps

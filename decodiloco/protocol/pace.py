@@ -21,6 +21,8 @@ AWAITED_STEP_RATIO = 4.0  # to the step that sets the pace
 VAIN_POINTS, VAIN_POINTS_TOLERATED = 3, 24  # a window that waits in vain adds 3, any other -1
 CLOSING_CYCLES = 1.5  # of H steps
 UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
+UPLOADS_AT_ONCE = 2  # one fills the line while the other is encoded or waits for its reply
+DOWNLOADS_AT_ONCE = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +139,29 @@ def rates_needed(layout: Layout, settings: RunConfig, step_seconds: float) -> tu
     return (up / cycle_seconds, down / cycle_seconds) if cycle_seconds else (0.0, 0.0)
 
 
-def keeps_up(line: LineRates | None, needed: tuple[float, float]) -> bool:
-    """Whether a line has these rates, as far as it is measured."""
-    return line is None or not (0 < line.up < needed[0] or 0 < line.down < needed[1])
+def keeps_up(line: LineRates | None, layout: Layout, settings: RunConfig, step: float) -> bool:
+    """Whether a line can answer every round at this step time, as far as it is measured."""
+    if line is None or not (cycle_seconds := settings.inner_steps * step):
+        return True
+    up, down = rates_needed(layout, settings, step)
+    return not any(
+        0 < rate < needed
+        or (rate and busy_time(needed / rate, latency / cycle_seconds, layout, at_once) > 1)
+        for rate, needed, latency, at_once in (
+            (line.up, up, line.up_latency_seconds, UPLOADS_AT_ONCE),
+            (line.down, down, line.down_latency_seconds, DOWNLOADS_AT_ONCE),
+        )
+    )
+
+
+def busy_time(bytes_time: float, latency: float, layout: Layout, at_once: int) -> float:
+    """The time to move every fragment once, if their bytes alone take `bytes_time`.
+
+    Transfers that run at once hide each other's latency, as long as the line has room.
+    """
+    return max(
+        bytes_time, (bytes_time + layout.fragments * latency) / min(at_once, layout.fragments)
+    )
 
 
 def closing_seconds_max(settings: RunConfig, step_seconds: float) -> float:
@@ -162,13 +184,12 @@ def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Lea
     present = [each for each in live if not each.is_absent]
     fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
     seconds_max = _awaited_share(state.settings) * state.settings.inner_steps * step
-    needed = rates_needed(state.layout, state.settings, step)
     return tuple(
         each
         for each in present
         if (each.step_seconds or 0) <= step_max
         if (seconds := each.upload_seconds or 0.0) <= UPLOAD_MARGIN * fastest
-        or (seconds <= seconds_max and keeps_up(each.line, needed))
+        or (seconds <= seconds_max and keeps_up(each.line, state.layout, state.settings, step))
     )
 
 

@@ -39,6 +39,8 @@ _OPTIONAL_FIELDS = {
     "changes": (),
     "steered": (),
     "reviews": (),
+    "up_latency": ("", 0.0),
+    "down_latency": ("", 0.0),
     "reversals": 0,
     "best": None,
     "cooldown": 1.0,

@@ -165,7 +165,8 @@ class Timings:
 class LineReview:
     """The slowest lines that the run fits itself to: whose, and their bytes per step.
 
-    A direction that nobody has measured has no learner.
+    A direction that nobody has measured has no learner. The longest latencies, in steps, may be
+    those of other learners.
     """
 
     up_learner: str
@@ -173,6 +174,8 @@ class LineReview:
     down_learner: str
     down_bytes: float
     run_steps: float | None = None  # the expected length of a run that ends by tokens
+    up_latency: tuple[str, float] = ("", 0.0)
+    down_latency: tuple[str, float] = ("", 0.0)
 
 
 @dataclass(frozen=True)

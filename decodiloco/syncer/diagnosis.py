@@ -39,7 +39,7 @@ class LeaderDiagnosis:
             heard = {**liveness.recent_heartbeats(lost_seconds), f"syncer/{own.sender}": own}
             if self._host.monotonic() >= self._shares_due_seconds:
                 self._shares_due_seconds = self._host.monotonic() + MERGED_SHARES_SECONDS
-                self._low_shares = low_share_problems(merged_shares(state, heard))
+                self._low_shares = low_share_problems(merged_shares(state, heard, self.activity))
             now_seconds, low = self._host.wall_time(), self._low_shares
             problems = diagnose(self.activity, quorum_sizes(state), heard, now_seconds, low)
             self._log.update(problems)

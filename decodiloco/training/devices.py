@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from textwrap import shorten
+from typing import Any
 
 import torch
 
@@ -63,7 +64,7 @@ def usable_device(setting: str, local_rank: int = 0) -> torch.device:
 
 def build_advice(error: BaseException, device: torch.device) -> str | None:
     """Which torch to install, if the error says that this one has no kernels for the GPU."""
-    module = getattr(torch, device.type, None)
+    module: Any = getattr(torch, device.type, None)
     if "no kernel image" not in str(error) or not hasattr(module, "get_arch_list"):
         return None
     (major, minor), built = module.get_device_capability(device), module.get_arch_list()

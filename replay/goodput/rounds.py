@@ -14,11 +14,12 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from statistics import median
 
-from decodiloco.learner.machine.turns import SKIPPED_MAX, UPLOADS_AT_ONCE
+from decodiloco.learner.machine.turns import SKIPPED_MAX
 from decodiloco.protocol.pace import (
     AWAITED_CYCLE_SHARE,
     AWAITED_STEP_RATIO,
     UPLOAD_MARGIN,
+    UPLOADS_AT_ONCE,
     moving_average,
 )
 from replay.goodput.learner import LearnerHistory, SteppingIntervals

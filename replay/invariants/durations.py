@@ -17,6 +17,7 @@ from streams.events import DeltaOffered
 SLOWER_UPLOAD_FACTOR = 1.5  # of the fastest upload
 SLOWER_STEP_FACTOR = 4.0  # of the paced step
 AWAITED_CYCLE_SHARE_MAX = 0.5  # of H steps
+UPLOADS, DOWNLOADS = 2, 4  # at once
 
 
 @dataclass(slots=True)
@@ -85,10 +86,15 @@ def _is_overloaded(
     if line is None or not cycle_seconds:
         return False
     shapes = layout.shape_counts.items()
-    return any(
-        0 < rate < sum(n * tensor_bytes(codec, shape) for shape, n in shapes) / cycle_seconds
-        for rate, codec in ((line.up, run.codecs.delta), (line.down, run.codecs.fragment))
-    )
+    for rate, latency, codec, at_once in (
+        (line.up, line.up_latency_seconds, run.codecs.delta, UPLOADS),
+        (line.down, line.down_latency_seconds, run.codecs.fragment, DOWNLOADS),
+    ):
+        needed = sum(n * tensor_bytes(codec, shape) for shape, n in shapes) / cycle_seconds
+        waiting = layout.fragments * latency / cycle_seconds
+        if 0 < rate < needed or (rate and needed / rate + waiting > min(at_once, layout.fragments)):
+            return True
+    return False
 
 
 def _average(old: float | None, new: float) -> float:

@@ -166,7 +166,8 @@ class WorldChecks:
         return is_refusal or isinstance(error, EXPECTED_EXITS)
 
     def on_delete(self, key: str) -> None:
-        self.tape.deletions.check_delete(self.records, self.tape.state.run, key)
+        if blob_kind(key) != "doctor":  # a learner's probe of its latency
+            self.tape.deletions.check_delete(self.records, self.tape.state.run, key)
 
     def on_request(self, process: Process, key: str) -> None:
         if process.machine.role == "learner":
@@ -183,6 +184,8 @@ class WorldChecks:
         and residual. A difference is raised with the next record: here the process would catch it.
         """
         thread, kind = getcurrent(), blob_kind(key)
+        if kind == "doctor":
+            return
         if process.machine.role == "learner":
             self.traffic.on_put(process, key, len(blob))
         elif kind in ("global", "outer"):

@@ -33,15 +33,18 @@ def install(folder: Path) -> Path:
 
 
 class Machine:
-    """Runs commands in a namespace and a folder of its own. `hidden` folders look empty."""
+    """Runs commands in a namespace and a folder of its own.
 
-    def __init__(self, name: str, root: Path, programs: Path, hidden: list[Path]) -> None:
+    `hidden` folders and the source look empty; with None, nothing does.
+    """
+
+    def __init__(self, name: str, root: Path, programs: Path, hidden: list[Path] | None) -> None:
         self.namespace = f"geo{os.getpid()}{name}"
         self.folder = root / name
         self.folder.mkdir()
         (self.folder / "hosts").write_text(f"127.0.0.1 localhost\n{RENTED} {NAME}\n")
         source = [REPOSITORY / package for package in ("decodiloco", "streams", "replay")]
-        self._hidden = [*hidden, *source]
+        self._hidden = [] if hidden is None else [*hidden, *source]
         self._started: list[subprocess.Popen] = []
         self.environment = {
             "PATH": f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}",

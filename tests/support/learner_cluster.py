@@ -36,15 +36,18 @@ class HookedStore(MemoryStore):
         self.hook: Callable[[str], object] = lambda key: None
 
     def put(self, key, parts):
-        self.hook(key)
+        if "/doctor/" not in key:  # a busy machine makes a learner probe the latency at any time
+            self.hook(key)
         super().put(key, parts)
 
     def read(self, key, start, stop, bypass_cache=False):
-        self.hook(key)
+        if "/doctor/" not in key:
+            self.hook(key)
         return super().read(key, start, stop, bypass_cache)
 
     def delete(self, key):
-        raise AssertionError("a learner must not delete blobs")
+        assert "/doctor/" in key, "a learner must not delete the run's blobs"
+        super().delete(key)
 
     def close(self):
         raise AssertionError("a learner must not close backends that it was given")

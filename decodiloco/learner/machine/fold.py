@@ -69,6 +69,8 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return _count_copies(rounds.on_versions_adopted(state, event))
         case local.VersionsPinned():
             return replace(state, pinned=event.versions)
+        case local.LatencyMeasured():
+            return replace(state, latencies=(event.up_seconds, event.down_seconds))
         case local.Downloaded():
             return _on_downloaded(state, event)
         case local.CheckpointCaptured():

@@ -194,6 +194,14 @@ class DiskPruned:
 
 
 @dataclass(frozen=True, slots=True)
+class LatencyMeasured:
+    """The time of a request without bytes, which `line_seconds` leaves out; 0 if unknown."""
+
+    up_seconds: float
+    down_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Downloaded:
     """So many bytes came from the store; `line_seconds` as in `OfferStored`."""
 
@@ -243,6 +251,7 @@ LocalEvent = (
     | CheckpointUploadStarted
     | CheckpointUploadEnded
     | DiskPruned
+    | LatencyMeasured
     | Downloaded
     | MessageSent
     | InFlightReleased

@@ -286,6 +286,7 @@ class LearnerState:
     upload_bytes: float | None = None  # of a delta, averaged like its seconds
     up_rates: tuple[float, ...] = ()  # bytes per second of the last transfers, oldest first
     down_rates: tuple[float, ...] = ()
+    latencies: tuple[float, float] = (0.0, 0.0)  # seconds up and down that the rates leave out
     changes: tuple[SettingsChange, ...] = ()
     moved: Traffic = NO_TRAFFIC  # by this process
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells

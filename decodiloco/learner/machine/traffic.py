@@ -49,14 +49,17 @@ def with_rate(rates: tuple[float, ...], size_bytes: int, line_seconds: float) ->
 
 
 def line_to_report(state: LearnerState) -> LineRates | None:
-    """The medians of the last rates; None before the first."""
+    """The medians of the last rates, and the latencies; None before the first rate."""
     if not (state.up_rates and rules_of(state.rules).fits_the_lines):
         return None
     up, down = (
         math.ceil(min(RATE_MAX, median(rates))) if rates else 0
         for rates in (state.up_rates, state.down_rates)
     )
-    return LineRates(up=up, down=down)
+    up_seconds, down_seconds = state.latencies
+    return LineRates(
+        up=up, down=down, up_latency_seconds=up_seconds, down_latency_seconds=down_seconds
+    )
 
 
 def upload_seconds(state: LearnerState, size_bytes: int) -> float:

@@ -11,11 +11,10 @@ from collections.abc import Collection
 
 from decodiloco.learner.machine import traffic
 from decodiloco.learner.machine.state import FragmentState, LearnerState
-from decodiloco.protocol.pace import keeps_up, rates_needed
+from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 
-UPLOADS_AT_ONCE = 2  # one fills the line while the other is encoded or waits for its reply
 SKIPPED_MAX = 2
 
 
@@ -84,8 +83,8 @@ def unanswered_round(fragment: FragmentState) -> int:
 def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
     """Whether the window waits for this learner. One that is not open yet counts as a pace long."""
     seconds = fragment.round.grace_seconds if fragment.round else state.pace_seconds
-    needed = rates_needed(state.opening.layout, state.settings, pacing_step_seconds(state))
-    is_awaited = state.closing or keeps_up(traffic.line_to_report(state), needed)
+    line, step = traffic.line_to_report(state), pacing_step_seconds(state)
+    is_awaited = state.closing or keeps_up(line, state.opening.layout, state.settings, step)
     return is_awaited and (state.upload_seconds or 0.0) <= seconds
 
 

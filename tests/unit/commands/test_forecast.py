@@ -9,12 +9,13 @@ from decodiloco.config import RunConfig
 from decodiloco.config.times import LINE_PROBE_SECONDS_MAX
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
-from decodiloco.operate.line_probe import MeasuredLine, steady_rate
+from decodiloco.operate.line_probe import STREAMS, MeasuredLine, steady_rate
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, outline_of
 from decodiloco.protocol.lines import VERSIONS_MIN, LineSettings, model_bytes
 from decodiloco.training.gpt import build_gpt
 from replay.goodput.synthetic_cluster import SyntheticCluster, SyntheticLine
 from replay.goodput.synthetic_tape import synthetic_records
+from tests.support.builders import sealed, settings_changed
 from tests.support.line_runs import STEP_TOKENS, final_state, sized_opening
 from tests.tidy.repository import ROOT
 
@@ -49,7 +50,7 @@ def records_of(opening, up, down, merge_seconds=0.1):
 
 def outlook(opening, up, down, step_seconds=None, steps=None, **told):
     outline = RunOutline(opening.run, opening.layout, LineSettings.of(opening.run), "", **told)
-    line = MeasuredLine(*rates_of(opening, up, down), 0.0, 0)
+    line = MeasuredLine(*rates_of(opening, up, down), 0.0, 0.0)
     return outlook_of(outline, line, 0.0, step_seconds, steps)
 
 
@@ -118,7 +119,7 @@ def test_the_tape_goes_before_the_option_and_the_option_before_the_config():
     found = [
         outlook(opening, 1, 1),
         outlook(opening, 1, 1, 0.5, 77),
-        outlook_of(told, MeasuredLine(1.0, 1.0, 0.0, 0), 0.0, 0.5, None),
+        outlook_of(told, MeasuredLine(1.0, 1.0, 0.0, 0.0), 0.0, 0.5, None),
     ]
     assert [(each.speeds.step_seconds, each.steps) for each in found] == [
         (1.0, STEPS),
@@ -156,12 +157,52 @@ def test_the_burst_of_a_token_bucket_neither_counts_nor_prolongs_the_measurement
 
     def batch_seconds(size):
         nonlocal tokens, spent
-        seconds = max(1e-4, (2 * size - tokens) / rate)
-        tokens, spent = max(0.0, tokens - 2 * size), spent + seconds
+        seconds = max(1e-4, (STREAMS * size - tokens) / rate)
+        tokens, spent = max(0.0, tokens - STREAMS * size), spent + seconds
         return seconds
 
     assert steady_rate(batch_seconds, size_bytes) == pytest.approx(rate, rel=0.1)
     assert spent < 1.5 * LINE_PROBE_SECONDS_MAX
+
+
+@pytest.mark.parametrize("size_bytes", [2_000, 19_000, 1_700_000])
+@pytest.mark.parametrize("latency_seconds", [0.001, 0.15, 0.6])
+@pytest.mark.parametrize("rate", [50e3, 2.5e6, 100e6])
+def test_the_round_trip_is_not_taken_for_a_low_rate(rate, latency_seconds, size_bytes):
+    spent = []
+
+    def batch_seconds(size):
+        spent.append(latency_seconds + STREAMS * size / rate)
+        return spent[-1]
+
+    assert 0.9 * rate <= steady_rate(batch_seconds, size_bytes, latency_seconds) <= 1.001 * rate
+    assert sum(spent) < 1.5 * LINE_PROBE_SECONDS_MAX
+
+
+@pytest.mark.parametrize(
+    ("up", "put_seconds", "settled", "advice"),
+    [
+        (0.05, 6.0, (24, "q4", "q4"), []),
+        (0.05, 60.0, (48, "q4", "q4"), ["a shorter round trip", "open the run"]),
+        (1.5, 0.5, (12, "q2", "q4"), []),
+    ],
+)
+def test_the_forecast_answers_latency_with_h_and_bytes_with_the_codec(
+    up, put_seconds, settled, advice
+):
+    opening = opening_of(is_free=True, end={})
+    line = MeasuredLine(*rates_of(opening, up, 0.05), put_seconds, 0.15)
+
+    plain = outlook_of(outlook(opening, 1, 1).outline, line, 0.0, None, None).as_json()
+
+    assert tuple(plain["settled"].values()) == settled and plain["round_trip_seconds"] == 0.15
+    assert all(map(str.startswith, plain["advice"], advice)) and len(advice) == len(plain["advice"])
+
+
+@pytest.mark.parametrize(("end", "steps"), [(str(60 * STEP_TOKENS), 30), ("none", None)])
+def test_the_steps_follow_an_end_that_was_set_later(end, steps):
+    outline = outline_of(opening_of(), [sealed(settings_changed(5, end__tokens=end), 9)], True)
+    assert outlook_of(outline, MeasuredLine(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
 
 
 def test_the_table_of_the_how_to_follows_the_rule():

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from decodiloco.health.activity import RunActivity
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.local.progress import RunProgress
 from decodiloco.local.summary import summarize, summary_lines
@@ -68,6 +69,27 @@ def test_the_start_of_a_run_or_of_a_learner_is_no_problem():
 
     assert verdict(waited_for_others) == (None, None, False)
     assert verdict(late_joiner) == (0.0, "overwrite", False)
+
+
+@pytest.mark.parametrize(
+    ("leading", "term_merges", "expected"),
+    [(0, 50, (1.0, False)), (1, 3, (1.0, False)), (1, 4, (0.2, True))],
+)
+def test_work_from_a_time_without_a_leader_is_not_overdue(leading, term_merges, expected):
+    heard = {"syncer/s": Heartbeat("syncer", "s", {"leading": leading})}
+    share = merged_shares(state_of(13, account(2)), heard, RunActivity(term_merges=term_merges))
+    assert (share["a"].share, share["a"].is_low) == expected
+
+
+def test_one_stop_is_shown_but_only_repeated_ones_are_a_problem():
+    assert verdict(state_of(5, account(3.5, lost=1.5))) == (0.7, "restarts", False)
+    assert verdict(state_of(20, account(14, lost=6))) == (0.7, "restarts", True)
+
+
+def test_a_long_round_trip_gets_no_advice_to_lower_the_codec():
+    far = FAST.model_copy(update={"up_latency_seconds": 60.0})
+    share = merged_shares(state_of(10, account(5, dropped=5), line=far), {})["a"]
+    assert (share.bound, share.advice) == ("line up", "raise inner_steps or adapt.inner_steps_max")
 
 
 def test_a_closed_run_counts_all_work_but_its_tail_is_no_problem():

@@ -5,7 +5,6 @@ import weakref
 import pytest
 import torch
 
-from decodiloco.learner.line_meter import LineMeter
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import fragments_to_copy
 from decodiloco.learner.machine.state import OfferDelta
@@ -89,14 +88,6 @@ def test_a_learner_reports_the_median_rates_of_its_last_transfers():
         learner.apply(local.OfferStored(1, copy, DELTA, seconds, seconds))
         learner.apply(local.Downloaded(patch_bytes=1000, line_seconds=seconds))
     assert line_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
-
-
-def test_overlapping_transfers_share_the_time_of_the_line():
-    meter = LineMeter(iter([0.0, 1.0, 5.0, 6.0, 50.0, 53.0]).__next__)
-    first, second, first_end, second_end, third, third_end = map(
-        meter.advance, (1, 1, -1, -1, 1, -1)
-    )
-    assert (first_end - first, second_end - second, third_end - third) == (3.0, 3.0, 3.0)
 
 
 def test_under_carry_a_learner_holds_little_more_than_twice_the_model():

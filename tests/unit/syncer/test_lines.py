@@ -1,17 +1,26 @@
 """A run fits itself to its lines: the rule, the windows, and whole synthetic runs."""
 
+import tomllib
 from collections import Counter
 from functools import cache
 
 import pytest
 
+from decodiloco.cli.init import _template
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import settings_at, with_change, with_chosen_limits
 from decodiloco.config.recipe import with_recipe
 from decodiloco.health.merged_share import merged_shares
 from decodiloco.protocol.commands import ChangeSettings, CloseWindow, merge_order
 from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
-from decodiloco.protocol.lines import LineSettings, fit_line, model_bytes
+from decodiloco.protocol.lines import (
+    VERSIONS_MIN,
+    Direction,
+    Line,
+    LineSettings,
+    fit_line,
+    model_bytes,
+)
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.pace import pace_of
 from replay.errors import Differs
@@ -31,6 +40,10 @@ OPENING = sized_opening(fragments=6)
 Q4_BYTES = model_bytes(OPENING.layout, "q4") / 24  # per step, at a load of 1
 
 
+def line_with(up, down):
+    return Line(Direction(Q4_BYTES / up, 0.0, 2), Direction(Q4_BYTES / down, 0.0, 4))
+
+
 def limits(**settings):
     run = with_chosen_limits(with_recipe(RunConfig.model_validate({"name": "a", **settings})))
     return run.inner_steps, *run.adapt.model_dump().values()
@@ -47,6 +60,7 @@ def limits(**settings):
         ({"inner_steps": 10, "adapt": {"inner_steps_max": 30}}, (10, True, 30, 16)),
         ({"adapt": {"inner_steps_max": 8, "codecs": False}}, (8, False, 8, 16)),
         ({"training": {"recipe": "auto"}}, (12, True, 48, 16)),
+        ({"training": {"recipe": "auto"}, "end": {"merges": 240}}, (6, True, 24, 16)),
         ({"training": {"recipe": "auto"}, "inner_steps": 12}, (12, True, 12, 16)),
         ({"training": {"recipe": "auto"}, "adapt": {"inner_steps_max": 4}}, (4, True, 4, 16)),
     ],
@@ -80,8 +94,25 @@ def test_carry_is_the_default_unless_alpha_is_set(adoption, carry):
     ],
 )
 def test_fewer_bits_come_before_a_larger_h(up, down, run_steps, expected):
-    fitted = fit_line(OPENING.run, OPENING.layout, Q4_BYTES / up, Q4_BYTES / down, run_steps)
+    fitted = fit_line(OPENING.run, OPENING.layout, line_with(up, down), run_steps)
     assert fitted == LineSettings(*expected)
+
+
+@pytest.mark.parametrize(
+    ("load", "latency", "expected"),
+    [
+        (0.01, 12.0, (48, "q4", "q4")),
+        (0.01, 1e9, (96, "q4", "q4")),
+        (1.2, 12.0, (60, "q4", "q4")),  # bytes that the jitter of the latency could explain
+        (0.8, 5.0, (30, "q4", "q4")),
+        (1.5, 1.0, (24, "q2", "q4")),
+        (3.0, 12.0, (66, "q2", "q4")),
+    ],
+)
+def test_only_bytes_that_fill_the_line_lower_its_codec(load, latency, expected):
+    rates = LineRates(up=round(Q4_BYTES / load), down=0, up_latency_seconds=latency)
+    line = Line.of(rates, OPENING.run, OPENING.layout, 1.0)
+    assert fit_line(OPENING.run, OPENING.layout, line) == LineSettings(*expected)
 
 
 def test_a_change_holds_from_its_round_and_older_ones_are_forgotten():
@@ -218,8 +249,9 @@ def test_windows_wait_out_pauses_unless_that_keeps_failing(method, answers, wait
     assert (pace_of(driver.state).window_seconds == 12.0) == waits
 
 
-def test_no_window_waits_for_a_line_that_does_not_keep_up():
-    driver = after_one_round(upload_seconds=2.0, line=LineRates(up=10, down=0))
+@pytest.mark.parametrize("line", [{"up": 10}, {"up": 10**9, "up_latency_seconds": 20.0}])
+def test_no_window_waits_for_a_line_that_does_not_keep_up(line):
+    driver = after_one_round(upload_seconds=2.0, line=LineRates(down=0, **line))
     driver.answer("a", driver.open_round())
     assert reason_to_close(driver, 2) == "all awaited answered"
 
@@ -357,6 +389,28 @@ def test_a_line_that_keeps_changing_is_followed_ever_more_slowly():
     assert [each["codecs.delta"] for each in changes_in(records)] == ["q2", "q4", "q2", "q4", "q2"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("template", "steps", "inner_steps"),
+    [("first_run", None, 24), ("fine_tuning", 800, 24), ("fine_tuning", 200, 12)],
+)
+def test_the_runs_of_init_raise_h_and_keep_their_end_and_their_merges(template, steps, inner_steps):
+    settings = tomllib.loads(_template(template))["run"]
+    if steps:
+        settings |= {"end": {"tokens": 2 * steps * STEP_TOKENS}, "model": {}, "training": {}}
+    run = with_recipe(RunConfig.model_validate(settings | {"learners_min": 2}))
+    opening = sized_opening(**run.model_dump(exclude_unset=True))
+    rate = model_bytes(opening.layout, "q2") / 20 / STEP_SECONDS
+    lines = (SyntheticLine(1, rate, 10 * rate),)
+    cluster = SyntheticCluster((STEP_SECONDS,) * 2, 0.03, 0.02, 0.03, 0.01, lines=lines)
+
+    state = final_state(opening, synthetic_records(opening, cluster, seed=0))
+
+    assert state.closed and state.settings.inner_steps == inner_steps
+    assert min(state.versions) >= VERSIONS_MIN or inner_steps == run.inner_steps
+    assert steps or state.step >= run.end.steps
+
+
 def test_a_stall_shorter_than_a_cycle_changes_nothing():
     _, records = run_on((0, 0.6), (100, 6.0), (112, 0.6), steps=400)
     assert changes_in(records) == []
@@ -392,12 +446,14 @@ def test_the_summary_of_a_finished_run_names_a_slow_line(load, bound, is_low):
 
 @pytest.mark.parametrize("step_seconds", [5e-324, 1e-306, 86_400.0])
 @pytest.mark.parametrize("rate", [1, 2**53])
-def test_no_admissible_report_stops_the_syncer(step_seconds, rate):
+@pytest.mark.parametrize("latency", [0.0, 1e308])
+def test_no_admissible_report_stops_the_syncer(step_seconds, rate, latency):
     driver = with_learners("abc", fragments=6, adapt={"inner_steps_max": 100_000})
     for _ in range(18):
         number = driver.open_round()
         for name in "abc":
-            odd = {"step_seconds": step_seconds, "line": LineRates(up=rate, down=rate)}
+            line = LineRates(up=rate, down=rate, up_latency_seconds=latency)
+            odd = {"step_seconds": step_seconds, "line": line}
             offer = driver.adopt_and_offer(name, number)
             driver.send(offer.model_copy(update=odd if name == "c" else {}))
         driver.close_and_merge(number)

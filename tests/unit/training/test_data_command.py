@@ -251,7 +251,7 @@ def test_doctor_counts_steps_only_from_trained_tokens(tmp_path, step_tokens, ste
     run = run.model_copy(update={"learners_min": 1, "quorum": 1})
     outline = RunOutline(run, even_layout(99, 4), LineSettings.of(run), "", None, step_tokens)
 
-    assert outlook_of(outline, MeasuredLine(1.0, 1.0, 0.0, 0), 0.0, None, None).steps == steps
+    assert outlook_of(outline, MeasuredLine(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
 
 
 def test_the_byte_decoder_has_a_survey_too(tmp_path):
