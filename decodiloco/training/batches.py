@@ -6,6 +6,7 @@ so are the windows of each block. Rank 0 reads one block ahead and sends it to t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from decodiloco.config import RunConfig
-from decodiloco.config.times import CONNECTIONS_CLOSE_SECONDS
+from decodiloco.config.times import CONNECTIONS_CLOSE_SECONDS, TOKENS_POLL_SECONDS
 from decodiloco.errors import BlobMissing
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
@@ -23,6 +24,10 @@ from decodiloco.training.text.encoding import TokenIds
 from decodiloco.training.text.order import first_in_block, parse_cursor, shard_at, start_of
 from decodiloco.training.text.shards import Cursor, window_order
 from streams.errors import AskedWrongly, Trouble
+
+
+class StoppedWaiting(Trouble):
+    """The learner was asked to stop while it waited for text."""
 
 
 class _Block(NamedTuple):
@@ -37,8 +42,15 @@ class TokenBatches:
     """The batches of the learner in `slot`, from `cursor` on. Only rank 0 has `blocks`."""
 
     def __init__(
-        self, run: RunConfig, blocks: TokenBlocks | None, ranks: Ranks, slot: int, cursor: Any
+        self,
+        run: RunConfig,
+        blocks: TokenBlocks | None,
+        ranks: Ranks,
+        slot: int,
+        cursor: Any,
+        is_stopped: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_stopped = is_stopped
         self._run = run
         self._blocks = blocks
         self._ranks = ranks
@@ -71,10 +83,10 @@ class TokenBatches:
         assert self._blocks is not None
         if cursor is None:
             shard, offset = start_of(slot, self._run.learners_min, self._blocks.shards)
-            block = self._read(shard, 0)
+            block = self._await(self._executor.submit(self._read, shard, 0))
             window = first_in_block(offset, len(block.windows))
         elif place := parse_cursor(cursor):
-            block, window = self._read(*place[:2]), place[2]
+            block, window = self._await(self._executor.submit(self._read, *place[:2])), place[2]
         else:
             raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
         get_logger("trainer").info(
@@ -89,9 +101,16 @@ class TokenBatches:
             self._ahead = self._executor.submit(
                 self._read, self._block.shard, self._block.number + 1
             )
-        block = self._ahead.result()
+        block = self._await(self._ahead)
         self._ahead = self._executor.submit(self._read, block.shard, block.number + 1)
         return block
+
+    def _await(self, block: Future[_Block]) -> _Block:
+        """An outage may last minutes, and a learner that is stopped has seconds to leave."""
+        while not wait([block], TOKENS_POLL_SECONDS).done:
+            if self._is_stopped():
+                raise StoppedWaiting("stopped while waiting for text")
+        return block.result()
 
     def _read(self, first: int, number: int) -> _Block:
         """The first block from this one on that has a whole window."""

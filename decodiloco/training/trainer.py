@@ -41,7 +41,7 @@ from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.training.batches import TokenBatches
+from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.devices import check_compiler, choose_precision
 from decodiloco.training.evaluation import is_packed, logits_of, predict
 from decodiloco.training.opened_config import opened_config
@@ -90,7 +90,7 @@ def _take_part(
         config = resolve_config(config, run)
         check_batch_split(run.training.batch_sequences, ranks.count)
         run = fit_to_device(run, ranks)
-        resume_batches = _open_text(config, ranks, stack)
+        resume_batches = _open_text(config, ranks, stack, stop)
         model = apply_options(build_model(config, ranks, run.training.precision), run.training)
         ranks.check_same("here.parallel", config.here.parallel)  # also waits for the slowest rank
         model = ranks.distribute(model, config.here.parallel, run.training.precision)
@@ -98,8 +98,10 @@ def _take_part(
         seed_random_states(run, f"{learner_id}/{ranks.rank}" if ranks.rank else learner_id)
         with join(config, learner=learner_id, model=model, optimizer=optimizer) as session:
             stop.is_graceful = True
-            batches = resume_batches(session)
-            _train(run, session, model, optimizer, batches, ranks, stop)
+            try:
+                _train(run, session, model, optimizer, resume_batches(session), ranks, stop)
+            except StoppedWaiting:
+                _leave(session, ranks.from_first(lambda: stop.reason or "asked"), stop, run)
 
 
 def fit_to_device(run: RunConfig, ranks: Ranks) -> RunConfig:
@@ -172,7 +174,7 @@ def _leave(session: Session, reason: LeaveReason, stop: StopNotice, run: RunConf
 
 
 def _open_text(
-    config: Config, ranks: Ranks, stack: ExitStack
+    config: Config, ranks: Ranks, stack: ExitStack, stop: StopNotice
 ) -> Callable[[Session], Batches | TokenBatches]:
     """Checks the text before the learner joins. The result continues at a session's cursor."""
     run = config.run
@@ -190,7 +192,11 @@ def _open_text(
 
     ranks.from_first(open_blocks)
     return lambda session: stack.enter_context(
-        closing(TokenBatches(run, blocks, ranks, session.slot, session.cursor))
+        closing(
+            TokenBatches(
+                run, blocks, ranks, session.slot, session.cursor, lambda: bool(stop.reason)
+            )
+        )
     )
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import threading
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from structlog.testing import capture_logs
 
 from decodiloco.config import RunConfig
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.training.batches import TokenBatches
+from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.ahead import Needs, await_room
 from decodiloco.training.text.order import shard_at
@@ -131,3 +132,23 @@ def test_a_learner_never_asks_for_a_block_that_is_not_stored(seed):
         batches = batches or TokenBatches(run, blocks, Ranks(torch.device("cpu")), slot, None)
         assert len(batches.next_batch()) == run.training.batch_sequences
     batches.close()
+
+
+@pytest.mark.parametrize("stored", [0, 1])
+def test_a_learner_that_waits_for_text_can_be_stopped(monkeypatch, stored):
+    monkeypatch.setattr("decodiloco.training.batches.TOKENS_POLL_SECONDS", 0.01)
+    is_waiting, is_over = threading.Event(), threading.Event()
+
+    class LateBlocks(StoredBlocks):
+        def read(self, shard, block):
+            if block >= stored:
+                is_waiting.set()
+                is_over.wait()
+            return np.zeros(9, np.uint32)
+
+    ranks = Ranks(torch.device("cpu"))
+    try:
+        with pytest.raises(StoppedWaiting):
+            TokenBatches(run_of(2), LateBlocks(1), ranks, 0, None, is_waiting.is_set).next_batch()
+    finally:
+        is_over.set()
