@@ -28,7 +28,7 @@ from decodiloco.training.text.data_set import pinned_files, with_tables
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.downloads import wait_out
 from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TokenIds
-from decodiloco.training.text.files import TextFile
+from decodiloco.training.text.files import TextFile, split_choice, with_named
 from decodiloco.training.text.losses import unused_warning
 from decodiloco.training.text.order import shard_at, start_of
 from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
@@ -123,6 +123,7 @@ class TokenBlocks:
         """The files as this machine sees them, compared with the plan by name and size."""
         data = self._config.run.training.data
         found = pinned_files(data, self._stored) if self._stored.revision else find_text(data)
+        found = with_named(found, split_choice(data)[0], (each.name for each in self._plan.files))
         for file in self._plan.files:
             where = f"training.data {data!r}: {sanitize(file.name)}"
             if file.name not in found:

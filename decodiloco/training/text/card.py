@@ -66,7 +66,8 @@ def read_subset(root: str, source: str, revision: str | None, name: str) -> Subs
                 reason=summary_of(error),
             )
             return None
-        if isinstance(error, OSError) or "http" in type(error).__module__:
+        lacks_files = isinstance(error, unread) or "Unable to find '" in str(error)
+        if not lacks_files and (isinstance(error, OSError) or "http" in type(error).__module__):
             raise source_error(where, error) from None
         raise AskedWrongly(
             f"{where}: its card cannot be followed ({summary_of(error)}); name its files by a glob"

@@ -22,6 +22,7 @@ from decodiloco.training.text.files import (
     fixed_part,
     source_error,
     split_choice,
+    with_named,
 )
 from decodiloco.training.text.hf_source import import_hf
 from decodiloco.training.text.plan import StoredPlan, find_text
@@ -82,9 +83,11 @@ def find_data_set(data: str) -> DataSet:
     names = [each for files in subset.splits.values() for each in files] if subset else []
     is_part = hub and subset and not subset.is_alone and names
     folder = posixpath.commonpath([*map(posixpath.dirname, names)]) if is_part else ""
+    folder = fixed_part(f"{folder}/*")  # brackets in its name would be taken for a wildcard
     pinned = at_revision(root, revision)
     found = find_text(f"{pinned.rstrip('/')}/{folder}/**" if folder else pinned)
     found = {(at := posixpath.join(folder, each)): replace(found[each], name=at) for each in found}
+    found = found if hub else with_named(found, root, names)
     chosen = _select_split(root, subset, split, found) if subset else select_files(root, found)
     return replace(chosen, files_found=len(found), revision=revision)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -90,6 +90,21 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
     ]
 
 
+def with_named(
+    found: Mapping[str, TextFile], folder: str, names: Iterable[str]
+) -> dict[str, TextFile]:
+    """Adds files of a local folder that a glob skips: hidden ones, and a file's second name.
+
+    A card may name them. A snapshot of the hub links files of equal content to one blob.
+    """
+    paths = {name: Path(folder).expanduser() / name for name in names if name not in found}
+    return dict(found) | {
+        name: TextFile(LocalFileSystem(), str(path), name, path.stat().st_size)
+        for name, path in paths.items()
+        if path.is_file()
+    }
+
+
 def split_choice(data: str) -> tuple[str, str]:
     """`training.data` without its `#SUBSET/SPLIT`, and that. Names of files may have a `#`."""
     root, _, choice = data.rpartition("#")
@@ -113,7 +128,12 @@ def source_error(where: str, error: Exception) -> Failure:
 
 
 def _version(path: str, entry: Mapping[str, Any]) -> str:
-    """A file of which the server tells none is never taken for one that was seen before."""
+    """A file of which the server tells none is never taken for one that was seen before.
+
+    One without a size, as in the index page of a web server, cannot be read by ranges.
+    """
+    if entry["size"] is None:
+        return ""
     if "blob_id" in entry and re.search("@[0-9a-f]{40}/", path):
         return PINNED
     return next((str(entry[key]) for key in _VERSION_KEYS if entry.get(key)), uuid.uuid4().hex)

@@ -156,6 +156,7 @@ def plan_text(found: Mapping[str, TextFile], form: RecordFormat, learners: int) 
     seeks = _seekable(large)
     streams = len(large) - len(seeks)
     wanted = math.ceil(learners * math.ceil(SHARDS_WANTED / learners) / max(1, streams))
+    needed = max(2, math.ceil(learners / max(1, streams)))  # or learners would share a start
     groups = _row_groups(large, wanted)
     planned = []
     for name, file in found.items():
@@ -165,7 +166,7 @@ def plan_text(found: Mapping[str, TextFile], form: RecordFormat, learners: int) 
             access = "whole"
         elif name in seeks:
             access, parts = "spans", math.ceil(size / SPAN_BYTES)
-        elif count >= (2 if size > INTERLEAVED_BYTES_MAX else 2 * wanted):  # for even shards
+        elif count >= (needed if size > INTERLEAVED_BYTES_MAX else 2 * wanted):  # for even shards
             access, parts = "groups", min(count, max(wanted, size // GROUPS_BYTES))
         elif wanted > 1:
             parts = sum(1 for _ in islice(_blocks(read_documents([file], form)), wanted))

@@ -2,8 +2,11 @@
 
 import gzip
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from fsspec import AbstractFileSystem
@@ -12,8 +15,9 @@ from structlog.testing import capture_logs
 from decodiloco.training.text import downloads
 from decodiloco.training.text.documents import read_documents
 from decodiloco.training.text.downloads import RemoteFile, wait_out
-from decodiloco.training.text.files import SourceAway, TextFile, split_choice
+from decodiloco.training.text.files import SourceAway, TextFile, find_files, split_choice
 from decodiloco.training.text.forms import RecordFormat
+from decodiloco.training.text.order import start_of
 from decodiloco.training.text.plan import PlannedFile, TextPlan, plan_text
 from streams.errors import AskedWrongly
 from tests.support.hub import parquet_of
@@ -101,6 +105,20 @@ def test_a_cache_that_cannot_be_written_is_reported_once(cache):
     assert ["XDG_CACHE_HOME" in each["event"] for each in logs] == [True]
 
 
+def test_files_that_are_listed_without_sizes_are_read(tmp_path):
+    for name in "ab":
+        (tmp_path / f"{name}.txt").write_text(name)
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            files = find_files(f"http://127.0.0.1:{server.server_port}/*.txt")
+            assert [each.text for each in read_documents(files)] == ["a", "b"]
+        finally:
+            server.shutdown()
+
+
 def packed(form):
     import pyarrow
 
@@ -164,6 +182,18 @@ def test_the_shards_of_a_parquet_file_have_each_row_once(groups, access):
         *enumerate(texts, 1)
     ]
     assert plan.files[0].access == access
+
+
+@pytest.mark.parametrize("learners", [2, 4])
+def test_learners_start_apart_in_a_large_file_of_two_row_groups(monkeypatch, learners):
+    monkeypatch.setattr("decodiloco.training.text.plan.INTERLEAVED_BYTES_MAX", 0)
+    monkeypatch.setattr("decodiloco.training.text.plan.BLOCK_CHARACTERS", 10_000)
+    texts = numbered_texts(400, padding=600)
+    found = {"a.parquet": remote(parquet_of([texts[:200], texts[200:]], 400 * 621), "a.parquet")}
+
+    shards = plan_text(found, RecordFormat(), learners).shards
+
+    assert len({start_of(slot, learners, shards)[0] for slot in range(learners)}) == learners
 
 
 def test_a_file_with_fewer_row_groups_than_were_estimated_has_empty_shards():

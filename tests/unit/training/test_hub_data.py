@@ -62,6 +62,11 @@ LAYOUTS = {  # the card's `configs`, and the files
     ),
     "plain": (None, [*shards("data", "train", "test"), "more.parquet"]),
     "script": (None, ["script.py", "train.json.gz"]),
+    "brackets": (
+        [by_split("a", "a", "train"), by_split("b", "b*", "train")],
+        [*shards("a", "train"), *shards("b [2]", "train")],
+    ),
+    "partial": ([by_split(each, each, "train") for each in "ab"], shards("b", "train")),
     "thief": ([{"config_name": "default", "data_files": "LOCAL_FILE"}], []),
 }
 CHOSEN = {
@@ -73,6 +78,7 @@ CHOSEN = {
     "fineweb-edu": (sorted(CRAWLS), []),
     "fineweb-edu#sample-10BT": (["sample/10BT/000_00000.parquet"], []),
     "plain": (shards("data", "train"), []),
+    "brackets#b": (shards("b [2]", "train"), []),
 }
 REFUSED = {
     "ultrachat": "has no split 'train'; write hf://datasets/o/ultrachat#default/train_sft, or with "
@@ -81,6 +87,7 @@ REFUSED = {
     "gsm8k": "has no default subset; write hf://datasets/o/gsm8k#main, or with #socratic",
     "gsm8k#mian": "has no subset 'mian'; write hf://datasets/o/gsm8k#main, or with #socratic",
     "c4": "has no default subset; write hf://datasets/o/c4#en, or with #en.noblocklist, ",
+    "partial#b": "name its files by a glob",
     "thief": "name its files by a glob",
     "gated": "needs `hf auth login`",
     "other": "needs `hf auth login`",
@@ -194,6 +201,21 @@ def READ_ALL(folder, data):
     config = parse_config({"run": run, "here": {"store": f"file://{folder}/store"}})
     estimate = survey_data(config).counts["tokens"]
     return fill_cache(prepare_opening(config)[0])["tokens"], estimate
+
+
+def test_a_snapshot_may_link_the_files_of_two_subsets_to_one_blob(tmp_path):
+    write_model(tmp_path / "model")
+    (blob := tmp_path / "blob").write_bytes(json_lines(numbered_texts(900)))
+    for name in "ab":
+        (tmp_path / "snapshot" / name).mkdir(parents=True)
+        (tmp_path / "snapshot" / name / "train-0.jsonl").symlink_to(blob)
+    configs = [by_split(each, each, "train") for each in "ab"]
+    (tmp_path / "snapshot/README.md").write_text(f"---\nconfigs: {json.dumps(configs)}\n---\n")
+
+    with hub_with({}, tmp_path) as hub:
+        tokens, estimate = call(hub, READ_ALL, str(tmp_path), f"{tmp_path}/snapshot#b")
+
+    assert tokens == estimate > 0
 
 
 @pytest.mark.parametrize(
