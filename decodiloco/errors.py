@@ -4,6 +4,7 @@ Failure
 ├── Corrupt                    1
 │   ├── BlobCorrupt               a stored blob whose bytes do not match its digest
 │   ├── BlobMissing               a blob that the tape names is not in the store
+│   │   └── TextLate                  a block of text that the tokenizer has not stored in time
 │   ├── TapeBehind                the store proves events that the tape does not have
 │   └── Disagreement              two things that must be equal are not
 ├── AskedWrongly               2
@@ -38,6 +39,10 @@ class BlobCorrupt(Corrupt):
 
 class BlobMissing(Corrupt):
     """A blob that the tape names is not in the store."""
+
+
+class TextLate(BlobMissing):
+    """A block of text that the tokenizer has not stored in time, as in an outage of the hub."""
 
 
 class TapeBehind(Corrupt):

@@ -17,13 +17,20 @@ from decodiloco.config.times import (
     HOST_POLL_SECONDS,
     HOST_WAIT_SECONDS,
 )
-from decodiloco.errors import BlobMissing, LifeEnded, Orphaned, RankFailed, StoreUnreachable
+from decodiloco.errors import (
+    BlobMissing,
+    LifeEnded,
+    Orphaned,
+    RankFailed,
+    StoreUnreachable,
+    TextLate,
+)
 from decodiloco.health.problems import format_age
 from decodiloco.process.logs import get_logger
 from streams.access.invitation import Invitation, read_invitation
 from streams.errors import RunForked, ServerUnreachable, Trouble
 
-OUTAGES = (Orphaned, ServerUnreachable, StoreUnreachable, RunForked)
+OUTAGES = (Orphaned, ServerUnreachable, StoreUnreachable, RunForked, TextLate)
 REJOINS_MAX = 3  # in a row, after an outage of a host that answers again with the same run
 
 

@@ -11,12 +11,13 @@ from structlog.testing import capture_logs
 
 from decodiloco.config import load_config
 from decodiloco.connect.guest import REJOINS_MAX, await_host, stay
-from decodiloco.errors import LifeEnded, Orphaned, StoreDenied, StoreUnreachable
+from decodiloco.errors import BlobMissing, LifeEnded, Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.problems import KINDS, Problem, for_guest
 from decodiloco.health.relay import problem_values
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.local import invitations
 from decodiloco.store.backends.open_store import open_store
+from decodiloco.training.text.stored import await_block
 from streams.access.invitation import read_invitation
 from streams.errors import RunForked, ServerUnreachable
 from streams.heartbeats import Heartbeat
@@ -141,3 +142,19 @@ def test_an_invitation_names_the_endpoint_that_botocore_finds(tmp_path, monkeypa
     assert read_invitation(by_profile).store_endpoint == second
     assert lines[1] == f"it names the store s3://bucket/runs at {first}"
     assert lines[2].startswith(f"WARNING: other machines cannot reach {first}")
+
+
+@pytest.mark.long
+def test_a_guest_joins_again_if_its_host_gets_no_text(guest, tmp_path):
+    store, calls = open_store(f"file://{tmp_path}"), []
+
+    def train(config):
+        calls.append(config)
+        times = config.run.times.model_copy(update={"orphan_seconds_max": -1})
+        run = config.run.model_copy(update={"times": times})
+        await_block(store, f"{RUN}/tokens/0-0/", config.model_copy(update={"run": run}))
+
+    with pytest.raises(BlobMissing, match="gives no more text"):
+        stay(load_config(guest), 60, train)
+
+    assert len(calls) == REJOINS_MAX + 1

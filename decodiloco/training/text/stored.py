@@ -14,7 +14,7 @@ from blake3 import blake3
 
 from decodiloco.config import Config
 from decodiloco.config.times import TOKENS_POLL_SECONDS, TRAINER_LOG_SECONDS
-from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
+from decodiloco.errors import BlobCorrupt, StoreUnreachable, TextLate
 from decodiloco.health.problems import format_size
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
@@ -48,7 +48,7 @@ def await_block(store: BlobStore, prefix: str, config: Config) -> bytes:
     end_seconds = time.monotonic() + config.run.times.orphan_seconds_max
     while True:
         reason = f"{prefix} is not stored yet; `up --listen` or `decodiloco tokenize` stores it"
-        failure: type[Failure] = BlobMissing
+        failure: type[Failure] = TextLate
         try:
             if (payload := read_block(store, prefix)) is not None:
                 return payload
