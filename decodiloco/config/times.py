@@ -259,6 +259,7 @@ LEARNERS_JOIN_SECONDS_MAX = Timeout(
 LEARNER_EXIT_SECONDS_MAX = Timeout(10.0, "a learner that has left to exit", "it gets SIGTERM")
 RESTART_PAUSE_SECONDS = Timeout(1.0, "a process that failed, first pause", "it is restarted")
 RESTART_PAUSE_SECONDS_MAX = Timeout(15.0, "a process that failed, longest pause", "it is restarted")
+REJOINS_RESET_SECONDS = Timeout(3600.0, "a guest that keeps training", "its rejoin count is reset")
 RESTARTS_RESET_SECONDS = Timeout(
     60.0, "a restarted process that keeps running", "its restart count is reset"
 )

@@ -16,6 +16,7 @@ from decodiloco.config.times import (
     HOST_LOG_SECONDS,
     HOST_POLL_SECONDS,
     HOST_WAIT_SECONDS,
+    REJOINS_RESET_SECONDS,
 )
 from decodiloco.errors import (
     BlobMissing,
@@ -70,6 +71,7 @@ def stay(
     while True:
         config = await_host(config, seconds_max)
         bind_contextvars(run=config.run.name)
+        began_seconds = time.monotonic()
         try:
             return train(config)
         except (Trouble, BlobMissing) as error:
@@ -78,7 +80,8 @@ def stay(
             is_unchanged = False
             with suppress(ServerUnreachable):
                 is_unchanged = _served_run(config) == config.run.name
-            rejoins = rejoins + 1 if is_unchanged else 0
+            is_in_a_row = time.monotonic() - began_seconds < REJOINS_RESET_SECONDS
+            rejoins = rejoins + 1 if is_unchanged and is_in_a_row else 0
             if is_unchanged and (rejoins > REJOINS_MAX or not isinstance(error, OUTAGES)):
                 raise
             on_rejoin()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import shutil
 from collections import defaultdict
 from collections.abc import AsyncIterator
@@ -27,15 +28,17 @@ ENTRY_BYTES = 4096  # what a file or a folder takes besides its content
 HEADER_BYTES = 64 * 1024
 CHECKPOINT_MODELS = 4  # a checkpoint's size in float32 models; Adam takes 2, and a residual 1
 SPARE_CHECKPOINTS = 6  # under way, waiting to be deleted, or of a larger optimizer
+STATISTICS_BYTES_MAX = 2**20  # of each cycle, for BatchNorm statistics, which are never deleted
 MERGED_MODELS = 3  # what a merge of each fragment writes: parameters, momentum and residual
+_VERSION = re.compile(r"/(\d+)-[0-9a-f]+$")  # in the key of merged parameters, not of a patch
 
 
 class NoRoom(Trouble):
     """A guest's quota is used up, or the disk is down to its reserve."""
 
 
-def quota_bytes(opening: Opening | None, versions: int) -> float:
-    """For a store that has this many versions, so it follows retention and `retain`.
+def quota_bytes(opening: Opening | None, versions: int, cycles: int = 0) -> float:
+    """For a store with this many versions after so many cycles, so it follows retention.
 
     Each version allows two deltas in float32, and the checkpoints that may be kept beside it.
     """
@@ -48,7 +51,8 @@ def quota_bytes(opening: Opening | None, versions: int) -> float:
         if run.retention.keep_checkpoints == 0:  # or any number
             return math.inf
         cycle += run.fragments * checkpoint
-    return BASE_BYTES + (kept + SPARE_CHECKPOINTS) * checkpoint + cycle * versions / run.fragments
+    fixed = BASE_BYTES + (kept + SPARE_CHECKPOINTS) * checkpoint
+    return fixed + cycle * versions / run.fragments + cycles * min(model, STATISTICS_BYTES_MAX)
 
 
 def reserve_bytes(opening: Opening | None) -> int:
@@ -105,8 +109,9 @@ class Quotas:
         if size_bytes > account.free_bytes:
             used = account.writing_bytes  # first: a write that ends meanwhile must not be missed
             used += sum(_bytes_in(store.folder / each) for each in writable_prefixes(guest))
-            merged = store.keys(prefixes_of(guest.run)["global"])
-            quota = quota_bytes(opening, sum("-patch-" not in Path(key).name for key in merged))
+            merged = map(_VERSION.search, store.keys(prefixes_of(guest.run)["global"]))
+            versions = [int(each[1]) for each in merged if each]
+            quota = quota_bytes(opening, len(versions), max(versions, default=0))
             account.free_bytes = quota - used
             if size_bytes > account.free_bytes:
                 return (

@@ -227,6 +227,12 @@ def test_the_quota_holds_what_retention_keeps_of_an_honest_guest(parameters, ver
     assert quota(training={"checkpoint_steps": 1}, retention={"keep_checkpoints": 0}) == math.inf
 
 
+def test_the_quota_holds_the_statistics_of_every_cycle():
+    statistics = 220_000  # those of ResNet-50
+
+    assert quota_bytes(sized_opening(25 * 10**6), 4, cycles=10**6) > 10**6 * statistics
+
+
 @pytest.mark.parametrize(
     ("strains", "message"),
     [

@@ -87,6 +87,19 @@ def test_a_guest_gives_up_on_what_its_host_does_not_explain(guest, error, calls)
     assert len(configs) == calls
 
 
+def test_outages_that_are_far_apart_never_end_a_guest(guest, monkeypatch):
+    monkeypatch.setattr("decodiloco.connect.guest.REJOINS_RESET_SECONDS", 0)
+    outages = [Orphaned("it fails")] * (REJOINS_MAX + 2)
+
+    def train(config):
+        if outages:
+            raise outages.pop()
+
+    stay(load_config(guest), 60, train)
+
+    assert not outages
+
+
 def test_a_viewer_of_a_run_that_is_not_open_is_told_to_wait(hosted, cli):
     output = cli("decodiloco", "status", hosted.invite("looks", is_viewer=True))
 
