@@ -6,11 +6,10 @@ import logging
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from decodiloco.process.logs import get_logger
-from decodiloco.training.text.files import source_error
+from decodiloco.training.text.files import TextFile, source_error
 from decodiloco.training.text.hf_source import import_hf, summary_of
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize
@@ -28,14 +27,19 @@ class Subset:
     splits: dict[str, list[str]]
     is_alone: bool
 
+    @property
+    def files(self) -> list[str]:
+        """Those of all splits."""
+        return [name for names in self.splits.values() for name in names]
 
-def has_configs(folder: str) -> bool:
-    """Whether a local folder has a card that defines subsets."""
+
+def has_configs(card: TextFile) -> bool:
+    """Whether a README.md defines subsets."""
     try:
-        with (Path(folder).expanduser() / "README.md").open("rb") as card:
-            return bool(_CONFIGS.match(card.read(CARD_BYTES_MAX)))
-    except (OSError, ValueError, RuntimeError):
-        return False
+        size = min(card.stored_bytes, CARD_BYTES_MAX)
+        return bool(size and _CONFIGS.match(card.filesystem.cat_file(card.path, 0, size)))
+    except Exception as error:  # each fsspec backend has its own error classes
+        raise source_error(f"training text {sanitize(card.path)}", error) from None
 
 
 def read_subset(root: str, source: str, revision: str | None, name: str) -> Subset | None:
@@ -60,7 +64,7 @@ def read_subset(root: str, source: str, revision: str | None, name: str) -> Subs
         raise
     except Exception as error:  # `datasets` reports a bad card with many classes
         unread = (datasets.exceptions.DataFilesNotFoundError, datasets.data_files.EmptyDatasetError)
-        if not name and (isinstance(error, unread) or "scripts are no longer" in str(error)):
+        if revision and not name and (isinstance(error, unread) or "scripts are no" in str(error)):
             get_logger("trainer").warning(
                 "`datasets` cannot read this data set; its files are chosen by their names",
                 reason=summary_of(error),

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from decodiloco.process.logs import get_logger
 from decodiloco.training.text.card import Subset, choice_error, has_configs, read_subset
 from decodiloco.training.text.corpus import STDLIB
 from decodiloco.training.text.documents import COMPRESSED, TABLE_NAME
@@ -29,6 +30,7 @@ from decodiloco.training.text.plan import StoredPlan, find_text
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize
 
+CARD = "README.md"
 SPLITS = {
     "test": "test|testing",
     "validation": "validation|valid|val|dev|eval",
@@ -66,30 +68,47 @@ def find_data_set(data: str) -> DataSet:
     Raises AskedWrongly if there are none or no default among them, and SourceAway.
     """
     root, choice = split_choice(data)
-    hub, subset, revision = ON_HUB.fullmatch(root), None, None
     name, _, split = choice.partition("/")
-    if hub:
-        try:
-            revision = str(import_hf("huggingface_hub").dataset_info(hub[1], revision=hub[2]).sha)
-        except AskedWrongly:
-            raise
-        except Exception as error:  # of the hub's client or its HTTP library
-            raise source_error(f"training.data {data!r}", error) from None
-        if hub[3] in (None, "/"):
-            subset = read_subset(root, hub[1], revision, name)
-    elif choice or has_configs(root):
-        subset = read_subset(root, str(Path(root).expanduser().resolve()), None, name)
-    # A hub data set with several subsets can have 100,000 files, which take minutes to list.
-    names = [each for files in subset.splits.values() for each in files] if subset else []
-    is_part = hub and subset and not subset.is_alone and names
-    folder = posixpath.commonpath([*map(posixpath.dirname, names)]) if is_part else ""
-    folder = fixed_part(f"{folder}/*")  # brackets in its name would be taken for a wildcard
-    pinned = at_revision(root, revision)
-    found = find_text(f"{pinned.rstrip('/')}/{folder}/**" if folder else pinned)
-    found = {(at := posixpath.join(folder, each)): replace(found[each], name=at) for each in found}
-    found = found if hub else with_named(found, root, names)
+    if hub := ON_HUB.fullmatch(root):
+        revision = _hub_commit(hub)
+        subset = read_subset(root, hub[1], revision, name) if hub[3] in (None, "/") else None
+        found = _hub_files(at_revision(root, revision), subset)
+    else:
+        revision, found = None, find_text(root)
+        if subset := _folder_subset(root, found.get(CARD), name, bool(choice)):
+            found = with_named(found, root, subset.files)
     chosen = _select_split(root, subset, split, found) if subset else select_files(root, found)
     return replace(chosen, files_found=len(found), revision=revision)
+
+
+def _hub_commit(address: re.Match[str]) -> str:
+    hub = import_hf("huggingface_hub")
+    try:
+        return str(hub.dataset_info(address[1], revision=address[2]).sha)
+    except Exception as error:  # of the hub's client or its HTTP library
+        raise source_error(f"training.data {address[0]!r}", error) from None
+
+
+def _hub_files(address: str, subset: Subset | None) -> dict[str, TextFile]:
+    """Lists only a subset's folder: all subsets can have 100,000 files, which take minutes."""
+    names = subset.files if subset and not subset.is_alone else []
+    folder = posixpath.commonpath([*map(posixpath.dirname, names)]) if names else ""
+    folder = fixed_part(f"{folder}/*")  # brackets in its name would be taken for a wildcard
+    found = find_text(f"{address.rstrip('/')}/{folder}/**" if folder else address)
+    return {(at := posixpath.join(folder, each)): replace(found[each], name=at) for each in found}
+
+
+def _folder_subset(root: str, card: TextFile | None, name: str, is_asked: bool) -> Subset | None:
+    """None for a glob, and for a folder without a card that defines subsets."""
+    if not card or not (is_asked or (card.filesystem.isdir(root) and has_configs(card))):
+        return None
+    if card.version:
+        get_logger("trainer").warning(
+            "a card is followed only on the hub and in a local folder; if this data set has "
+            "several subsets, name the folder of one"
+        )
+        return None
+    return read_subset(root, str(Path(card.path).parent.resolve()), None, name)
 
 
 def pinned_files(data: str, plan: StoredPlan) -> dict[str, TextFile]:

@@ -97,7 +97,8 @@ def with_named(
 
     A card may name them. A snapshot of the hub links files of equal content to one blob.
     """
-    paths = {name: Path(folder).expanduser() / name for name in names if name not in found}
+    root = Path(folder.removeprefix("file://")).expanduser()
+    paths = {name: root / name for name in names if name not in found}
     return dict(found) | {
         name: TextFile(LocalFileSystem(), str(path), name, path.stat().st_size)
         for name, path in paths.items()

@@ -8,11 +8,13 @@ from dataclasses import replace
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
+import fsspec
 import pytest
 from fsspec import AbstractFileSystem
 from structlog.testing import capture_logs
 
 from decodiloco.training.text import downloads
+from decodiloco.training.text.data_set import find_data_set
 from decodiloco.training.text.documents import read_documents
 from decodiloco.training.text.downloads import RemoteFile, wait_out
 from decodiloco.training.text.files import SourceAway, TextFile, find_files, split_choice
@@ -204,6 +206,16 @@ def test_a_file_with_fewer_row_groups_than_were_estimated_has_empty_shards():
 
     texts = [[block[0].text for block in plan.blocks(shard, found)] for shard in range(4)]
     assert texts == [["one"], [], ["two"], []]
+
+
+def test_a_card_that_is_not_followed_is_reported(tmp_path):
+    files = {"README.md": b"---\nconfigs: []\n---\n", "a/train.jsonl": json_lines("a")}
+    fsspec.filesystem("memory").pipe({f"{tmp_path}/{name}": files[name] for name in files})
+
+    with capture_logs() as logs:
+        assert [*find_data_set(f"memory://{tmp_path}").train] == ["a/train.jsonl"]
+
+    assert ["name the folder of one" in each["event"] for each in logs] == [True]
 
 
 def test_only_a_whole_data_set_takes_a_subset(tmp_path):

@@ -139,6 +139,7 @@ def CHOOSE(folder):
         loaded = datasets.load_dataset(f"o/{name}", subset or None, streaming=True, revision=COMMIT)
         read = [loaded.get(each, []) for each in (split or "train", "validation")]
         results[address]["loaded"] = [sorted(row["text"] for row in each) for each in read]
+    results |= {f"file{each}": ours(f"file://{folder}{each}") for each in ("", "#main")}
     return results | {each: ours(f"{folder}{each}") for each in ("", "#main")}
 
 
@@ -180,9 +181,10 @@ def test_other_splits_and_stray_files_are_named_but_not_other_subsets(choices):
     assert choices["fineweb-edu"]["left_out"] == {}
 
 
-def test_a_downloaded_data_set_follows_its_card_too(choices):
-    assert "gsm8k#main, or with #socratic" in choices[""]["refusal"]
-    assert choices["#main"]["files"] == choices["gsm8k#main"]["files"]
+@pytest.mark.parametrize("scheme", ["", "file"])
+def test_a_downloaded_data_set_follows_its_card_too(choices, scheme):
+    assert "gsm8k#main, or with #socratic" in choices[scheme]["refusal"]
+    assert choices[f"{scheme}#main"]["files"] == choices["gsm8k#main"]["files"]
 
 
 def test_a_data_set_with_a_script_is_divided_by_names(choices):
