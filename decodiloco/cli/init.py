@@ -200,7 +200,8 @@ def _survey(path: Path) -> Survey:
     lines = [*warning_lines(survey)]
     if left_out := [f"{name} ({reason})" for name, reason in survey.left_out_files.items()]:
         names = sanitize(", ".join(left_out[:NAMES_SHOWN]))
-        lines.insert(0, f"{len(left_out):,} files are left out: {names}")
+        count = f"{len(left_out):,} files are" if left_out[1:] else "1 file is"
+        lines.insert(0, f"{count} left out: {names}")
     if survey.unused_fields:
         lines.append(unused_warning(survey.unused_fields, survey.checked_records))
     for line in lines:

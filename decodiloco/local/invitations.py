@@ -7,6 +7,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 from shlex import quote
@@ -14,7 +15,7 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config
 from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
-from decodiloco.gateway.access import OPERATOR, AccessFolder, write_secret
+from decodiloco.gateway.access import FOLDER, OPERATOR, AccessFolder, write_secret
 from decodiloco.gateway.address import is_loopback
 from decodiloco.local.run_folder import command_suffix, existing_config, existing_summary
 from decodiloco.store.backends.open_store import configured_endpoint
@@ -23,7 +24,14 @@ from streams.access.invitation import Invitation, read_invitation
 from streams.access.key_file import Key, gateway_secret, make_key
 from streams.access.permissions import Identity
 from streams.address import add_key_files
-from streams.errors import AskedWrongly, PermissionDenied, ServerUnreachable, StreamMissing, Trouble
+from streams.errors import (
+    AskedWrongly,
+    Failure,
+    PermissionDenied,
+    ServerUnreachable,
+    StreamMissing,
+    Trouble,
+)
 from streams.nats.connection import connect
 from streams.nats.provision import provision_consumers
 from streams.nats.server import reload_server
@@ -79,6 +87,8 @@ def invite(
         yield from _bucket_advice(config, identity, path)
     if not is_live:
         yield "the run is stopped; the invitation works when `decodiloco up --listen` runs again"
+        if others := ", ".join(map(str, _relatives(folder))):
+            yield f"WARNING: to invite to a fork or parent instead, name its folder: {others}"
     command = "status" if is_viewer else "join"
     script = "" if is_viewer else command_suffix(folder)
     what = "it and your script with its data" if script else "it"
@@ -103,6 +113,9 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
         path = access.revoke(guests[name]) if name in guests else earlier[0]
     asyncio.run(_apply(folder, config, str(path), is_valid=False))
     yield f"the invitation of {name} to run {config.run.name} is revoked; merged work stays"
+    admits = (at for at, keys in _relatives(folder).items() if name in keys)
+    if others := ", ".join(map(str, admits)):
+        yield f"WARNING: {name} is still invited to a fork or parent; revoke it there too: {others}"
     if not config.here.store.startswith("file://"):
         yield f"its keys for {config.here.store} are not this run's: withdraw them at the provider"
 
@@ -159,6 +172,17 @@ def _open(folder: Path) -> tuple[Config, AccessFolder]:
             "`decodiloco up --listen HOST`"
         )
     return config, access
+
+
+def _relatives(folder: Path) -> dict[Path, list[str]]:
+    """The folders beside this one that have its certificate, as forks do, and their guests."""
+    own, found = AccessFolder(folder), {}
+    for path in sorted(own.path.parent.parent.glob(f"*/{FOLDER}")):
+        with suppress(OSError, ValueError, Failure):  # it may be another user's
+            other = AccessFolder(path.parent)
+            if other.path != own.path and other.certificate == own.certificate:
+                found[path.parent] = [key.identity.id for key in other.guests()]
+    return found
 
 
 def _gateway_store(access: AccessFolder, key: Key) -> dict[str, str]:

@@ -24,7 +24,7 @@ from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.local.settings import TOML_HEADER, explicit_settings, to_toml, toml_literal
 from decodiloco.process.command_line import COMMAND_FILE as COMMAND_FILE
-from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS
+from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, STORED_TEXT_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.errors import AskedWrongly, Trouble
@@ -188,6 +188,11 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
     values = differing_values(requested, opened)
     if not values or any(key.startswith((*MODEL_KEYS, "name")) for key in values):
         return ""
+    if opened.model.source and any(key.startswith(STORED_TEXT_KEYS) for key in values):
+        return (
+            "\nno fork changes the text of a run with model.from: export the model, and give that "
+            "folder as model.from to a new run, which needs new invitations"
+        )
     place, words = quote(str(folder)), []
     for key, value in values.items():
         text = "none" if value is None else toml_literal(value)

@@ -25,6 +25,8 @@ from decodiloco.protocol.fork_point import ForkPoint
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
     KEEP_MERGES,
+    STORED_TEXT_KEYS,
+    TEXT_KEYS,
     check_end,
     check_forkable,
     check_pins,
@@ -41,11 +43,6 @@ from streams.errors import AskedWrongly
 from streams.manifest import Manifest
 
 COPY_THREADS = 4
-TEXT_KEYS = tuple(
-    f"training.{key}"
-    for key in ("data", "text_field", "chat_template", "tokenizer", "reader", "held_out_share")
-)
-STORED_TEXT_KEYS = ("training.evaluate_tokens", "training.columns", "training.accept_omissions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +60,7 @@ def fork_settings(
     """The parent's settings at this state with changes, and those. Raises AskedWrongly."""
     old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
     old = with_checked_values(old, {"name": name, "retention.pins": ()})
-    check_forkable(values, (*TEXT_KEYS, *STORED_TEXT_KEYS) if old.model.source else ())
+    check_forkable(values, STORED_TEXT_KEYS if old.model.source else ())
     values = with_implied_values(old, asked_values(old, values), state.step, state.tokens)
     run = with_chosen_limits(with_chosen_outer(with_checked_values(old, values)))
     check_pins(old, run)

@@ -35,6 +35,14 @@ CHANGEABLE_KEYS = (
     *(KEEP_MERGES, "retention.states_mb", "retention.pins"),
 )
 MODEL_KEYS = ("fragments", "partition", "unchecked_tensors", "model.", "outer.method", "preset")
+TEXT_KEYS = tuple(
+    f"training.{key}"
+    for key in ("data", "text_field", "chat_template", "tokenizer", "reader", "held_out_share")
+)
+STORED_TEXT_KEYS = (  # with model.from, the opening has stored what they decide
+    *TEXT_KEYS,
+    *(f"training.{key}" for key in ("evaluate_tokens", "columns", "accept_omissions")),
+)
 RAMP_PREFIX = "training.ramp."
 USE_AN_EXPORT = "open a new run with the weights of `replay export`"
 USE_A_FORK = "continue in a fork: `decodiloco fork RUN --name NEW --set KEY=VALUE`"

@@ -81,8 +81,8 @@ class Invitation(BaseModel):
     def describe_fork(self) -> str:
         """The message of RunForked."""
         return (
-            f"the host at {self.address} has gone on from run {self.run} to a fork; start again "
-            "with the same invitation to follow it"
+            f"the host at {self.address} has gone on from run {self.run} to a fork; `join` "
+            "follows it by itself, and a script without `join` when it is started again"
         )
 
     def describe_foreign(self, is_untrusted: bool) -> str:

@@ -137,7 +137,7 @@ def test_a_script_without_the_launcher_waits_for_its_host_and_is_told_of_a_fork(
         host.up("second")
 
         assert host.guest.wait(150) != 0
-    assert "to a fork; start again with the same invitation" in host.log("guest")
+    assert "a script without `join` when it is started again" in host.log("guest")
 
 
 @pytest.mark.exhaustive

@@ -16,6 +16,7 @@ from decodiloco.connect.run_connection import resolve_run
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import UPLOADS_MAX
+from decodiloco.local import invitations
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.backends.s3 import Credentials, S3Store
 from streams.access.invitation import read_invitation
@@ -328,3 +329,18 @@ def test_with_a_bucket_an_invitation_has_only_the_keys_of_a_named_profile(
     assert (read_invitation(bare).store_key, load_config(bare).here.store) == ("", url)
     policy = json.loads(bare.with_name("bare.invite.policy.json").read_text())
     assert f"invited/{RUN}/delta/bare/*" in str(policy)
+
+
+def test_invite_and_revoke_name_the_fork_that_they_do_not_change(tmp_path):
+    with hosted_run(tmp_path / "run") as run:
+        run.invite("home")
+    (fork := tmp_path / "fork").mkdir()
+    AccessFolder(fork).inherit(AccessFolder(run.folder), "fork", ("home",))
+    (tmp_path / "other").mkdir()
+    AccessFolder(tmp_path / "other").create("other", ("home",), run.address)
+
+    revoked = [*invitations.revoke(run.folder, "home")]
+    invited = [*invitations.invite(run.folder, "new", False, tmp_path / "new.invite", None)]
+
+    assert revoked[-1].endswith(f"revoke it there too: {fork}")
+    assert invited[-2].endswith(f"name its folder: {fork}")

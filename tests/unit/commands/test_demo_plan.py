@@ -156,6 +156,18 @@ def test_other_settings_for_a_run_that_exists_are_refused_by_name(tmp_path):
     assert refusal.value.exit_code == 2
 
 
+def test_no_fork_is_advised_for_other_text_of_a_hugging_face_model(tmp_path):
+    def config_with(data):
+        run = {"name": "r", "model": {"from": "m"}, "training": {"data": data}}
+        return parse_config({"run": run, "here": {"store": f"file://{tmp_path}/store"}})
+
+    opened = write_config(tmp_path, explicit_settings(config_with("a#one"))).run
+
+    with pytest.raises(ConfigDiffers, match="export the model") as refusal:
+        check_same_run(tmp_path, config_with("a#two"), opened)
+    assert "decodiloco fork" not in str(refusal.value)
+
+
 def test_the_command_has_the_defaults_of_the_settings():
     defaults = inspect.signature(start.demo).parameters
     assert (defaults["learners"].default, start.DEMO_MERGES) == (LEARNERS, STEPS)

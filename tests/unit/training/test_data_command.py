@@ -141,7 +141,7 @@ def test_init_fits_a_short_run_and_says_what_is_lost(tmp_path, capsys, count, sc
     run = tomllib.loads((tmp_path / "run.toml").read_text())["run"]
     assert (run["inner_steps"], run["fragments"]) == schedule
     assert capsys.readouterr().err.splitlines()[-2:] == [
-        "WARNING: 1 files are left out: test.jsonl (test split)",
+        "WARNING: 1 file is left out: test.jsonl (test split)",
         "WARNING: 1 chats are left out, since their answers are missing, empty or marked as "
         "untrained",
     ]
