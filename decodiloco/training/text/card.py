@@ -37,7 +37,8 @@ def has_configs(card: TextFile) -> bool:
     """Whether a README.md defines subsets."""
     try:
         size = min(card.stored_bytes, CARD_BYTES_MAX)
-        return bool(size and _CONFIGS.match(card.filesystem.cat_file(card.path, 0, size)))
+        head = card.filesystem.cat_file(card.path, start=0, end=size) if size else b""
+        return bool(_CONFIGS.match(head))
     except Exception as error:  # each fsspec backend has its own error classes
         raise source_error(f"training text {sanitize(card.path)}", error) from None
 

@@ -78,7 +78,7 @@ class RemoteFile(io.RawIOBase):
         is_hub = file.filesystem.protocol == "hf"
         options = {"size": file.stored_bytes, "cache_type": "none"} if is_hub else {}
         try:
-            payload: bytes = file.filesystem.cat_file(file.path, start, stop, **options)
+            payload: bytes = file.filesystem.cat_file(file.path, start=start, end=stop, **options)
         except Exception as error:  # each fsspec backend has its own error classes
             raise source_error(where, error) from None
         if len(payload) == file.stored_bytes:  # also from a server that ignores ranges

@@ -37,11 +37,11 @@ class Server(AbstractFileSystem):
         super().__init__()
         self.payload, self.sent, self.error, self.fails_from = payload, [], None, 0
 
-    def cat_file(self, path, start, stop):
-        if self.error and stop > self.fails_from:
+    def cat_file(self, path, *, start, end):  # s3fs has another second argument
+        if self.error and end > self.fails_from:
             raise self.error
-        self.sent.append(stop - start)
-        return self.payload[start:stop]
+        self.sent.append(end - start)
+        return self.payload[start:end]
 
 
 @pytest.fixture(autouse=True)
