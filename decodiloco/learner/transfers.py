@@ -36,7 +36,7 @@ from decodiloco.learner.jobs import (
     UploadJob,
     WriteJob,
 )
-from decodiloco.learner.line_meter import PROBES, LineMeter, MeteredStore
+from decodiloco.learner.line_meter import PROBES, SHARE_MIN, LineMeter, MeteredStore
 from decodiloco.learner.machine.local_events import LatencyMeasured
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.changes import ChangeNotifier
@@ -170,16 +170,25 @@ class Transfers:
                 await asyncio.wrap_future(lane.executor.submit(store.delete, key))
         lane.is_probing = False
 
-    def _line_seconds(self, lane: _Lane, store: MeteredStore) -> float:
-        """The time of a successful attempt; 0 if the latency in it must be probed first."""
-        state = self._core.state
+    async def _line_seconds(self, lane: _Lane, store: MeteredStore) -> float:
+        """The time of a successful attempt; 0 if the latency in it must be probed first.
+
+        The first upload waits for that probe. A learner whose line is too slow to follow the merges
+        makes only its first offers, and the run can fit itself only to a line that they report.
+        """
+        state, seconds = self._core.state, store.seconds
         is_measured = rules_of(state.rules).measures_latency and lane is not self._checkpoints
         if is_measured and state.pace_seconds and state.is_active and not state.closing:
             if not lane.is_probing:
                 lane.is_paused |= lane.meter.begins_probe(state.pace_seconds)
+            if lane.is_paused and lane is self._deltas and not state.up_rates:
+                self._changes.notify()
+                await self._changes.wait(lambda: not lane.is_paused)
+                latency = lane.meter.latency_seconds / lane.meter.request_seconds
+                seconds *= max(1 - latency, SHARE_MIN)
             up, down = (each.meter.latency_seconds for each in (self._deltas, self._versions))
             self._core.fold(LatencyMeasured(up, down))
-        return 0.0 if lane.is_paused else store.seconds
+        return 0.0 if lane.is_paused else seconds
 
     async def _run_job(self, job: Job) -> None:
         started_seconds = self._clock()
@@ -278,7 +287,7 @@ class Transfers:
             store = MeteredStore(self._store, lane.meter, self._on_read)
             attempt = await self._attempt(job, store, lane, policy)
             try:
-                done = _Done(attempt.result(), self._line_seconds(lane, store))
+                done = _Done(attempt.result(), await self._line_seconds(lane, store))
             except (RankFailed, DeviceFailed):
                 raise
             except (Corrupt, Trouble) as error:

@@ -31,6 +31,7 @@ def played(rules=4, far_seconds=ROUND_TRIP_SECONDS):
     lines = [
         each.line for each in events if isinstance(each, DeltaOffered) and each.learner == "far"
     ]
+    assert all(lines), "a learner that cannot follow the merges makes only its first offers"
     reasons = [each.reason for each in events if isinstance(each, SettingsChanged)]
     return LineSettings.of(world.checks.tape.state.settings), reasons, lines[-1]
 
