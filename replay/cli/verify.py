@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -101,6 +100,7 @@ def _verify_once(
     invariants: bool,
     as_json: bool,
 ) -> None:
+    from decodiloco.process.resources import usable_cores
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
     from replay.verify.parent_link import check_parent
@@ -120,7 +120,7 @@ def _verify_once(
         check_reader_key(source.url, needs_all=True)
     print_note(source.note)
     with progress("verifying") as report_progress:
-        result = verify_run(source, threads or usable_cores(), report_progress)
+        result = verify_run(source, threads or min(usable_cores(), THREADS_MAX), report_progress)
     for line in report_lines(result, by_fragment=fragments, place=places[0]):
         print(line)
     fields = dict(result_as_json(result))
@@ -135,12 +135,6 @@ def _verify_once(
         print_json(fields)
     if not fields["ok"]:
         raise typer.Exit(1)
-
-
-def usable_cores() -> int:
-    """The number of cores that this process may run on."""
-    affinity = getattr(os, "sched_getaffinity", None)  # macOS has none
-    return min(len(affinity(0)) if affinity else os.cpu_count() or 1, THREADS_MAX)
 
 
 def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[str, int]]:

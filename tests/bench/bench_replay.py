@@ -17,11 +17,11 @@ from pathlib import Path
 
 from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
 from decodiloco.merge.self_test import self_test
+from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
-from replay.cli.verify import usable_cores
 from replay.progress import ignore_progress
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.source import find_source

@@ -9,16 +9,14 @@ from __future__ import annotations
 import threading
 import warnings
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
 
-import psutil
 import torch
 
 from decodiloco.errors import DeviceFailed
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.writer import Spool, to_array
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
+from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import PreparedBlob
 from streams.manifest import Manifest
@@ -126,18 +124,3 @@ def _warn_of_pauses(size_bytes: int, why: str) -> None:
         f"{size_bytes / 1e9:.2f} GB of host memory, and {why}; give the job more memory"
     )
     warnings.warn(message, RuntimeWarning, stacklevel=1)
-
-
-def free_memory_bytes(processes: int, root: Path = Path("/")) -> int:
-    """What the machine has, and what a container or SLURM leaves to so many processes like this."""
-    free = [psutil.virtual_memory().available]
-    used_bytes = processes * psutil.Process().memory_info().rss
-    with suppress(OSError):  # only Linux has control groups
-        for line in (root / "proc/self/cgroup").read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            name = "memory.limit_in_bytes" if controllers else "memory.max"
-            for group in (Path(path), *Path(path).parents):
-                with suppress(OSError, ValueError):  # no limit at this level
-                    file = root / "sys/fs/cgroup" / controllers / group.relative_to("/") / name
-                    free.append(int(file.read_text()) - used_bytes)
-    return max(0, int(min(free)))

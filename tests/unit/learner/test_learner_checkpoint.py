@@ -12,8 +12,8 @@ from torch import nn
 
 from decodiloco.errors import BlobCorrupt, StoreUnreachable
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.checkpoint.capture import free_memory_bytes
 from decodiloco.learner.checkpoint.inner_state import InnerState
+from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import encode_raw, read_raw

@@ -1,0 +1,40 @@
+"""The cores and the memory that this process may use, also in a container or a SLURM job."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+
+def usable_cores(root: Path = Path("/")) -> int:
+    """The cores that this process may run on, or its quota of CPU time if that is less."""
+    affinity = getattr(os, "sched_getaffinity", None)  # macOS has none
+    cores = [len(affinity(0)) if affinity else os.cpu_count() or 1]
+    for quota, period in _limits(root, ["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+        cores.append(math.ceil(quota / period))
+    return min(count for count in cores if count > 0)  # a quota of -1 is none
+
+
+def free_memory_bytes(processes: int = 1, root: Path = Path("/")) -> int:
+    """What the machine has, and what a container or SLURM leaves to so many processes like this."""
+    used_bytes = processes * psutil.Process().memory_info().rss
+    limits = _limits(root, ["memory.max"], ["memory.limit_in_bytes"])
+    left = [limit - used_bytes for [limit] in limits]
+    return max(0, int(min([psutil.virtual_memory().available, *left])))
+
+
+def _limits(root: Path, names_v2: list[str], names_v1: list[str]) -> Iterator[list[int]]:
+    """The numbers in these files, for each control group of the process that sets them."""
+    with suppress(OSError):  # only Linux has control groups
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            for group in (Path(path), *Path(path).parents):
+                folder = root / "sys/fs/cgroup" / controllers / group.relative_to("/")
+                files = [folder / name for name in (names_v1 if controllers else names_v2)]
+                with suppress(OSError, ValueError):  # no limit at this level
+                    yield [int(word) for file in files for word in file.read_text().split()]
