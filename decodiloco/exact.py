@@ -97,7 +97,11 @@ class DotSum:
         """The sum over all tiles."""
         if len(self._blocks) == 1 and len(self._blocks[0]) == 1:
             return float(self._blocks[0][0])
-        return tree_sum(np.concatenate(self._blocks) if self._blocks else np.empty(0))
+        return tree_sum(self.of_blocks())
+
+    def of_blocks(self) -> Doubles:
+        """The sum of each block."""
+        return np.concatenate(self._blocks) if self._blocks else np.empty(0)
 
 
 class SquareSum(DotSum):

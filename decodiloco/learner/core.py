@@ -54,7 +54,6 @@ from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
     ResidualStore,
     residuals_from_arrays,
-    residuals_to_arrays,
 )
 from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.state import (
@@ -276,7 +275,7 @@ class LearnerCore:
 
     def digest(self) -> bytes:
         """The digest of the live tensors, to compare with that of `RunClosed`."""
-        names = (name for of_fragment in self.tensors.names for name in of_fragment)
+        names = (name for of_fragment in self.tensors.shapes for name in of_fragment)
         return model_digest(self.layout, ((name, self.tensors.read(name)) for name in names))
 
     # Jobs, beside the training thread.
@@ -427,16 +426,14 @@ class LearnerCore:
             held = residuals.to_store(state)
             if self.tensors.ranks > 1:
                 held = held[-RESIDUALS_BESIDE_PARTS_MAX:]
-            positions = tuple(residual.position for residual in held)
-            coded = dict(zip(positions, self._residuals.get(held), strict=True))
+            positions = (residual.position for residual in held)
             job = CheckpointJob(
                 tensors=self.tensors,
                 learner=state.learner,
                 learner_step=state.learner_step,
                 step=state.step,
                 captured=captured,
-                extra=residuals_to_arrays(coded),
-                residuals=positions,
+                coded=dict(zip(positions, self._residuals.get(held), strict=True)),
             )
             uses_disk = checkpoints.uses_disk(state)
             self._captured.append(

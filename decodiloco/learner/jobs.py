@@ -5,7 +5,7 @@ A job does not touch the state machine. `LearnerCore` creates jobs and takes the
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -16,14 +16,13 @@ from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_to_arrays
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import movement_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.versions import VersionFetch
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
-from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import PreparedBlob
 from decodiloco.store.keys import checkpoint_key, delta_key
 from streams.manifest import Manifest
@@ -104,29 +103,30 @@ class FetchJob:
 
     def run_on(self, store: BlobStore) -> FetchedVersion:
         """The version's tensors, checked against their digests."""
-        run = self.tensors.opening.run
-        fetch = VersionFetch(run.name, self.command, store)
+        fetch = VersionFetch(self.tensors, self.command, store)
         self.attempts.append(fetch)
-        read = partial(self.tensors.fetch, key=fetch.key, manifest=self.command.manifest)
-        has_patches = run.codecs.fragment != LOSSLESS
-        arrays = fetch.through_disk(self.disk, read) if has_patches else fetch.from_store(read)
+        arrays = fetch.run(self.disk)
         return FetchedVersion(arrays, fetch.patch_bytes, fetch.version_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointJob:
-    """Store the inner state that was captured at a boundary.
-
-    The residuals of these positions are in `extra`.
-    """
+    """Store the inner state that was captured at a boundary, and residuals by their positions."""
 
     tensors: LearnerTensors
     learner: str
     learner_step: int
     step: int
     captured: Handle[CapturedState]
-    extra: RawArrays
-    residuals: tuple[int, ...] = ()
+    coded: Mapping[int, CodedResidual]
+
+    @property
+    def residuals(self) -> tuple[int, ...]:
+        return tuple(self.coded)
+
+    def gather_extra(self) -> RawArrays:
+        """It may take the residuals from other ranks, so the training thread must not call it."""
+        return residuals_to_arrays(self.coded)
 
     @property
     def description(self) -> str:
@@ -136,7 +136,7 @@ class CheckpointJob:
     def run_on(self, store: BlobStore) -> tuple[Manifest, ...]:
         """The manifest of each rank's blob."""
         return self.tensors.store_checkpoint(
-            store, self.captured, self.learner, self.learner_step, self.extra
+            store, self.captured, self.learner, self.learner_step, self.gather_extra()
         )
 
 
@@ -152,7 +152,7 @@ class WriteJob:
         """Does not use the store."""
         job = self.checkpoint
         (first, *parts), is_durable = job.tensors.write_checkpoint(
-            self.disk, job.captured, job.learner, job.learner_step, job.extra
+            self.disk, job.captured, job.learner, job.learner_step, job.gather_extra()
         )
         record = CheckpointRecord(
             job.learner, job.learner_step, job.step, first, job.residuals, tuple(parts)

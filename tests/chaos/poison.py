@@ -27,6 +27,7 @@ from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.text.corpus import Corpus, read_corpus
 from streams.events import FragmentMerged, LearnerLost, MergeAbandoned
+from tests.support.copies import difference
 from tests.support.stepped_run import NOW
 from tests.support.trained_run import TrainedRun
 
@@ -42,7 +43,7 @@ def poisoned(way: str, copy: HostCopy, seed: int) -> HostCopy:
     draw = np.random.default_rng(seed)
     live = HostTensors()
     for name, base in copy.base.items():
-        delta = copy.difference(name)
+        delta = difference(copy, name)
         if way == "1000x":
             delta = delta * np.float32(1000)
         elif way == "flipped":

@@ -16,13 +16,14 @@ from decodiloco.merge.model_digest import model_digest
 class Uneven(nn.Module):
     """Four ranks divide none of its sizes, `gain` has fewer rows than ranks, and `head` is tied."""
 
-    def __init__(self, seed=0):
+    def __init__(self, seed=0, scale=1):
         super().__init__()
         torch.manual_seed(seed)
-        self.embedding = nn.Embedding(11, 6)
-        self.up, self.down = nn.Linear(6, 10), nn.Linear(10, 6)
+        words, width, hidden = 11 * scale, 6 * scale, 10 * scale
+        self.embedding = nn.Embedding(words, width)
+        self.up, self.down = nn.Linear(width, hidden), nn.Linear(hidden, width)
         self.gain = nn.Parameter(torch.ones(1))
-        self.head = nn.Linear(6, 11, bias=False)
+        self.head = nn.Linear(width, words, bias=False)
         self.head.weight = self.embedding.weight
 
     def forward(self, tokens):

@@ -3,17 +3,20 @@
 Training is elementwise here, because a real backward adds in another order under each sharding.
 """
 
+from itertools import product
+
 import pytest
 import torch
 import torch.distributed as dist
 
+from decodiloco.exact import BLOCK_ELEMENTS
 from decodiloco.fragments.part import local_tensor, part_of
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.ranks import sharding
 from decodiloco.learner.ranks.peer_tensors import PeerTensors
 from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.root_tensors import RootTensors
 from decodiloco.learner.ranks.wire import Wire
+from decodiloco.learner.tensors import share
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST
 from streams.codec import encode_event
@@ -26,18 +29,21 @@ from tests.support.stepped_run import SteppedRun, memory_disk, plain_run
 pytestmark = pytest.mark.long
 
 STEPS = 18
-CODECS = ("fp32", "bf16", "int4")
+SCALE = 69  # shares then hold whole blocks, and end within others
+CODECS = ("fp32", "bf16", "int4", "q4")
 
 
 def new_model(codec, seed=0):
-    return Uneven(seed).to(torch.bfloat16 if codec == "bf16" else torch.float32)
+    return Uneven(seed, SCALE if codec == "q4" else 1).to(
+        torch.bfloat16 if codec == "bf16" else torch.float32
+    )
 
 
 def new_run(codec):
     settings = plain_run(
         fragments=3,
-        codecs={"delta": codec, "feedback": codec == "int4"},
-        adoption={"carry": codec == "bf16"},
+        codecs={"delta": codec, "feedback": codec in ("int4", "q4")},
+        adoption={"carry": codec in ("bf16", "q4")},
         outer={"lr": 0.7, "momentum": 0.9},
         merge={"norm_clip": "none"},
     )
@@ -88,15 +94,15 @@ def play_on_rank(kind, codec):
 
 
 def play_all_codecs(kind):
-    sharding.SLAB_ELEMENTS = 25  # so that slabs cut across parts
+    share.SLAB_ELEMENTS = 3 * BLOCK_ELEMENTS  # so that slabs cut across shares
     return {codec: play_on_rank(kind, codec) for codec in CODECS}
 
 
 @pytest.mark.parametrize(
     ("kind", "ranks"),
     sampled(
-        [("fsdp", 2), *((kind, 4) for kind in ("ddp", "fsdp", "hsdp", "fsdp+tp"))],
-        ("fsdp", 2),
+        [*product(("ddp", "fsdp"), (2, 3, 4)), ("hsdp", 4), ("fsdp+tp", 4)],
+        ("fsdp", 3),
         ("ddp", 4),
         ("hsdp", 4),
         ("fsdp+tp", 4),

@@ -18,7 +18,7 @@ from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_defaults
 from decodiloco.exact import Floats
 from decodiloco.learner.machine.error_feedback import CodedResidual
-from decodiloco.learner.tensors.delta import encode_differences
+from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encode, tensor_codec
 from decodiloco.training.evaluation import even_windows, mean_loss
@@ -27,6 +27,7 @@ from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.trainer import train_on_batch
+from tests.support.copies import copy_with_delta
 
 PRETRAINED = "distilbert/distilgpt2"
 PRETRAINED_TEXT_BYTES = 1 << 20
@@ -139,6 +140,12 @@ class PlainLoop:
         version = self._version[name]
         live = [learner.get_parameter(name).detach().numpy() for learner in self.learners]
         deltas = [self._send(index, name, version - own) for index, own in enumerate(live)]
+        stepped = self._step(name, deltas)
+        for array in live:
+            array[...] = stepped
+
+    def _step(self, name: str, deltas: list[Floats]) -> Floats:
+        version = self._version[name]
         gradient = merge_tensor(deltas, [1] * len(deltas), "radial")
         stepped, self._momentum[name] = outer_step(
             version, self._momentum[name], gradient, *self._run.outer.lr_and_momentum
@@ -148,8 +155,8 @@ class PlainLoop:
             wanted = stepped - version + self._patch_residual[name]
             patch = round_trip(wanted, self._run.codecs.fragment)
             stepped, self._patch_residual[name] = version + patch, wanted - patch
-        for array in (version, *live):
-            array[...] = stepped
+        version[...] = stepped
+        return version
 
     def _send(self, learner: int, name: str, delta: Floats) -> Floats:
         self._observe("delta", delta)
@@ -157,7 +164,7 @@ class PlainLoop:
         if not self._run.codecs.feeds_back:
             return round_trip(delta, codec)
         residuals = [held] if held else []
-        blob, residual = encode_differences({name: delta.shape}, lambda _: delta, codec, residuals)
+        blob, residual = encode_delta(copy_with_delta({name: delta}), codec, residuals)
         assert residual is not None
         self._delta_residuals[learner, name] = residual
         sent = decode(blob.parts[1], tensor_codec(codec, delta.shape), delta.size)

@@ -13,6 +13,7 @@ from typing import Any
 from decodiloco.errors import BlobMissing
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.ranks.failures import decode_error
+from decodiloco.learner.ranks.requests import ReadDisk, send_request
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.store.blobs import Part
 from streams.errors import Corrupt
@@ -28,9 +29,8 @@ class PeerDisk:
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         """See `Disk.read`."""
-        request = "read_disk", self._name, key, start, stop
         with self._lock:
-            self._wire.send(Channel.CHECKPOINTS, [self._rank], *request)
+            send_request(self._wire, [self._rank], ReadDisk(self._name, key, start, stop))
             [(error, payload)] = self._wire.receive(Channel.CHECKPOINTS, [self._rank])
         if error is not None:
             raise decode_error(error)

@@ -41,6 +41,7 @@ class RankGroup:
     global_ranks: tuple[int, ...]
     store: Any  # a torch.distributed.Store
     label: str
+    members: dist.ProcessGroup | None = None
 
     def describe(self, ranks: Iterable[int]) -> str:
         """Such as "rank 2" or "ranks 1, 3"."""
@@ -65,7 +66,7 @@ def find_group(
         raise AskedWrongly(f"{call}: `group` lacks {_describe(outside)}, where this model is too")
     if len(global_ranks) == 1:
         return None
-    found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label)
+    found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
     found.store.set(f"arrived/{found.rank}", pack([label, kind]))
     log, began_seconds = host.logger("learner"), host.monotonic()
     may_be_alone = group is None and len(training_ranks) < 2

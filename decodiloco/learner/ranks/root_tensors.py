@@ -6,12 +6,10 @@ Each method sends the peers a request, which `peer_tensors` carries out, and doe
 from __future__ import annotations
 
 import itertools
-import weakref
-from collections import deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
@@ -21,23 +19,23 @@ from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.ranks import requests
+from decodiloco.learner.ranks.deltas import RootDeltas
 from decodiloco.learner.ranks.disks import PeerDisk, SharedDisks
-from decodiloco.learner.ranks.failures import decode_error
-from decodiloco.learner.ranks.sharding import RootSharding, read_slabs, slabs_of
+from decodiloco.learner.ranks.handles import RootHandles
+from decodiloco.learner.ranks.requests import on_all_ranks, send_request
+from decodiloco.learner.ranks.sharding import Sharding
+from decodiloco.learner.ranks.versions import RootVersions
 from decodiloco.learner.ranks.wire import Channel, Wire
-from decodiloco.learner.tensors.anchors import Arrays, HostCopy
-from decodiloco.learner.tensors.delta import encode_differences
+from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.masters import sample_of
-from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.model import Bases, Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.learner.tensors.version_part import Version
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader, open_tensors
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader
 from decodiloco.store.run.opening import Opening, encode_opening
-from streams.errors import Failure
 from streams.manifest import Manifest
-
-T = TypeVar("T")
 
 REPLICA_CHECKS = (1, 16)  # at these copies; each waits for the device once
 
@@ -46,73 +44,72 @@ class RootTensors(LearnerTensors):
     """Constructed together with each `PeerTensors`."""
 
     def __init__(self, opening: Opening, model: UserModel, wire: Wire) -> None:
-        super().__init__(opening, model, 0, 1 + len(wire.peers))
-        self._wire = wire
+        parameters = model.parameters_in(opening)
         payload, manifest = encode_opening(opening)
-        self._request(payload, manifest.model_dump())
-        self._sharding = RootSharding(wire, self.parameters, opening.layout.tensors)
-        self._numbers = itertools.count(1)
+        wire.send(Channel.STEP, wire.peers, payload, manifest.model_dump())
+        self._sharding = Sharding(wire, parameters, opening.layout.tensors)
+        super().__init__(opening, model, self._sharding)
+        self._wire, self._handles = wire, RootHandles(opening.layout.fragments)
+        self._deltas = RootDeltas(wire, self._sharding, self, self._handles)
+        self._versions = RootVersions(wire, self._sharding, self._handles)
         self._copies = itertools.count(1)
-        self._released: deque[int] = deque()
-        # Also sent before a version, so that peers need not wait for a boundary to free them.
-        self._released_copies: deque[int] = deque(maxlen=opening.layout.fragments)
-        self._fragments_lock, self._checkpoints_lock = Lock(), Lock()
+        self._checkpoints_lock = Lock()
 
     def resume_peers(self, result: Any = None) -> None:
         """Makes `PeerTensors.follow` return this result."""
-        self._request("resume", _drain(self._released), result)
+        self._request(requests.Resume(self._handles.take_released(), result))
 
     def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
         if next(self._copies) in REPLICA_CHECKS:
             self._check_replicas()
-        number = next(self._numbers)
-        self._request("copy", _drain(self._released), number, fragment, learner_step)
-        copy = self._handle(super().copy(fragment, learner_step).value, number)
-        weakref.finalize(copy, self._released_copies.append, number)
+        released, copy = self._handles.take_released(), self._handles.new(is_copy=True)
+        self._request(requests.Copy(released, copy.number, fragment, learner_step))
+        copy.value = super().copy(fragment, learner_step).value
         return copy
 
     def retain_copies(self, learner_steps: Sequence[Collection[int]]) -> None:
-        self._request("retain_copies", [sorted(steps) for steps in learner_steps])
+        self._request(requests.RetainCopies([sorted(steps) for steps in learner_steps]))
         super().retain_copies(learner_steps)
 
     def adopt(
         self, fragment: int, version: Handle[HostTensors], merged_step: int | None, overwrite: bool
     ) -> None:
-        self._request("adopt", version.number, fragment, merged_step, overwrite)
+        self._request(requests.Adopt(version.number, fragment, merged_step, overwrite))
         super().adopt(fragment, version, merged_step, overwrite)
 
     def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
-        self._request("show_merged", [(index, each.number) for index, each in versions.items()])
+        self._request(requests.ShowMerged([(at, each.number) for at, each in versions.items()]))
         super().show_merged(versions)
 
     def show_own(self) -> None:
-        self._request("show_own")
+        self._request(requests.ShowOwn())
         super().show_own()
 
     def write_statistics(self, values: Mapping[str, Sequence[float]]) -> None:
-        self._request("write_statistics", values)
+        self._request(requests.WriteStatistics({name: list(values[name]) for name in values}))
         super().write_statistics(values)
 
     def reset_optimizers(self) -> None:
-        self._request("reset_optimizers")
+        self._request(requests.ResetOptimizers())
         super().reset_optimizers()
 
     def capture(self, is_last: bool = False) -> Handle[CapturedState]:
-        number = next(self._numbers)
-        self._request("capture", number, is_last)
-        return self._handle(super().capture(is_last).value, number)
+        captured = self._handles.new()
+        self._request(requests.Capture(captured.number, is_last))
+        captured.value = super().capture(is_last).value
+        return captured
 
     def restore(self, loaded: Handle[LoadedState]) -> None:
         try:
-            with self._on_all_ranks(Channel.STEP, "restore", loaded.number):
+            with on_all_ranks(self._wire, requests.Restore(loaded.number)):
                 super().restore(loaded)
         except BlobCorrupt:
             self.reset_optimizers()  # some ranks may have taken it
             raise
 
     def read(self, name: str) -> Floats:
-        self._wire.send(Channel.STEP, self._sharding.senders(name), "read", name)
-        return self._sharding.gather(Channel.STEP, name, super().read(name))
+        send_request(self._wire, self._sharding.peers_with(name), requests.Read(name))
+        return self._sharding.gather(name, super().read)
 
     def encode_delta(
         self,
@@ -122,40 +119,22 @@ class RootTensors(LearnerTensors):
         residuals: Sequence[CodedResidual] | None,
         with_activity: bool = False,
     ) -> tuple[PreparedBlob, CodedResidual | None]:
-        sharding = self._sharding
+        return self._deltas.encode(fragment, copy, codec, residuals, with_activity)
 
-        def gather(name: str) -> Iterator[Floats]:
-            for slab in slabs_of(sharding.shapes[name]):
-                yield sharding.gather_slab(name, slab, copy.number, copy.value)
+    def ages_on_disks(
+        self, disk: Disk, fragment: int, by_age: Sequence[Version]
+    ) -> list[int] | None:
+        return self._versions.ages_on_disks(self, disk, fragment, by_age)
 
-        shapes = {name: sharding.shapes[name] for name in self.names[fragment]}
-        with self._fragments_lock:
-            growth = {
-                name: sharding.gather_growth(name, copy.number, copy.value)
-                for name in shapes
-                if with_activity
-            }
-            return encode_differences(shapes, gather, codec, residuals, growth)
+    def patch(
+        self, disk: Disk, fragment: int, bases: Bases, version: Version
+    ) -> Handle[HostTensors] | None:
+        return self._versions.patch(self, disk, fragment, bases, version)
 
-    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[HostTensors]:
-        """A version counts as fetched when every rank has staged its part."""
-        blob, wire, sharding = open_tensors(store, key, manifest), self._wire, self._sharding
-        version = self._handle(HostTensors(), next(self._numbers))
-        arrays: Arrays = {}
-        with self._fragments_lock:
-            wire.send(Channel.FRAGMENTS, wire.peers, "release", _drain(self._released_copies))
-        for name in blob.names:
-            if blob.shape(name) != sharding.shapes.get(name):
-                raise BlobCorrupt(f"blob {key}: the model has no {name} of {blob.shape(name)}")
-            own = arrays[name] = allocate_floats(sharding.parts[0][name].shape)
-            for slab, values in read_slabs(blob, name):
-                request = "scatter", version.number, name, slab.start, slab.shape
-                with self._fragments_lock:
-                    wire.send(Channel.FRAGMENTS, wire.peers, *request)
-                    sharding.scatter(name, slab, values, own)
-        with self._fragments_lock, self._on_all_ranks(Channel.FRAGMENTS, "stage", version.number):
-            version.value.update(self.stage(arrays))
-        return version
+    def download(
+        self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
+    ) -> Handle[HostTensors]:
+        return self._versions.download(self, store, fragment, version, disk)
 
     def store_checkpoint(
         self,
@@ -165,15 +144,10 @@ class RootTensors(LearnerTensors):
         learner_step: int,
         extra: RawArrays,
     ) -> tuple[Manifest, ...]:
-        request = "store_checkpoint", captured.number, learner, learner_step
-        with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request) as replies:
+        request = requests.SaveCheckpoint(captured.number, None, learner, learner_step)
+        with self._checkpoints_lock, on_all_ranks(self._wire, request) as replies:
             own = super().store_checkpoint(store, captured, learner, learner_step, extra)
-        return *own, *map(Manifest.model_validate, replies)
-
-    def read_checkpoint(
-        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
-    ) -> Handle[LoadedState]:
-        return self._read_on_all_ranks("read_checkpoint", is_own, nullcontext(store), blobs, is_own)
+        return *own, *(Manifest.model_validate(manifest) for manifest, _ in replies)
 
     def write_checkpoint(
         self,
@@ -183,87 +157,58 @@ class RootTensors(LearnerTensors):
         learner_step: int,
         extra: RawArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
-        request = "write_checkpoint", disk.name, captured.number, learner, learner_step
-        with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request) as replies:
+        request = requests.SaveCheckpoint(captured.number, disk.name, learner, learner_step)
+        with self._checkpoints_lock, on_all_ranks(self._wire, request) as replies:
             own, is_durable = super().write_checkpoint(disk, captured, learner, learner_step, extra)
         parts = (Manifest.model_validate(manifest) for manifest, _ in replies)
         return (*own, *parts), is_durable and all(is_taken for _, is_taken in replies)
+
+    def read_checkpoint(
+        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+    ) -> Handle[LoadedState]:
+        return self._load_checkpoint(None, nullcontext(store), blobs, is_own)
 
     def read_written(
         self, disk: Disk, blobs: Sequence[tuple[str, Manifest]]
     ) -> Handle[LoadedState]:
         disks = SharedDisks(self._wire, disk, [key for key, _ in blobs])
-        return self._read_on_all_ranks("read_written", disk.name, disks, blobs, True)
+        return self._load_checkpoint(disk.name, disks, blobs, True)
 
     def disk_of(self, disk: Disk, rank: int) -> RangeReader:
         return PeerDisk(self._wire, self._checkpoints_lock, disk.name, rank) if rank else disk
 
     def prune_disks(self, disk: Disk, keys: Sequence[str]) -> None:
-        request = "prune_disk", disk.name, keys
-        with self._checkpoints_lock, self._on_all_ranks(Channel.CHECKPOINTS, *request):
+        request = requests.PruneDisk(disk.name, list(keys))
+        with self._checkpoints_lock, on_all_ranks(self._wire, request):
             super().prune_disks(disk, keys)
 
-    def _read_on_all_ranks(
+    def _load_checkpoint(
         self,
-        call: str,
-        argument: object,
+        disk: str | None,
         source: AbstractContextManager[RangeReader],
         blobs: Sequence[tuple[str, Manifest]],
         is_own: bool,
     ) -> Handle[LoadedState]:
-        number = next(self._numbers)
-        request = call, number, [(key, manifest.model_dump()) for key, manifest in blobs], argument
-        try:
-            with (
-                self._checkpoints_lock,
-                self._on_all_ranks(Channel.CHECKPOINTS, *request),
-                source as reader,
-            ):
-                loaded = super().read_checkpoint(reader, blobs, is_own)
-        except Failure:
-            self._released.append(number)
-            raise
-        return self._handle(loaded.value, number)
+        loaded = self._handles.new()
+        request = requests.LoadCheckpoint(loaded.number, disk, list(blobs), is_own)
+        with self._checkpoints_lock, on_all_ranks(self._wire, request), source as reader:
+            loaded.value = super().read_checkpoint(reader, blobs, is_own).value
+        return loaded
 
-    def _request(self, *request: Any) -> None:
-        self._wire.send(Channel.STEP, self._wire.peers, *request)
-
-    @contextmanager
-    def _on_all_ranks(self, channel: Channel, *request: Any) -> Iterator[list[Any]]:
-        """The peers work during the block. After it, the list has their results, or one raises."""
-        results: list[Any] = []
-        self._wire.send(channel, self._wire.peers, *request)
-        try:
-            yield results
-        finally:
-            replies = self._wire.receive(channel, self._wire.peers)
-        for error, result in replies:
-            if error is not None:
-                raise decode_error(error)
-            results.append(result)
-
-    def _handle(self, value: T, number: int) -> Handle[T]:
-        handle = Handle(value, number)
-        weakref.finalize(handle, self._released.append, number)
-        return handle
+    def _request(self, request: requests.StepRequest) -> None:
+        send_request(self._wire, self._wire.peers, request)
 
     def _check_replicas(self) -> None:
-        """Replicas that train apart would lose their work, since only the first one is read."""
+        """Replicas that train apart would lose their work, since each is read only in part."""
         if any(map(is_dtensor, self.parameters.values())):
             return  # under tensor parallelism, replicas may differ in their last bits
         name = max(self.parameters, key=lambda name: self.parameters[name].numel())
-        with self._on_all_ranks(Channel.STEP, "sample", name) as samples:
+        with on_all_ranks(self._wire, requests.Sample(name)) as samples:
             samples.append(sample_of(self.parameters[name]).numpy().tobytes())
-        parts = [parts[name] for parts in self._sharding.parts]
-        for rank, part in enumerate(parts):
-            first = parts.index(part)
-            if samples[rank] != samples[first]:
+        for rank, sample in enumerate(samples):
+            if sample != samples[0]:
                 raise ModelUnfit(
-                    f"{self._wire.group.describe([first, rank])} hold different values of {name}, "
+                    f"{self._wire.group.describe([0, rank])} hold different values of {name}, "
                     "so their gradients are not synchronized; train through DDP or FSDP2, or give "
                     "each process a learner id of its own"
                 )
-
-
-def _drain(numbers: deque[int]) -> list[int]:
-    return [numbers.popleft() for _ in range(len(numbers))]

@@ -1,38 +1,51 @@
-"""Which rank holds which part of each tensor, and how parts are gathered and scattered.
+"""Which rank has which share of each tensor, and how shares are gathered and spread.
 
-To open a run, rank 0 reads a sharded model one whole tensor at a time.
+Ranks that hold the same part, as under DDP or HSDP, divide it by rows. So every element has one
+anchor in the whole learner, and is coded and patched once.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
+from itertools import pairwise
+from operator import attrgetter
+from typing import NamedTuple
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from decodiloco.config.times import RANK_LOAD_SECONDS_MAX
-from decodiloco.errors import BlobCorrupt, ModelUnfit
+from decodiloco.errors import ModelUnfit
+from decodiloco.exact import BLOCK_ELEMENTS, Floats
 from decodiloco.fragments.layout import LayoutTensor, UntrainedTensor
 from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_in_piece, part_of
 from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.ranks.wire import Channel, Wire
-from decodiloco.learner.tensors.active_elements import Growth, measure_growth
-from decodiloco.learner.tensors.anchors import HostCopy
-from decodiloco.store.byte_buffer import allocate_floats
-from decodiloco.store.formats.codecs import LOSSLESS, encoded_bytes
-from decodiloco.store.formats.tensors import Floats, TensorBlob
+from decodiloco.learner.tensors.share import Share
 
-SLAB_ELEMENTS = 2**20  # rank 0 holds about so much of a tensor that is not its own part
+SHARE_ELEMENTS_MIN = 2**16  # of a replica; fewer are not worth a message
 
 
-class RootSharding:
-    """The parts of all ranks, on rank 0. Constructed together with each `PeerSharding`.
+class _Replicated(NamedTuple):
+    """A share that other ranks hold too. `slices` select it from the part that they hold."""
 
-    It knows the model's tensors, and the pieces among `entries`, by name. Raises ModelUnfit unless
-    the distinct parts of every tensor cover it exactly once.
+    owner: int
+    others: list[int]
+    slices: tuple[slice, ...]
+    shape: tuple[int, ...]
+
+
+class Sharding:
+    """The shares of all ranks, which construct it together.
+
+    It has the layout's `entries`. Without those it has the model's tensors, and the first replica
+    has all. Raises ModelUnfit unless the distinct parts of every tensor cover it exactly once.
     """
 
     def __init__(
@@ -42,141 +55,126 @@ class RootSharding:
         entries: Sequence[LayoutTensor] = (),
     ) -> None:
         self._wire = wire
-        self.shapes = {name: tuple(parameter.shape) for name, parameter in parameters.items()}
-        self.parts = [_own_parts(parameters)]
-        for rank, table in enumerate(wire.receive(Channel.STEP, wire.peers), 1):
-            self.parts.append({name: Part(start, shape) for name, start, shape in table})
-            if different := self.parts[rank].keys() ^ parameters.keys():
-                raise ModelUnfit(
-                    f"only one of {wire.group.describe([0, rank])} has {min(different)}; every "
-                    "rank needs the same parameters, so pipeline stages are not supported"
-                )
-        self.parts = [_with_pieces(parts, entries) for parts in self.parts]
-        self.shapes |= {entry.name: entry.shape for entry in entries}
-        self._sources = {name: self._find_sources(name) for name in self.shapes}
-        for rank in wire.peers:
-            wire.send(Channel.STEP, [rank], *(n for n in self.shapes if rank in self._sources[n]))
+        self.rank, self.ranks = wire.group.rank, 1 + len(wire.peers)
+        self.of_rank: list[dict[str, Share]] = [{} for _ in range(self.ranks)]
+        self._replicated: dict[str, list[_Replicated]] = {}
+        self._load: Counter[int] = Counter()
+        held = _exchange_parts(wire, parameters)
+        for entry in sorted(entries, key=attrgetter("fragment")):  # so that each fragment is even
+            parts = [part_in_piece(each[entry.model_name], entry) for each in held]
+            self._assign(entry.name, entry.shape, parts, self.ranks)
+        for name, tensor in () if entries else parameters.items():
+            self._assign(name, tuple(tensor.shape), [each[name] for each in held], 1)
+        self.own = self.of_rank[self.rank]
 
-    def senders(self, name: str) -> list[int]:
-        """The peers that must send their part of a tensor. Of replicas only the first does."""
-        return [rank for rank in self._sources[name] if rank]
+    def peers_with(self, name: str) -> dict[int, Share]:
+        peers = self._wire.peers
+        return {rank: self.of_rank[rank][name] for rank in peers if name in self.of_rank[rank]}
 
-    def gather(self, channel: Channel, name: str, own: Floats) -> Floats:
-        """A whole tensor, from rank 0's part and the parts that `senders` send."""
-        if not self.senders(name):
-            return own
-        whole = torch.empty(self.shapes[name], dtype=torch.float32, device="cpu")
-        whole[self.parts[0][name].slices] = torch.from_numpy(own)
-        del own
-        for rank in self.senders(name):
-            _receive_into(self._wire, channel, rank, whole[self.parts[rank][name].slices])
-        return whole.numpy()
+    def gather(self, name: str, read_own: Callable[[str], Floats]) -> Floats:
+        """A whole tensor, from rank 0's share and those that `peers_with` it send."""
+        if not (peers := self.peers_with(name)):
+            return read_own(name)
+        whole = np.empty(next(iter(peers.values())).shape, np.float32)
+        if name in self.own:
+            whole[self.own[name].part.slices] = read_own(name)
+        for rank, share in peers.items():
+            values = self._wire.receive_array(Channel.STEP, rank, share.part.elements, np.float32)
+            whole[share.part.slices] = values.reshape(share.part.shape)
+        return whole
 
-    def gather_slab(self, name: str, slab: Part, number: int, copy: HostCopy) -> Floats:
-        """Some rows of the delta of a copy, which the peers know by its number."""
-        shares = {
-            rank: shared
-            for rank in self._sources[name]
-            if (shared := slab.overlap(self.parts[rank][name])) is not None
-        }
-        request = "gather", number, name, slab.start, slab.shape
-        self._wire.send(Channel.FRAGMENTS, [rank for rank in shares if rank], *request)
-        if shares.get(0) == slab:
-            return copy.difference(name, slab.within(self.parts[0][name]).slices)
-        values = allocate_floats(slab.shape)
-        for rank, shared in shares.items():
-            index = shared.within(slab).slices
-            if rank:
-                _receive_into(self._wire, Channel.FRAGMENTS, rank, torch.from_numpy(values)[index])
-            else:
-                values[index] = copy.difference(name, shared.within(self.parts[0][name]).slices)
-        return values
+    def spread(self, held: Mapping[str, torch.Tensor]) -> None:
+        """Gives replicas each other's shares of these tensors. All ranks call it.
 
-    def gather_growth(self, name: str, number: int, copy: HostCopy) -> list[Growth]:
-        """That of each distinct part of a tensor in a copy."""
-        peers = self.senders(name)
-        self._wire.send(Channel.FRAGMENTS, peers, "growth", number, name)
-        own = measure_growth(copy, name)
-        return [own, *(Growth(*each) for each in self._wire.receive(Channel.FRAGMENTS, peers))]
+        Between devices that takes the process group of the training, which is as fast as its
+        gradients' exchange, and for which the host does not wait.
+        """
+        wire, group = self._wire, self._wire.group
+        for name, tensor in held.items():
+            for owner, others, slices, shape in self._replicated.get(name, ()):
+                is_holder, is_host = self.rank in (owner, *others), tensor.device.type == "cpu"
+                if is_host and not is_holder:
+                    continue
+                target = tensor[slices] if is_holder else tensor.new_empty(shape)
+                buffer = target.contiguous()
+                if not is_host:
+                    dist.broadcast(buffer, group.global_ranks[owner], group.members)
+                elif self.rank == owner:
+                    wire.send_tensors(Channel.STEP, dict.fromkeys(others, buffer))
+                else:
+                    wire.receive_tensors(Channel.STEP, {owner: buffer})
+                if buffer is not target:
+                    target.copy_(buffer)
 
-    def scatter(self, name: str, slab: Part, values: Floats, own: Floats) -> None:
-        """Writes some rows of a tensor into rank 0's part, and sends the peers their share."""
-        pieces = {}
-        for rank, parts in enumerate(self.parts):
-            if (shared := slab.overlap(parts[name])) is None:
-                continue
-            piece = torch.from_numpy(values)[shared.within(slab).slices]
-            if rank:
-                pieces[rank] = piece.contiguous()
-            else:
-                own[shared.within(parts[name]).slices] = piece.numpy()
-        self._wire.send_tensors(Channel.FRAGMENTS, pieces)
+    def _assign(self, name: str, shape: tuple[int, ...], held: list[Part], count_max: int) -> None:
+        if not math.prod(shape):
+            self.of_rank[0][name] = Share.whole(shape)
+        for part, replicas in _holders(held).items():
+            owners = sorted(replicas, key=self._load.__getitem__) if count_max > 1 else replicas
+            pieces = _divide(part, min(count_max, len(replicas)))
+            for owner, piece in zip(sorted(owners[: len(pieces)]), pieces, strict=True):
+                self.of_rank[owner][name] = Share(shape, piece)
+                self._load[owner] += piece.elements
+                if others := [rank for rank in replicas if rank != owner]:
+                    shared = _Replicated(owner, others, piece.within(part).slices, piece.shape)
+                    self._replicated.setdefault(name, []).append(shared)
 
-    def _find_sources(self, name: str) -> list[int]:
-        first: dict[Part, int] = {}
-        for rank, parts in enumerate(self.parts):
-            if parts[name].elements:
-                first.setdefault(parts[name], rank)
-        if not is_tiling(list(first), self.shapes[name]):
+
+def _divide(part: Part, count_max: int) -> list[Part]:
+    """Nearly equal ranges of rows, which end with a block where that is near."""
+    count = min(count_max, part.elements // SHARE_ELEMENTS_MIN, *part.shape[:1])
+    if count < 2:
+        return [part]
+    rows = part.shape[0]
+    unit = BLOCK_ELEMENTS // math.gcd(BLOCK_ELEMENTS, part.elements // rows)
+    unit = unit if 8 * unit * count <= rows else 1
+    borders = [*(rows * index // count // unit * unit for index in range(count)), rows]
+    return [
+        Part((part.start[0] + first, *part.start[1:]), (stop - first, *part.shape[1:]))
+        for first, stop in pairwise(borders)
+    ]
+
+
+def _holders(parts: Sequence[Part]) -> dict[Part, list[int]]:
+    """The ranks of each distinct part that is not empty."""
+    found: dict[Part, list[int]] = {}
+    for rank, part in enumerate(parts):
+        if part.elements:
+            found.setdefault(part, []).append(rank)
+    return found
+
+
+def _exchange_parts(wire: Wire, parameters: Mapping[str, torch.Tensor]) -> list[dict[str, Part]]:
+    """What each rank holds, once rank 0 has checked it."""
+    own = [(name, part.start, part.shape) for name, part in _own_parts(parameters).items()]
+    if wire.group.rank:
+        wire.send(Channel.STEP, [0], *own)
+        [tables] = wire.receive(Channel.STEP, [0])
+    else:
+        tables = [own, *wire.receive(Channel.STEP, wire.peers)]
+    held = [{name: Part(start, shape) for name, start, shape in table} for table in tables]
+    if not wire.group.rank:
+        _check_parts(wire, parameters, held)
+        wire.send(Channel.STEP, wire.peers, *tables)
+    return held
+
+
+def _check_parts(
+    wire: Wire, parameters: Mapping[str, torch.Tensor], held: list[dict[str, Part]]
+) -> None:
+    for rank, parts in enumerate(held):
+        if different := parts.keys() ^ parameters.keys():
+            raise ModelUnfit(
+                f"only one of {wire.group.describe([0, rank])} has {min(different)}; every "
+                "rank needs the same parameters, so pipeline stages are not supported"
+            )
+    covers = lru_cache(is_tiling)  # layers repeat
+    for name, tensor in parameters.items():
+        if not covers(tuple(_holders([parts[name] for parts in held])), tuple(tensor.shape)):
             raise ModelUnfit(
                 f"the ranks' parts of {name} overlap or leave a gap; shard the model in the same "
                 "way on every rank"
             )
-        return list(first.values())
-
-
-class PeerSharding:
-    """The parts of a rank other than 0. It sends those in `sent`; lower ranks have the others."""
-
-    def __init__(
-        self,
-        wire: Wire,
-        parameters: Mapping[str, torch.Tensor],
-        entries: Sequence[LayoutTensor] = (),
-    ) -> None:
-        self._wire = wire
-        own = _own_parts(parameters)
-        self.parts = _with_pieces(own, entries)
-        table = [(name, part.start, part.shape) for name, part in own.items()]
-        wire.send(Channel.STEP, [0], *table)
-        self.sent: frozenset[str] = frozenset(wire.receive(Channel.STEP, [0])[0])
-
-    def send(self, channel: Channel, own: Floats) -> None:
-        """The other side of `RootSharding.gather`."""
-        self._wire.send_tensors(channel, {0: torch.from_numpy(own).contiguous()})
-
-    def send_slab(self, name: str, slab: Part, copy: HostCopy) -> None:
-        """The other side of `RootSharding.gather_slab`."""
-        shared = slab.overlap(self.parts[name])
-        assert shared is not None, "only ranks that hold some of a slab are asked"
-        self.send(Channel.FRAGMENTS, copy.difference(name, shared.within(self.parts[name]).slices))
-
-    def receive(self, name: str, slab: Part, own: Floats) -> None:
-        """The other side of `RootSharding.scatter`."""
-        if (shared := slab.overlap(self.parts[name])) is not None:
-            target = torch.from_numpy(own)[shared.within(self.parts[name]).slices]
-            _receive_into(self._wire, Channel.FRAGMENTS, 0, target)
-
-
-def slabs_of(shape: tuple[int, ...]) -> list[Part]:
-    """Consecutive parts of a tensor, each of a few whole rows."""
-    if not shape:
-        return [Part((), ())]
-    rows, zeros = max(1, SLAB_ELEMENTS // math.prod(shape[1:])), (0,) * (len(shape) - 1)
-    return [
-        Part((first, *zeros), (min(rows, shape[0] - first), *shape[1:]))
-        for first in range(0, shape[0], rows)
-    ]
-
-
-def read_slabs(blob: TensorBlob, name: str) -> Iterator[tuple[Part, Floats]]:
-    """A tensor of a merged version, one slab at a time."""
-    if blob.codec != LOSSLESS:
-        raise BlobCorrupt(f"blob {blob.key}: a merged version in {blob.codec}")
-    stop = 0
-    for slab in slabs_of(blob.shape(name)):
-        start, stop = stop, stop + encoded_bytes(slab.elements, LOSSLESS)
-        yield slab, blob.read_bytes(name, start, stop).view(np.float32).reshape(slab.shape)
 
 
 def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:
@@ -189,17 +187,6 @@ def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:
                 f"{part.shape}; use sizes that the mesh divides"
             )
     return parts
-
-
-def _with_pieces(parts: dict[str, Part], entries: Sequence[LayoutTensor]) -> dict[str, Part]:
-    return parts | {each.name: part_in_piece(parts[each.model_name], each) for each in entries}
-
-
-def _receive_into(wire: Wire, channel: Channel, rank: int, target: torch.Tensor) -> None:
-    buffer = target if target.is_contiguous() else target.new_empty(target.shape)
-    wire.receive_tensors(channel, {rank: buffer})
-    if buffer is not target:
-        target.copy_(buffer)
 
 
 def send_untrained(wire: Wire, model: torch.nn.Module, unchecked: Sequence[str]) -> None:
@@ -224,21 +211,23 @@ def open_on_root(
     unchecked: Sequence[str],
     open_run: Callable[[TrainedTensors], None],
 ) -> None:
-    """Call it on all ranks. They return when rank 0 has run `open_run`, or raise its error."""
+    """Call it on all ranks. They return when rank 0 has run `open_run`, or raise its error.
+
+    Rank 0 reads a sharded model one whole tensor at a time.
+    """
     with wire.collective("open_run", RANK_LOAD_SECONDS_MAX):
+        sharding = Sharding(wire, trained.tensors)
         if wire.group.rank:
-            peer = PeerSharding(wire, trained.tensors)
             while request := wire.receive(Channel.STEP, [0])[0]:
                 if request[0] is None:
                     send_untrained(wire, trained.module, unchecked)
                 else:
-                    peer.send(Channel.STEP, trained.read(*request))
+                    wire.send_array(Channel.STEP, 0, trained.read(*request))
         else:
-            root = RootSharding(wire, trained.tensors)
 
             def gather(name: str) -> Floats:
-                wire.send(Channel.STEP, root.senders(name), name)
-                return root.gather(Channel.STEP, name, trained.read(name))
+                wire.send(Channel.STEP, sharding.peers_with(name), name)
+                return sharding.gather(name, trained.read)
 
             def untrained() -> tuple[UntrainedTensor, ...]:
                 wire.send(Channel.STEP, wire.peers, None)

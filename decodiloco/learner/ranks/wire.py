@@ -19,6 +19,8 @@ from datetime import timedelta
 from enum import IntEnum
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 import torch.distributed as dist
 
@@ -32,6 +34,7 @@ from decodiloco.errors import RankFailed
 from decodiloco.learner.ranks import failures
 from decodiloco.learner.ranks.rendezvous import RankGroup, prefixed
 from decodiloco.process.host import Host
+from decodiloco.store.byte_buffer import allocate_bytes
 from streams.codec import pack, unpack
 from streams.errors import Failure
 
@@ -46,8 +49,9 @@ class Channel(IntEnum):
     """Each is used by one thread of a rank at a time. `STEP` has connections of its own."""
 
     STEP = 0
-    FRAGMENTS = 1
-    CHECKPOINTS = 2
+    DELTAS = 1
+    VERSIONS = 2
+    CHECKPOINTS = 3
 
 
 @dataclass(slots=True)
@@ -102,6 +106,19 @@ class Wire:
     def receive_tensors(self, channel: Channel, tensors: dict[int, torch.Tensor]) -> None:
         """Fills one contiguous host tensor from each rank."""
         self._transfer(channel, "recv", tensors)
+
+    def send_array(self, channel: Channel, rank: int, array: npt.NDArray[Any]) -> None:
+        """Copies an array that is read-only or not contiguous. It must not be empty."""
+        flat = np.require(array, requirements=["C", "W"]).reshape(-1)
+        self.send_tensors(channel, {rank: torch.from_numpy(flat.view(np.uint8))})
+
+    def receive_array(
+        self, channel: Channel, rank: int, elements: int, dtype: npt.DTypeLike = np.uint8
+    ) -> npt.NDArray[Any]:
+        """A new, flat array."""
+        payload = allocate_bytes(elements * np.dtype(dtype).itemsize)
+        self.receive_tensors(channel, {rank: torch.from_numpy(payload)})
+        return payload.view(dtype)
 
     @contextmanager
     def collective(self, call: str, seconds_max: float) -> Iterator[None]:

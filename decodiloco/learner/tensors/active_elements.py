@@ -7,12 +7,12 @@ and maxima do not depend on an order, so any sharding gives the same estimate.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import numpy as np
 
-from decodiloco.learner.tensors.anchors import HostCopy
+from decodiloco.exact import Floats
 
 ROUNDING = np.float32(1 + 2**-18)  # less growth is rounding, or a rate of nearly zero
 ACTIVE_PER_GROWN = 3  # more than 2, so that a dense gradient counts as all elements
@@ -22,27 +22,28 @@ GROWTH_SHARE_MIN = 1 / 8  # carried decay grows the few elements whose sign a me
 class Growth(NamedTuple):
     """How many elements grew in magnitude; the largest gain and the largest loss of magnitude."""
 
-    grown: int
-    gain: float
-    loss: float
+    grown: int = 0
+    gain: float = 0.0
+    loss: float = 0.0
 
 
-def measure_growth(copy: HostCopy, name: str) -> Growth:
-    """Of this rank's part of a tensor."""
-    grown, gain, loss = 0, 0.0, 0.0
-    with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-        for base, live in copy.tiles(name):
-            before, change = np.abs(base), np.abs(live)
-            change -= np.multiply(before, ROUNDING, out=before)
-            grown += int(np.count_nonzero(change > 0))
-            gain = max(gain, float(change.max(initial=0)))
-            loss = max(loss, -float(change.min(initial=0)))
-    return Growth(grown, gain, loss)
+def measure_growth(base: Floats, live: Floats) -> Growth:
+    """Of some elements of a tensor. Those that are not a number count as unchanged."""
+    with np.errstate(all="ignore"):
+        before, change = np.abs(base), np.abs(live)
+        change -= np.multiply(before, ROUNDING, out=before)
+    gain, loss = (float(each.reduce(change, None, initial=0)) for each in (np.fmax, np.fmin))
+    return Growth(int(np.count_nonzero(change > 0)), gain, abs(loss))
 
 
-def active_elements(shape: tuple[int, ...], parts: Sequence[Growth]) -> int:
+def add_growth(parts: Iterable[Growth]) -> Growth:
+    grown, gains, losses = zip(Growth(), *parts, strict=True)
+    return Growth(sum(grown), max(gains), max(losses))
+
+
+def active_elements(shape: tuple[int, ...], growth: Growth) -> int:
     """0 for an idle tensor. A vector is idle or active as a whole: most of it may well shrink."""
-    if max(each.gain for each in parts) <= GROWTH_SHARE_MIN * max(each.loss for each in parts):
+    if growth.gain <= GROWTH_SHARE_MIN * growth.loss:
         return 0
-    elements, grown = math.prod(shape), sum(each.grown for each in parts)
-    return min(elements, ACTIVE_PER_GROWN * grown) if len(shape) > 1 else elements
+    elements = math.prod(shape)
+    return min(elements, ACTIVE_PER_GROWN * growth.grown) if len(shape) > 1 else elements

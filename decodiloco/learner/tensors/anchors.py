@@ -6,17 +6,15 @@ training thread. Arithmetic runs on the model's device, so nothing here waits fo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-import numpy as np
 import torch
 
 from decodiloco.config import AdoptionConfig
 from decodiloco.errors import BlobCorrupt
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.learner.device_link import DeviceLink, Formats, HostTensors, Tensors
-from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.formats.tensors import Floats
 
 Arrays = dict[str, Floats]
@@ -29,32 +27,15 @@ class HostCopy:
     base: HostTensors
     live: HostTensors
 
-    def difference(self, name: str, part: tuple[slice, ...] = ()) -> Floats:
-        """delta = anchor - live of a tensor or a part of it, as a new array (paper section D.2).
+    def flat(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
+        """Anchor and live tensor, flattened; the delta is their difference (paper section D.2).
 
         The anchor is the live tensor's value after the last adoption, so that a fragment
         without training has a delta of exactly zero, whatever the tensor's dtype.
         """
-        base, live = self._tensors(name)
-        result = allocate_floats(tuple(live[part].shape))
-        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-            np.subtract(base[part].float().numpy(), live[part].float().numpy(), out=result)
-        return result
-
-    def difference_tiles(self, name: str) -> Iterator[Floats]:
-        """The same for the flattened tensor, one tile at a time."""
-        return (base - live for base, live in self.tiles(name))
-
-    def tiles(self, name: str) -> Iterator[tuple[Floats, Floats]]:
-        """The flattened anchor and live tensor, read-only."""
-        base, live = (torch.split(each.view(-1), TILE_ELEMENTS) for each in self._tensors(name))
-        for first, second in zip(base, live, strict=True):
-            yield first.float().numpy(), second.float().numpy()
-
-    def _tensors(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
         self.base.wait()
         self.live.wait()
-        return self.base[name], self.live[name]
+        return self.base[name].view(-1), self.live[name].view(-1)
 
 
 class Anchors:
@@ -70,23 +51,21 @@ class Anchors:
         self._anchors: dict[int, HostTensors] = {}
         self._copies: dict[int, dict[int, HostTensors]] = {}
 
-    def stage(self, arrays: Arrays, live: Formats) -> HostTensors:
-        """A version for `load` or `adopt`: rounded, and in memory that the device can read.
+    def allocate(self, live: Formats) -> HostTensors:
+        """Memory for a version for `load` or `adopt`, which the device can read. For any thread."""
+        wide = {name: (shape, torch.float32) for name, (shape, _) in live.items()}
+        return self._link.allocate(wide if self._alpha else live)
 
-        Any thread may call this. It empties `arrays`, and the result may share their memory.
-        """
+    def stage(self, arrays: Arrays, live: Formats) -> HostTensors:
+        """Such a version with these values. On the CPU it may share their memory."""
+        staged = self.allocate({name: live[name] for name in arrays})
         for name, array in arrays.items():
-            if name not in live or array.shape != live[name][0]:
+            if array.shape != staged[name].shape:
                 raise BlobCorrupt(f"the model has no {name} of {array.shape}")
-        formats = {
-            name: (array.shape, torch.float32 if self._alpha else live[name][1])
-            for name, array in arrays.items()
-        }
-        if not self._link.is_async and all(kind == torch.float32 for _, kind in formats.values()):
-            return HostTensors({name: torch.from_numpy(arrays.pop(name)) for name in formats})
-        staged = self._link.allocate(formats)
-        for name, tensor in staged.items():
-            tensor.copy_(torch.from_numpy(arrays.pop(name)))
+            if staged[name].dtype == torch.float32 and not self._link.is_async:
+                staged[name] = torch.from_numpy(array)
+            else:
+                staged[name].copy_(torch.from_numpy(array))
         return staged
 
     def load(self, live: Tensors, fragment: int, version: HostTensors) -> None:
@@ -103,9 +82,10 @@ class Anchors:
     def of(self, fragment: int) -> HostTensors:
         return self._anchors[fragment]
 
-    def drop(self, fragment: int) -> None:
-        """Frees an anchor from which no delta will be computed."""
-        del self._anchors[fragment]
+    def holding(self, fragment: int, version_key: str) -> HostTensors | None:
+        """The anchor, if it is that version. For any thread."""
+        anchor = self._anchors.get(fragment)
+        return anchor if anchor is not None and anchor.version_key == version_key else None
 
     def copy(self, live: Tensors, fragment: int, learner_step: int) -> HostCopy:
         """Copies the live fragment to the host and pairs it with its anchor."""

@@ -1,28 +1,85 @@
-"""Computes and encodes a fragment's delta, anchor minus live parameters, one tile at a time."""
+"""Computes and encodes a fragment's delta, anchor minus live parameters, in one pass.
+
+    x = anchor - live + residuals     in float32, in this order
+    C(x)                              the payload, and the sum of squares of what it decodes to
+    R(x - C(x))                       the new residual; R errs by about a tenth of it with 4 bits
+
+Whole blocks are coded independently, so neither threads nor ranks change a bit. `_code_tile` is the
+definition; `rotated_kernels.code_differences` gives the same bits.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
+import torch
 
-from decodiloco.exact import TILE_ELEMENTS, SquareSum
+from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Doubles, Floats, SquareSum, tree_sum
 from decodiloco.learner.machine.error_feedback import (
     CodedResidual,
     decode_residual,
     encode_residual,
     residual_codec,
 )
-from decodiloco.learner.tensors.active_elements import Growth, active_elements, measure_growth
+from decodiloco.learner.tensors.active_elements import (
+    ROUNDING,
+    Growth,
+    active_elements,
+    add_growth,
+    measure_growth,
+)
 from decodiloco.learner.tensors.anchors import HostCopy
+from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, split_range
+from decodiloco.process.shared_work import SharedWork
 from decodiloco.store.blobs import Part
-from decodiloco.store.byte_buffer import allocate_bytes
-from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
+from decodiloco.store.byte_buffer import Bytes, allocate_bytes
+from decodiloco.store.formats import rotated_loading
+from decodiloco.store.formats.codecs import (
+    QUANTIZERS,
+    byte_range,
+    decode,
+    encoded_bytes,
+    encoded_view,
+    tensor_codec,
+)
 from decodiloco.store.formats.header import parse_header
-from decodiloco.store.formats.tensors import Floats, PreparedBlob, blob_of_encoded
+from decodiloco.store.formats.rotated import BLOCK, Q4, RotatedQuantizer
+from decodiloco.store.formats.tensors import PreparedBlob, blob_of_encoded
 
 Shapes = Mapping[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """Flat elements of one tensor from the start of a block on, and what to code them with."""
+
+    base: torch.Tensor
+    live: torch.Tensor
+    codec: str
+    residuals: Sequence[Part] | None  # of the same elements; None without error feedback
+
+
+@dataclass(slots=True)
+class Coded:
+    """A `Difference` in its codec."""
+
+    payload: Bytes
+    squares: Doubles  # of each block
+    residual: Bytes
+    growth: Growth
+
+    @classmethod
+    def allocate(cls, elements: int, codec: str, has_residual: bool) -> Coded:
+        return cls(
+            allocate_bytes(encoded_bytes(elements, codec)),
+            np.empty(-(-elements // BLOCK_ELEMENTS)),
+            allocate_bytes(encoded_bytes(elements * has_residual, residual_codec(codec))),
+            Growth(),
+        )
 
 
 def encode_delta(
@@ -30,6 +87,7 @@ def encode_delta(
     codec: str,
     residuals: Sequence[CodedResidual] | None = None,
     with_activity: bool = False,
+    threads: int = 1,
 ) -> tuple[PreparedBlob, CodedResidual | None]:
     """The delta in the run's codec; its header carries each tensor's sum of squares.
 
@@ -37,35 +95,48 @@ def encode_delta(
     `with_activity` adds the counts of active elements to the header.
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in copy.live.items()}
-    growth = {name: [measure_growth(copy, name)] for name in shapes if with_activity}
-    return encode_differences(shapes, copy.difference_tiles, codec, residuals, growth)
+    differences = [
+        Difference(
+            *copy.flat(name),
+            tensor_codec(codec, shape),
+            None if residuals is None else [residual[name] for residual in residuals],
+        )
+        for name, shape in shapes.items()
+    ]
+    coded = dict(zip(shapes, code_differences(differences, threads), strict=True))
+    blob = delta_blob(shapes, {name: [each] for name, each in coded.items()}, codec, with_activity)
+    lost = {name: each.residual.data for name, each in coded.items()}
+    return blob, None if residuals is None else lost
 
 
-def encode_differences(
-    shapes: Shapes,
-    difference: Callable[[str], Floats | Iterator[Floats]],
-    codec: str,
-    residuals: Sequence[CodedResidual] | None = None,
-    growth: Mapping[str, Sequence[Growth]] | None = None,
-) -> tuple[PreparedBlob, CodedResidual | None]:
-    """Like `encode_delta`, for any delta, such as one that is gathered from several ranks.
+def code_differences(differences: Sequence[Difference], threads: int) -> list[Coded]:
+    results = [
+        Coded.allocate(len(each.live), each.codec, each.residuals is not None)
+        for each in differences
+    ]
+    tiles = [
+        (difference, result, tile)
+        for difference, result in zip(differences, results, strict=True)
+        for tile in split_range(range(len(difference.live)), TILE_ELEMENTS)
+    ]
+    threads = min(threads, sum(len(each.live) for each in differences) // THREAD_ELEMENTS_MIN)
+    work = SharedWork([partial(_code, *each) for each in tiles], threads)
+    for (_, result, _), growth in zip(tiles, work.results(), strict=True):
+        result.growth = add_growth([result.growth, growth])
+    return results
 
-    Calls `difference` once for each name, in sorted order, and drops each result before the next.
-    A result is the whole tensor, or an iterator over consecutive slabs of it.
-    """
-    encoded, sums, lost = [], [], {}
-    for name, shape in sorted(shapes.items()):
-        held = None if residuals is None else [residual[name] for residual in residuals]
-        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-            payload, squares, lost[name] = _encode_tensor(
-                _tiles(difference(name)), math.prod(shape), tensor_codec(codec, shape), held
-            )
-        encoded.append((name, payload))
-        sums.append(squares)
-    active = [active_elements(shapes[name], growth[name]) for name, _ in encoded if growth]
-    return blob_of_encoded(
-        shapes, encoded, codec, sums, active
-    ), None if residuals is None else lost
+
+def delta_blob(
+    shapes: Shapes, pieces: Mapping[str, Sequence[Coded]], codec: str, with_activity: bool
+) -> PreparedBlob:
+    """`pieces` has all elements of each tensor, in their order."""
+    encoded, sums, active = [], [], []
+    for name in sorted(shapes):
+        encoded.append((name, [each.payload.data for each in pieces[name]]))
+        with np.errstate(all="ignore"):
+            sums.append(tree_sum(np.concatenate([[], *(each.squares for each in pieces[name])])))
+        active.append(active_elements(shapes[name], add_growth(x.growth for x in pieces[name])))
+    return blob_of_encoded(shapes, encoded, codec, sums, active if with_activity else ())
 
 
 def movement_of(delta: PreparedBlob) -> float:
@@ -76,45 +147,44 @@ def movement_of(delta: PreparedBlob) -> float:
     return math.sqrt(sum(header.squares or ()) / active) if active else 0.0
 
 
-def _encode_tensor(
-    tiles: Iterator[Floats], elements: int, codec: str, residuals: Sequence[Part] | None
-) -> tuple[memoryview, float, memoryview]:
-    """C(x), its sum of squares, and the residual R(x - C(x)); C is `codec`, R its residuals'.
-
-    x = delta + residuals, added in their order, in float32. R errs by about a tenth of the
-    residual's norm with 4 bits, and by less with the other codecs.
-    """
-    payload = allocate_bytes(encoded_bytes(elements, codec)).data
-    held_codec = residual_codec(codec)
-    lost = allocate_bytes(0 if residuals is None else encoded_bytes(elements, held_codec)).data
-    squares, done = SquareSum(), 0
-    for tile in tiles:
-        span, held = (
-            slice(encoded_bytes(done, each), encoded_bytes(done + tile.size, each))
-            for each in (codec, held_codec)
+def _code(difference: Difference, result: Coded, tile: range) -> Growth:
+    codec, held_codec = difference.codec, residual_codec(difference.codec)
+    base, live = (
+        each[tile.start : tile.stop].float().numpy() for each in (difference.base, difference.live)
+    )
+    held = [each[byte_range(tile, held_codec)] for each in difference.residuals or ()]
+    out = Coded(
+        result.payload[byte_range(tile, codec)],
+        result.squares[tile.start // BLOCK_ELEMENTS : -(-tile.stop // BLOCK_ELEMENTS)],
+        result.residual[byte_range(tile, held_codec)],
+        Growth(),
+    )
+    quantizer = QUANTIZERS.get(codec)
+    is_fused = isinstance(quantizer, RotatedQuantizer) and not len(tile) % BLOCK_ELEMENTS
+    if quantizer and is_fused and (kernels := rotated_loading.kernels_for(len(tile))):
+        tables = np.frombuffer(held[0] if len(held) == 1 else b"".join(held), np.uint8)
+        growth = kernels.code_differences(
+            base.reshape(-1, BLOCK),
+            live.reshape(-1, BLOCK),
+            tables.reshape(-1, Q4.block_bytes),
+            quantizer.bits,
+            ROUNDING,
+            out.payload.reshape(-1, quantizer.block_bytes),
+            out.squares,
+            out.residual.reshape(-1, Q4.block_bytes),
         )
-        values = tile
-        for residual in residuals or ():
-            values = values + decode_residual(residual[held], codec, tile.size)
-        payload[span] = encoded_view(values, codec)
-        decoded = decode(payload[span], codec, tile.size)
-        squares.add(decoded)
-        if residuals is not None:
-            lost[held] = encode_residual(values - decoded, codec)
-        done += tile.size
-    assert done == elements, f"a delta of {done} elements for a tensor of {elements}"
-    return payload, squares.total(), lost
+        return Growth(*growth)
+    with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+        _code_tile(base - live, held, codec, out)
+    return measure_growth(base, live)
 
 
-def _tiles(slabs: Floats | Iterator[Floats]) -> Iterator[Floats]:
-    """Every tile but the last holds whole blocks of all codecs and of the sum of squares."""
-    rest: Floats = np.empty(0, np.float32)
-    for slab in slabs if isinstance(slabs, Iterator) else (slabs,):
-        flat = slab.reshape(-1)
-        while flat.size >= (missing := TILE_ELEMENTS - rest.size):
-            yield np.concatenate([rest, flat[:missing]]) if rest.size else flat[:missing]
-            rest, flat = rest[:0], flat[missing:]
-        rest = np.concatenate([rest, flat])
-        del slab, flat  # before the next slab is allocated
-    if rest.size:
-        yield rest
+def _code_tile(values: Floats, residuals: Sequence[Part], codec: str, out: Coded) -> None:
+    for residual in residuals:
+        values += decode_residual(residual, codec, values.size)
+    out.payload[:] = encoded_view(values, codec)
+    decoded, squares = decode(out.payload.data, codec, values.size), SquareSum()
+    squares.add(decoded)
+    out.squares[:] = squares.of_blocks()
+    if out.residual.size:
+        out.residual[:] = encode_residual(values - decoded, codec)

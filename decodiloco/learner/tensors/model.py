@@ -1,6 +1,6 @@
 """Everything that a learner does to the tensors of one process. Knows nothing of the tape.
 
-Under several ranks each has one of these for its parts, and `ranks.root_tensors` drives them all.
+Under several ranks each has one of these for its shares, and `ranks.root_tensors` drives them all.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from typing import Generic, TypeVar
 
 import torch
 
-from decodiloco.fragments.part import local_piece, local_tensor, read_local
+from decodiloco.fragments.part import local_piece, local_tensor, part_in_piece, part_of, read_local
 from decodiloco.fragments.trained_tensors import reshard, sharded_modules
 from decodiloco.fragments.untrained import running_statistics
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState
 from decodiloco.learner.checkpoint.model_state import ModelState
-from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
+from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.error_feedback import CodedResidual
 from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
@@ -30,17 +30,31 @@ from decodiloco.learner.tensors.masters import (
     optimized_tensors,
     optimizer_keys,
 )
+from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Share, Shares
 from decodiloco.learner.tensors.user_model import AdoptedParameters, ParameterGuard, UserModel
+from decodiloco.learner.tensors.version_part import (
+    PartLayout,
+    Patch,
+    Version,
+    VersionPart,
+    folder_of,
+    read_slabs,
+)
+from decodiloco.process.resources import usable_cores
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader, read_tensors
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader, TensorBlob
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
 from streams.manifest import Manifest
 
 T = TypeVar("T")
+Bases = Sequence[tuple[Version, Sequence[TensorBlob]]]
+"""For each rank, the version on its disk and the patches since, oldest first."""
+
+CODING_THREADS_MAX = 8  # of one transfer; more would wait for the disk or the memory
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(eq=False)
 class Handle(Generic[T]):
     """A value of this rank. Other ranks keep theirs under `number` while this object lives."""
 
@@ -49,33 +63,41 @@ class Handle(Generic[T]):
 
 
 class LearnerTensors:
-    """The live parameters, their anchors and the optimizers' state."""
+    """The live parameters, their anchors and the optimizers' state. Without `shares`, all."""
 
-    def __init__(self, opening: Opening, model: UserModel, rank: int = 0, ranks: int = 1) -> None:
+    def __init__(self, opening: Opening, model: UserModel, shares: Shares | None = None) -> None:
         self.opening = opening
-        self.ranks = ranks
+        rank, self.ranks = (0, 1) if shares is None else (shares.rank, shares.ranks)
+        self.threads = min(CODING_THREADS_MAX, max(1, usable_cores() // self.ranks))
         self.parameters = model.parameters_in(opening)
-        self.names = [
-            tuple(tensor.name for tensor in opening.layout.tensors_of(fragment))
+        self.shapes = [
+            {tensor.name: tensor.shape for tensor in opening.layout.tensors_of(fragment)}
             for fragment in range(opening.layout.fragments)
+        ]
+        self._shares = shares
+        whole = {entry.name: Share.whole(entry.shape) for entry in opening.layout.tensors}
+        own = whole if shares is None else shares.own
+        self.parts = [
+            PartLayout({name: own[name] for name in shapes if name in own}, shapes)
+            for shapes in self.shapes
         ]
         self.model = model
         model.warn_of_split_rows(opening.layout)
         self._entries = {entry.name: entry for entry in opening.layout.tensors}
+        self._indices = {name: self._index_of(name, share) for name, share in own.items()}
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
         devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
         # With only some masters on the host, every copy blocks.
         self._link = DeviceLink(devices.pop() if len(devices) == 1 else torch.device("cpu"))
         self.model_state = state = ModelState(model.module, opening.run.unchecked_tensors)
-        self._inner_state = InnerState(model.optimizers, keys, rank, ranks, self._link, state)
+        self._inner_state = InnerState(model.optimizers, keys, rank, self.ranks, self._link, state)
         self._anchors = Anchors(opening.run.adoption, self._link)
         self._sharded_root = sharded_modules(model.module)[:1]
-        fragments = [formats_of(self._live(fragment)) for fragment in range(len(self.names))]
-        self._formats = {name: each for formats in fragments for name, each in formats.items()}
+        self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
         if self._link.is_async:
             # Fills torch's cache for anchors and copies, so that steps find pinned memory there.
-            _ = [self._link.allocate(formats) for formats in 2 * fragments]
+            _ = [self._link.allocate(formats) for formats in 2 * self._formats]
         self._guard = ParameterGuard(
             model.module, self.parameters, model.optimizers, opening.run.unchecked_tensors
         )
@@ -108,16 +130,18 @@ class LearnerTensors:
         self, fragment: int, version: Handle[HostTensors], merged_step: int | None, overwrite: bool
     ) -> None:
         """Writes a version into masters and parameters; see `Anchors.adopt` and `Anchors.load`."""
-        pieces, live = self.opening.layout.tensors_of(fragment), self._live(fragment)
+        pieces, held = self.opening.layout.tensors_of(fragment), self._held(fragment)
+        live = self._own_of(held)
         names = tuple(piece.model_name for piece in pieces)
         self._watch.before_adoption(names)
         if overwrite:
             self._anchors.load(live, fragment, version.value)
         else:
             self._anchors.adopt(live, fragment, version.value, merged_step)
+        self._spread(held)
         for name, piece in zip(names, pieces, strict=True):
             if self._optimized[name] is not self.parameters[name]:
-                local_piece(self.parameters[name], piece).copy_(live[piece.name])
+                local_piece(self.parameters[name], piece).copy_(held[piece.name])
         self._call_on_adopt(fragment)
         self._watch.after_adoption()
         for module in self._sharded_root:  # its all-gather would wait only for the user's event
@@ -126,8 +150,8 @@ class LearnerTensors:
     def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
         """Until `show_own`, the parameters hold these versions and the other fragments' anchors."""
         reshard(self.model.module)
-        for index in range(len(self.names)):
-            self._own.append(self._link.to_host(self._shown(index)))
+        for index in range(len(self.shapes)):
+            self._own.append(self._link.to_host(self._own_of(self._shown(index))))
             self._show(
                 index, versions[index].value if index in versions else self._anchors.of(index)
             )
@@ -146,10 +170,6 @@ class LearnerTensors:
         for name, buffer in running_statistics(self.model.module).items():
             buffer.copy_(torch.tensor(values[name]).view(buffer.shape))
 
-    def drop_anchor(self, fragment: int) -> None:
-        """Frees an anchor from which no delta will be computed."""
-        self._anchors.drop(fragment)
-
     def reset_optimizers(self) -> None:
         """Gives the optimizers fresh state."""
         with keeping_masters(self.model):
@@ -163,13 +183,14 @@ class LearnerTensors:
         """Installs a checkpoint. Raises BlobCorrupt if the optimizers refuse it."""
         with keeping_masters(self.model):
             self._inner_state.restore(loaded.value)
-        for fragment in range(len(self.names)):  # it may have brought old copies of the parameters
+        for fragment in range(len(self.shapes)):  # it may have brought old copies of the parameters
             self._call_on_adopt(fragment)
 
     def read(self, name: str) -> Floats:
-        """A copy of one entry of the layout."""
+        """A copy of this rank's share of one entry of the layout."""
         entry = self._entries[name]
-        return read_local(local_piece(self.parameters[entry.model_name], entry))
+        held = local_piece(self.parameters[entry.model_name], entry)
+        return read_local(self._own_of({name: held})[name])
 
     # On any thread.
 
@@ -182,15 +203,50 @@ class LearnerTensors:
         with_activity: bool = False,
     ) -> tuple[PreparedBlob, CodedResidual | None]:
         """A copy's delta in this codec, and its residual."""
-        return encode_delta(copy.value, codec, residuals, with_activity)
+        return encode_delta(copy.value, codec, residuals, with_activity, self.threads)
 
-    def fetch(self, store: RangeReader, key: str, manifest: Manifest) -> Handle[HostTensors]:
-        """Reads a version of a fragment from the store or the disk, ready to be adopted."""
-        return Handle(self.stage(read_tensors(store, key, manifest)))
+    def ages_on_disks(
+        self, disk: Disk, fragment: int, by_age: Sequence[Version]
+    ) -> list[int] | None:
+        """For each rank, the first of these versions on its disk; None if one has none."""
+        age = self.parts[fragment].age_on(disk, by_age)
+        return None if age is None else [age]
 
-    def stage(self, arrays: Arrays) -> HostTensors:
-        """See `Anchors.stage`."""
-        return self._anchors.stage(arrays, self._formats)
+    def patch(
+        self, disk: Disk, fragment: int, bases: Bases, version: Version
+    ) -> Handle[HostTensors] | None:
+        """The version, ready to be adopted; None if a base or a patch is bad."""
+        [(base, patches)] = bases
+        staged = self.patch_own(disk, fragment, base, [x.read_elements for x in patches], version)
+        return None if staged is None else Handle(staged)
+
+    def patch_own(
+        self, disk: Disk, fragment: int, base: Version, patches: Sequence[Patch], version: Version
+    ) -> HostTensors | None:
+        """See `VersionPart.patch`."""
+        if not self.parts[fragment].shares:
+            return HostTensors()
+        # A healing and the end of the run ask for every version again.
+        if not patches and (anchor := self._anchors.holding(fragment, version.key)) is not None:
+            return anchor
+        return self.begin_version(fragment, version).patch(disk, base, patches)
+
+    def download(
+        self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
+    ) -> Handle[HostTensors]:
+        """A whole version. On the `disk` it replaces all that there is of its fragment."""
+        part = self.begin_version(fragment, version, disk)
+        for slab in read_slabs(store, version, self.shapes[fragment], SLAB_ELEMENTS):
+            part.put(*slab)
+        return Handle(part.finish(disk))
+
+    def begin_version(
+        self, fragment: int, version: Version, cleared: Disk | None = None
+    ) -> VersionPart:
+        if cleared is not None:
+            cleared.keep_only(folder_of(version.key), ())
+        staged = self._anchors.allocate(self._formats[fragment])
+        return VersionPart(self.parts[fragment], version, staged, self.threads)
 
     def store_checkpoint(
         self,
@@ -248,14 +304,33 @@ class LearnerTensors:
 
     def _show(self, fragment: int, values: HostTensors) -> None:
         shown = self._shown(fragment)
+        own = self._own_of(shown)
         for name, tensor in self._link.to_device(values).items():
-            shown[name].copy_(tensor)
+            own[name].copy_(tensor)
+        self._spread(shown)
+
+    def _spread(self, held: Tensors) -> None:
+        if self._shares is not None:
+            self._shares.spread(held)
+
+    def _index_of(self, name: str, share: Share) -> tuple[slice, ...]:
+        """Selects a share from the part that this rank holds; empty if it is all of that."""
+        entry = self._entries[name]
+        held = part_in_piece(part_of(self.parameters[entry.model_name]), entry)
+        return () if share.part == held else share.part.within(held).slices
+
+    def _own_of(self, held: Tensors) -> Tensors:
+        indices = ((name, self._indices[name]) for name in held if name in self._indices)
+        return {name: held[name][index] if index else held[name] for name, index in indices}
 
     def _shown(self, fragment: int) -> dict[str, torch.Tensor]:
-        """What a forward pass reads. `_live` has the optimizer's masters instead."""
+        """What a forward pass reads. `_held` has the optimizer's masters instead."""
         pieces = self.opening.layout.tensors_of(fragment)
         return {each.name: local_piece(self.parameters[each.model_name], each) for each in pieces}
 
-    def _live(self, fragment: int) -> dict[str, torch.Tensor]:
+    def _live(self, fragment: int) -> Tensors:
+        return self._own_of(self._held(fragment))
+
+    def _held(self, fragment: int) -> dict[str, torch.Tensor]:
         pieces = self.opening.layout.tensors_of(fragment)
         return {each.name: local_piece(self._optimized[each.model_name], each) for each in pieces}

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore, sync_folder
-from decodiloco.store.blobs import JoinedParts, Part
+from decodiloco.store.blobs import JoinedParts, Part, sizes_of
 
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """One sync of gigabytes shows no progress for minutes, and would look like a disk that hangs."""
@@ -45,7 +45,7 @@ class DiskStore(LocalStore):
                     if is_durable:
                         _write_synced(file, body)
                     else:
-                        file.writelines(body)
+                        _write_header_last(file, parts)
                 temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)
@@ -57,6 +57,14 @@ class DiskStore(LocalStore):
         shutil.rmtree(self.folder, ignore_errors=True)
         with suppress(OSError):
             self.folder.parent.rmdir()
+
+
+def _write_header_last(file: BinaryIO, parts: Sequence[Part]) -> None:
+    """A lazy header has the digests of the other parts, which are written as they are made."""
+    file.seek(sum(sizes_of(parts[:1])))
+    file.writelines(parts[1:])
+    file.seek(0)
+    file.writelines(parts[:1])
 
 
 def _write_synced(file: BinaryIO, body: JoinedParts) -> None:

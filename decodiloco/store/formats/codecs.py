@@ -55,6 +55,11 @@ def encoded_bytes(elements: int, codec: str) -> int:
     return quantizer.encoded_bytes(elements) if quantizer else elements * ELEMENT_BYTES[codec]
 
 
+def byte_range(elements: range, codec: str) -> slice:
+    """Where these elements are in an encoded tensor. They must start at a block boundary."""
+    return slice(encoded_bytes(elements.start, codec), encoded_bytes(elements.stop, codec))
+
+
 def encode(array: npt.NDArray[np.float32], codec: str) -> bytes:
     """Encode the elements in C order, little-endian. Lossy codecs round half to even."""
     return bytes(encoded_view(array, codec))

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import numpy as np
 from llvmlite import ir
-from numba import types
+from numba import njit, types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
+from decodiloco.exact import BLOCK_ELEMENTS
 from decodiloco.process.jit import compile_cached
 from decodiloco.store.formats.bf16 import BF16_NAN, BF16_NORMAL_MIN
 from decodiloco.store.formats.quantization import SCALE_BYTES
@@ -30,6 +31,8 @@ from decodiloco.store.formats.rotated import (
 
 _INT8, _INT16, _INT32 = ir.IntType(8), ir.IntType(16), ir.IntType(32)
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
+_SUMMED_BLOCKS = BLOCK_ELEMENTS // BLOCK
+_GROWTH_LANES = 16
 
 
 def _lanes(item, count=BLOCK):
@@ -159,47 +162,158 @@ def _peak_exponent(_context, _source):
     return types.int32(types.intp), generate
 
 
+@intrinsic
+def _subtract(_context, _base, _live, _target, _growth, _rounding):
+    """Of one block. `growth` has a count, a largest gain and a largest loss for each lane."""
+
+    def generate(_context, build, _signature, arguments):
+        base_at, live_at, target, growth, rounding = arguments
+        block = _BlockBuilder(build, Q4)
+        floats, wide = _lanes(_FLOAT, _GROWTH_LANES), _lanes(_INT32, _GROWTH_LANES)
+        factor = block.pick(block.broadcast(rounding), range(_GROWTH_LANES))
+        offsets = [target.type(4 * lane) for lane in range(0, BLOCK, _GROWTH_LANES)]
+        places = [build.add(growth, offset) for offset in offsets[:3]]
+        grown, gain, loss = map(block.load, places, (wide, floats, floats))
+        for offset in offsets:
+            base, live = (block.load(build.add(at, offset), floats) for at in (base_at, live_at))
+            block.store(build.fsub(base, live), build.add(target, offset))
+            before, after = (
+                block.call(f"fabs.v{_GROWTH_LANES}f32", floats, x) for x in (base, live)
+            )
+            change = build.fsub(after, build.fmul(before, factor))
+            grown = build.add(grown, build.zext(build.fcmp_ordered(">", change, floats(0)), wide))
+            gain, loss = (
+                build.select(build.fcmp_ordered(">", new, most), new, most)
+                for new, most in ((change, gain), (build.fneg(change), loss))
+            )
+        for value, place in zip((grown, gain, loss), places, strict=True):
+            block.store(value, place)
+
+    return types.void(*(types.intp,) * 4, types.float32), generate
+
+
+def _in_place(emit):
+    """A function that combines the block at one address with that at another, and the signs."""
+
+    @intrinsic
+    def on_blocks(_context, _target, _source):
+        def generate(_context, build, _signature, arguments):
+            block, floats = _BlockBuilder(build, Q4), _lanes(_FLOAT)
+            values = (block.load(at, floats) for at in arguments)
+            block.store(emit(build, *values, floats(SIGNS.astype(float).tolist())), arguments[0])
+
+        return types.void(types.intp, types.intp), generate
+
+    return on_blocks
+
+
+_add_flipped = _in_place(lambda build, x, held, signs: build.fadd(x, build.fmul(held, signs)))
+_flip_error = _in_place(lambda build, x, sent, signs: build.fmul(build.fsub(x, sent), signs))
+
+
 def _table(item, is_input=False):
     return types.Array(item, 2, "C", readonly=is_input, aligned=False)
+
+
+@njit(inline="always")
+def _encode_block(source, bits, table, block):
+    target = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
+    exponent = _peak_exponent(source)
+    if EXPONENT_MIN <= exponent <= EXPONENT_MAX:
+        factor = np.uint32((PEAK_BITS + 2 * 127 - exponent) << 23).view(np.float32)
+        if bits == 4:
+            scale = _encode_q4(source, target, factor)
+        else:
+            scale = _encode_q2(source, target, factor)
+        wide = int(np.float32(scale).view(np.uint32))
+        scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16
+    else:
+        for at in range(table.shape[1]):
+            table[block, at] = 0
+        scale_bits = BF16_NAN if exponent > EXPONENT_MAX else 0
+    table[block, 0], table[block, 1] = scale_bits & 0xFF, scale_bits >> 8
+
+
+@njit(inline="always")
+def _decode_block(table, block, bits, target):
+    source = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
+    scale_bits = np.int64(table[block, 0]) | np.int64(table[block, 1]) << 8
+    scale = np.uint32(scale_bits << 16).view(np.float32)
+    if bits == 4:
+        _decode_q4(source, target, scale)
+    else:
+        _decode_q2(source, target, scale)
+    return scale_bits == 0 or scale_bits == BF16_NAN or BF16_NORMAL_MIN <= scale_bits <= SCALE_MAX
 
 
 @compile_cached([types.void(_table(types.float32, True), types.intp, _table(types.uint8))])
 def encode_blocks(rows, bits, table):
     """See `RotatedQuantizer.encode_blocks`."""
     for block in range(len(rows)):
-        source = np.intp(rows.ctypes.data) + block * rows.strides[0]
-        target = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
-        exponent = _peak_exponent(source)
-        if EXPONENT_MIN <= exponent <= EXPONENT_MAX:
-            factor = np.uint32((PEAK_BITS + 2 * 127 - exponent) << 23).view(np.float32)
-            if bits == 4:
-                scale = _encode_q4(source, target, factor)
-            else:
-                scale = _encode_q2(source, target, factor)
-            wide = int(np.float32(scale).view(np.uint32))
-            scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16
-        else:
-            table[block] = 0
-            scale_bits = BF16_NAN if exponent > EXPONENT_MAX else 0
-        table[block, 0], table[block, 1] = scale_bits & 0xFF, scale_bits >> 8
+        _encode_block(np.intp(rows.ctypes.data) + block * rows.strides[0], bits, table, block)
 
 
 @compile_cached([types.boolean(_table(types.uint8, True), types.intp, _table(types.float32))])
 def decode_blocks(table, bits, rows):
     """See `RotatedQuantizer.decode_blocks`. Returns False at the first invalid scale."""
-    for block in range(len(rows)):
-        source = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
+    is_valid, block = True, 0
+    while is_valid and block < len(rows):
         target = np.intp(rows.ctypes.data) + block * rows.strides[0]
-        scale_bits = np.int64(table[block, 0]) | np.int64(table[block, 1]) << 8
-        is_special = scale_bits == 0 or scale_bits == BF16_NAN
-        if not (is_special or BF16_NORMAL_MIN <= scale_bits <= SCALE_MAX):
-            return False
-        scale = np.uint32(scale_bits << 16).view(np.float32)
-        if bits == 4:
-            _decode_q4(source, target, scale)
-        else:
-            _decode_q2(source, target, scale)
-    return True
+        is_valid, block = _decode_block(table, block, bits, target), block + 1
+    return is_valid
+
+
+_SUMMED = types.float64[::1]
+_INPUTS = *(_table(types.float32, True),) * 2, _table(types.uint8, True), types.intp, types.float32
+_OUTPUTS = _table(types.uint8), _SUMMED, _table(types.uint8), _table(types.float32), _SUMMED
+
+
+@compile_cached([types.void(*_INPUTS, *_OUTPUTS)])
+def _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level):
+    """`scratch` has rows for the values of one block of `squares`, as many decoded, and growth."""
+    count, size = _SUMMED_BLOCKS, 4 * BLOCK
+    values_at = np.intp(scratch.ctypes.data)
+    sent_at, growth_at = values_at + count * size, values_at + 2 * count * size
+    for first in range(0, len(base), count):
+        for row in range(count):
+            at = (first + row) * size
+            base_at, live_at = np.intp(base.ctypes.data) + at, np.intp(live.ctypes.data) + at
+            _subtract(base_at, live_at, values_at + row * size, growth_at, rounding)
+            for block in range(first + row, len(residuals), len(base)):
+                _decode_block(residuals, block, 4, sent_at)
+                _add_flipped(values_at + row * size, sent_at)
+        for row in range(count):
+            _encode_block(values_at + row * size, bits, table, first + row)
+        for row in range(count):
+            _decode_block(table, first + row, bits, sent_at + row * size)
+            _flip_error(values_at + row * size, sent_at + row * size)
+        for row in range(count if len(lost) else 0):
+            _encode_block(values_at + row * size, 4, lost, first + row)
+        for row in range(count // 2):  # the halving tree of `exact.SquareSum`
+            lower, upper = scratch[count + row], scratch[count + count // 2 + row]
+            sums = level[row * BLOCK :]
+            for lane in range(BLOCK):
+                sums[lane] = np.float64(lower[lane]) ** 2 + np.float64(upper[lane]) ** 2
+        half = len(level) // 2
+        while half:
+            rest = level[half:]
+            for lane in range(half):
+                level[lane] += rest[lane]
+            half //= 2
+        squares[first // count] = level[0]
+
+
+def code_differences(base, live, residuals, bits, rounding, table, squares, lost):
+    """A learner's pass over whole blocks of `squares`; see `learner.tensors.delta`.
+
+    `residuals` has any number of valid tables, one after another, and `lost` may have no rows.
+    Returns the elements' growth.
+    """
+    scratch = np.empty((2 * _SUMMED_BLOCKS + 1, BLOCK), np.float32)
+    scratch[-1], level = 0, np.empty(BLOCK_ELEMENTS // 2)
+    _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level)
+    grown, gain, loss = scratch[-1].reshape(-1, _GROWTH_LANES)[:3]
+    return int(grown.view(np.int32).sum()), float(gain.max()), float(loss.max())
 
 
 def _check_against_definition(quantizer):

@@ -90,7 +90,8 @@ def encode_tensors(
         sums = [
             square_sum(decode(part, codecs[name], tensors[name].size)) for name, part in encoded
         ]
-    return blob_of_encoded({name: tensors[name].shape for name in names}, encoded, codec, sums)
+    shapes = {name: tensors[name].shape for name in names}
+    return blob_of_encoded(shapes, [(name, [part]) for name, part in encoded], codec, sums)
 
 
 def encode_raw(arrays: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
@@ -235,7 +236,7 @@ class TensorBlob:
         assert blocks is None or elements_max % blocks.elements == 0, "whole blocks at a time"
         elements = math.prod(self.shape(name))
         for first in range(0, elements, elements_max):
-            yield self._read_elements(name, first, min(first + elements_max, elements))
+            yield self.read_elements(name, first, min(first + elements_max, elements))
 
     def iter_bf16_bits(self, name: str, elements_max: int) -> Iterator[npt.NDArray[np.uint16]]:
         """Like `iter_elements`, but yields the undecoded bit patterns of a bf16 blob."""
@@ -250,7 +251,7 @@ class TensorBlob:
         if self.codec == LOSSLESS:
             return self.read_raw(name)
         shape = self.shape(name)
-        return self._read_elements(name, 0, math.prod(shape)).reshape(shape).copy()
+        return self.read_elements(name, 0, math.prod(shape)).reshape(shape).copy()
 
     def read_raw(self, name: str) -> npt.NDArray[Any]:
         """The whole array in its own dtype, as a new array."""
@@ -278,12 +279,17 @@ class TensorBlob:
             done += size
         return result
 
-    def _read_elements(self, name: str, first: int, last: int) -> Floats:
+    def view_bytes(self, name: str, start: int, stop: int) -> Part:
+        """Like `read_bytes`, but read-only, and without a copy if the range is within one chunk."""
+        origin = self._entry(name).start
+        return self._read_payload(origin + start, origin + stop)
+
+    def read_elements(self, name: str, first: int, last: int) -> Floats:
         """Decode elements [first, last). In a quantized tensor, `first` must start a block."""
-        origin, codec = self._entry(name).start, tensor_codec(self.codec, self.shape(name))
-        start, stop = (origin + encoded_bytes(count, codec) for count in (first, last))
+        codec = tensor_codec(self.codec, self.shape(name))
+        start, stop = (encoded_bytes(count, codec) for count in (first, last))
         try:
-            return decode(self._read_payload(start, stop), codec, last - first)
+            return decode(self.view_bytes(name, start, stop), codec, last - first)
         except ValueError as error:
             raise BlobCorrupt(f"blob {self.key}: {name}: {error}") from None
 
@@ -342,20 +348,20 @@ class TensorBlob:
 
 def blob_of_encoded(
     shape_of: Mapping[str, tuple[int, ...]],
-    encoded: Sequence[tuple[str, memoryview]],
+    encoded: Sequence[tuple[str, Sequence[memoryview]]],
     codec: str,
     sums: Sequence[float] | None,
     active: Sequence[int] = (),
 ) -> PreparedBlob:
     """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
-    dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, part in encoded]
+    dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, parts in encoded for part in parts]
     shapes = tuple(shape_of[name] for name, _ in encoded)
     if sum(active) == sum(map(math.prod, shapes)):
         active = ()
     if codec not in QUANTIZERS:
         specs = [(name, dtype, shape_of[name]) for name, _ in encoded]
         return _build_blob(specs, payload, codec, sums, None, active)
-    specs = [(name, dtype, (part.nbytes,)) for name, part in encoded]
+    specs = [(name, dtype, (sum(part.nbytes for part in parts),)) for name, parts in encoded]
     return _build_blob(specs, payload, codec, sums, shapes, active)
 
 

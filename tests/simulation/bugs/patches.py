@@ -6,9 +6,10 @@ from itertools import count
 
 import numpy as np
 
-from decodiloco.learner import joining, versions
+from decodiloco.learner import joining
 from decodiloco.learner.machine import checkpoints, rounds, traffic
 from decodiloco.learner.tensors import model
+from decodiloco.learner.tensors.version_part import VersionPart
 from decodiloco.merge import fragment
 from decodiloco.merge.patch import PatchedTensor
 from decodiloco.merge.written_versions import WrittenVersions
@@ -22,16 +23,20 @@ SPARED = "patches spare downloads"
 newest_bug = partial(bug, rules_min=3)
 
 
+def patches_with(wrong):
+    return around(VersionPart, "patch", lambda patch, *given: patch(*given[:-1], wrong(given[-1])))
+
+
 @newest_bug(SPARED)
 def patch_applied_twice():
     """A learner adds the newest patch twice."""
-    yield around(versions, "apply_patches", lambda apply, base, all_: apply(base, all_ + all_[-1:]))
+    yield patches_with(lambda patches: patches + patches[-1:])
 
 
 @newest_bug(SPARED, faults=("pause-learner",))
 def patch_skipped():
     """A learner that is behind adds only the newest patch."""
-    yield around(versions, "apply_patches", lambda apply, base, all_: apply(base, all_[-1:]))
+    yield patches_with(lambda patches: patches[-1:])
 
 
 @newest_bug(SPARED, faults=("pause-learner",))

@@ -17,6 +17,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.store.run.opening import Opening
+from tests.support.copies import host_tensors
 
 NEVER = 2**62
 SHAPES = st.lists(st.lists(st.integers(1, 40), max_size=3).map(tuple), min_size=1, max_size=12)
@@ -99,7 +100,7 @@ def test_on_adopt_is_told_the_rows_and_a_rounded_model_is_warned_of_them():
     with pytest.warns(RuntimeWarning, match=r"splits 0 by rows.*parameters.rows"):
         tensors = LearnerTensors(opening, trained)
     [piece] = opening.layout.tensors_of(1)
-    version = tensors.stage({piece.name: np.ones(piece.shape, np.float32)})
+    version = host_tensors({piece.name: np.ones(piece.shape, np.float32)})
     tensors.adopt(1, Handle(version), None, overwrite=True)
 
     assert [(list(each), each.rows) for each in calls] == [(["0"], {"0": slice(2**15, 2**16)})]

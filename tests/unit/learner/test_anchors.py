@@ -9,6 +9,7 @@ from decodiloco.errors import BlobCorrupt
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.learner.device_link import DeviceLink, formats_of
 from decodiloco.learner.tensors.anchors import Anchors
+from tests.support.copies import difference
 
 LINK = DeviceLink(torch.device("cpu"))
 DTYPES = [torch.float32, torch.bfloat16, torch.float16]
@@ -46,7 +47,7 @@ def test_empty_parts_and_scalars_are_copied_and_adopted(shape, adoption):
     copy = anchors.copy(tensors, 0, 1)
     anchors.adopt(tensors, 0, staged(anchors, {"a": torch.ones(shape)}, tensors), None)
 
-    assert torch.equal(torch.from_numpy(copy.difference("a")), torch.zeros(shape))
+    assert torch.equal(torch.from_numpy(difference(copy, "a")), torch.zeros(shape))
     assert torch.equal(tensors["a"], torch.ones(shape))
 
 

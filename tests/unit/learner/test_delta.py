@@ -1,19 +1,18 @@
 """A delta that is encoded tile by tile has the bytes of one that is encoded whole."""
 
 import tracemalloc
-import weakref
 
 import numpy as np
 import pytest
-import torch
 
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.machine.error_feedback import decode_residual, encode_residual
-from decodiloco.learner.tensors.anchors import HostCopy
-from decodiloco.learner.tensors.delta import encode_delta, encode_differences
+from decodiloco.learner.tensors import delta
+from decodiloco.learner.tensors.delta import encode_delta
+from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.codecs import CODECS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
+from tests.support.copies import copy_of
 
 SHAPES = {"tiles": (3, TILE_ELEMENTS // 2 + 11), "scalar": (), "empty": (0, 4), "odd": (7,)}
 
@@ -21,12 +20,6 @@ SHAPES = {"tiles": (3, TILE_ELEMENTS // 2 + 11), "scalar": (), "empty": (0, 4), 
 def drawn(seed):
     draw = np.random.default_rng(seed)
     return {name: draw.random(shape, np.float32) for name, shape in SHAPES.items()}
-
-
-def copy_of(*pair):
-    return HostCopy(
-        *(HostTensors(zip(x, map(torch.from_numpy, x.values()), strict=True)) for x in pair)
-    )
 
 
 def held(array, codec):
@@ -53,32 +46,40 @@ def test_blob_and_residual_are_those_of_whole_tensors(codec, count):
         name: held(array - coded(array, sent[name]), sent[name]) for name, array in whole.items()
     }
 
-    def slabs(name):
-        return iter(np.array_split(copy.difference(name).reshape(-1), 5))
+    blob, residual = encode_delta(copy, codec, residuals)
 
-    for blob, residual in (
-        encode_differences(SHAPES, slabs, codec, residuals),
-        encode_delta(copy, codec, residuals),
-        encode_differences(SHAPES, copy.difference, codec, residuals),
-    ):
-        assert blob.manifest == expected.manifest
-        assert b"".join(blob.parts) == b"".join(expected.parts)
-        assert residual == (None if count is None else lost)
+    assert blob.manifest == expected.manifest
+    assert b"".join(blob.parts) == b"".join(expected.parts)
+    assert residual == (None if count is None else lost)
 
 
-@pytest.mark.parametrize("codec", CODECS)
-def test_differences_are_requested_once_in_order_and_held_one_at_a_time(codec):
-    given = []
+def awkward(seed):
+    """Blocks of noise, zeros of both signs, a constant, an outlier, and extreme magnitudes."""
+    rows = np.random.default_rng(seed).standard_normal((2 * TILE_ELEMENTS // 256, 256), np.float32)
+    rows[1], rows[2], rows[3], rows[4, 7] = 0.0, -0.0, seed, 1e9
+    rows[5] *= 1e-38
+    rows[6] *= 1e30
+    return rows
 
-    def difference(name):
-        assert all(array() is None for _, array in given)
-        array = np.ones(SHAPES[name], np.float32)
-        given.append((name, weakref.ref(array)))
-        return array
 
-    encode_differences(SHAPES, difference, codec, ())
+@pytest.mark.parametrize("codec", ["q4", "q2"])
+@pytest.mark.parametrize("count", [None, 0, 2])
+@pytest.mark.parametrize("poison", [0.0, np.nan, np.inf])
+def test_the_compiled_pass_and_threads_give_the_bits_of_the_definition(
+    monkeypatch, codec, count, poison
+):
+    base, live = awkward(0), awkward(1)
+    live[-1, 3], live[1024:1536] = poison, 0.5 * base[1024:1536]
+    residuals = None if count is None else [{"a": held(awkward(n), codec)} for n in range(count)]
+    monkeypatch.setattr(delta, "THREAD_ELEMENTS_MIN", 1)
 
-    assert [name for name, _ in given] == sorted(SHAPES)
+    def encoded(kernels, threads):
+        monkeypatch.setattr(rotated_loading, "kernels_for", lambda _: kernels)
+        copy = copy_of({"a": base}, {"a": live})
+        blob, residual = encode_delta(copy, codec, residuals, True, threads)
+        return b"".join(blob.parts), residual
+
+    assert encoded(rotated_loading.load(), 3) == encoded(None, 1)
 
 
 def test_encoding_allocates_the_blob_and_a_few_tiles():

@@ -13,9 +13,10 @@ from decodiloco.learner.machine.error_feedback import (
     residuals_to_arrays,
 )
 from decodiloco.learner.tensors.anchors import Arrays
-from decodiloco.learner.tensors.delta import encode_differences
+from decodiloco.learner.tensors.delta import encode_delta
 from replay.retrain.merged_model import tensors_of
 from streams.events import CheckpointStored, DeltaOffered
+from tests.support.copies import copy_with_delta
 from tests.support.merge_orders import numbers
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 
@@ -35,8 +36,8 @@ def test_with_feedback_the_total_error_stays_near_that_of_one_coding(codec):
     once = 0.0
     for seed in range(30):
         delta: Arrays = {"a": numbers(SIZE, seed) + np.float32(0.02)}
-        blob, residual = encode_differences(SHAPES, delta.get, codec, residuals)
-        alone, _ = encode_differences(SHAPES, delta.get, codec, ())
+        blob, residual = encode_delta(copy_with_delta(delta), codec, residuals)
+        alone, _ = encode_delta(copy_with_delta(delta), codec, ())
         trained += delta["a"]
         coded += tensors_of(blob)["a"]
         without_feedback += tensors_of(alone)["a"]
@@ -49,7 +50,7 @@ def test_with_feedback_the_total_error_stays_near_that_of_one_coding(codec):
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_residual_approximates_the_coding_error(codec):
     delta: Arrays = {"a": numbers(SIZE, 1)}
-    blob, residual = encode_differences(SHAPES, delta.get, codec, ())
+    blob, residual = encode_delta(copy_with_delta(delta), codec, ())
     lost = delta["a"] - tensors_of(blob)["a"]
     assert norm(decode_residual(residual["a"], codec, SIZE) - lost) < 0.12 * norm(lost)
 

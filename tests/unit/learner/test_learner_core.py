@@ -23,6 +23,7 @@ from streams.events import (
     MergeAbandoned,
 )
 from tests.support.builders import lost
+from tests.support.copies import difference
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
 from tests.unit.learner.learner_driver import refusal
 
@@ -218,7 +219,7 @@ def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry):
     run.open_round()
     core.step(tokens=8, loss=1.0)
     job = next(job for job in core.take_jobs() if isinstance(job, OfferJob))
-    assert all(not job.copy.value.difference(name).any() for name in job.copy.value.live)
+    assert all(not difference(job.copy.value, name).any() for name in job.copy.value.live)
 
 
 @pytest.mark.parametrize("adoption", [{"alpha": 0.5}, {"carry": True}])

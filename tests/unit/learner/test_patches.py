@@ -3,27 +3,31 @@
 import shutil
 import tempfile
 
+import numpy as np
 import pytest
 import torch
 from structlog.testing import capture_logs
 from torch import nn
 
-from decodiloco.errors import StoreUnreachable
+from decodiloco.errors import BlobCorrupt, StoreUnreachable
 from decodiloco.learner import disk
 from decodiloco.learner.machine.rounds import start_healing
+from decodiloco.learner.tensors import version_part
 from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import LazyParts
-from decodiloco.store.formats import patches
+from decodiloco.store.formats.header import CHUNK_BYTES
+from decodiloco.store.formats.tensors import encode_tensors, open_tensors
 from streams.events import FragmentMerged
 from tests.support.stepped_run import SteppedRun, plain_run, train
 
 LOST, UNWRITABLE = "the disk lacks what the tape names", "the disk cannot be written"
 
 
-def wide_model(seed=0, dtype=torch.float32):
+def wide_model(seed=0, dtype=torch.float32, width=64):
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Embedding(7, 64), nn.Linear(64, 64), nn.Linear(64, 3)).to(dtype)
+    layers = nn.Embedding(7, width), nn.Linear(width, width), nn.Linear(width, 3)
+    return nn.Sequential(*layers).to(dtype)
 
 
 class CountingStore(MemoryStore):
@@ -39,9 +43,9 @@ class CountingStore(MemoryStore):
 class PatchedRun(SteppedRun):
     """One fragment. Learner "a" trains, with a folder as its disk."""
 
-    def __init__(self, folder, dtype=torch.float32, **settings):
+    def __init__(self, folder, dtype=torch.float32, width=64, **settings):
         run = plain_run(**{"fragments": 1, "codecs": {"delta": "q4"}, **settings})
-        self.model = wide_model(dtype=dtype)
+        self.model, self.width = wide_model(0, dtype, width), width
         super().__init__(run, self.model, CountingStore())
         self.disks["a"] = DiskStore(folder, "trial/checkpoint/")
         self.core = self.join("a", self.model)
@@ -62,7 +66,7 @@ class PatchedRun(SteppedRun):
         """The same for a load, after which the model must be the run's."""
 
         def load():
-            model = wide_model(1)
+            model = wide_model(1, width=self.width)
             core = self.load(learner, model, torch.optim.SGD(model.parameters()))
             digests.append(core.digest())
 
@@ -183,14 +187,27 @@ def test_a_run_without_patches_keeps_no_version_on_the_disk(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_large_version_is_patched_in_tmpdir_and_comes_whole_without_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(patches, "MEMORY_BYTES_MAX", 0)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_threads_patch_a_version_of_many_chunks_without_tmpdir(tmp_path, monkeypatch, dtype):
+    monkeypatch.setattr(version_part, "THREAD_ELEMENTS_MIN", 1)
     with capture_logs() as lines:
-        run = PatchedRun(tmp_path)
-        assert run.advance() == ["patch"]
+        run = PatchedRun(tmp_path, dtype, width=1601)
+        run.core.tensors.threads = 3
+        run.advance()
+        run.restart("b")
+        run.advance(2)
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
-        assert run.advance() == ["patch", "whole"]
+        assert run.restart("b") == ["patch"] * 2
 
-    assert warnings_in(lines) == [UNWRITABLE]
-    assert "set TMPDIR" in lines[-1]["reason"]
-    assert run.core.digest() == run.digest()
+    merge, (key,) = run.events_of(FragmentMerged)[-1], run.disks["a"].keys("trial/")
+    assert merge.parameters.bytes > CHUNK_BYTES
+    assert (tmp_path / key).read_bytes() == bytes(run.store.read(key, 0, merge.parameters.bytes))
+    assert warnings_in(lines) == []
+
+
+def test_a_patch_of_other_tensors_is_refused():
+    store, blob = MemoryStore("other"), encode_tensors({"a": np.zeros((2, 3), np.float32)}, "q4")
+    store.put("key", blob.parts)
+
+    with pytest.raises(BlobCorrupt, match=r"has a of \(2, 3\)"):
+        version_part.check_shapes(open_tensors(store, "key", blob.manifest), {"a": (3, 2)})

@@ -15,6 +15,7 @@ from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from streams.errors import AskedWrongly
 from streams.events import LearnerLeft
+from tests.support.copies import host_tensors
 from tests.support.learner_cluster import MemoryCluster
 from tests.support.stepped_run import plain_run, small_model, train_plainly
 
@@ -53,7 +54,7 @@ def train_across_an_adoption(model, optimizer, **arguments):
     tensors = LearnerTensors(opening_of(model), UserModel(model, (optimizer,), **arguments))
     train_plainly(model, optimizer, 0)
     version = {name: torch.full(p.shape, 5.0).numpy() for name, p in model.named_parameters()}
-    tensors.adopt(0, Handle(tensors.stage(version)), None, overwrite=False)
+    tensors.adopt(0, Handle(host_tensors(version)), None, overwrite=False)
     train_plainly(model, optimizer, 1)
     tensors.check()
     return max((parameter - 5).abs().max().item() for parameter in model.parameters())
@@ -98,7 +99,7 @@ def test_masters_in_the_state_follow_the_run_after_that_state_is_replaced(way, e
 
     def adopt(value):
         version = {name: torch.full(p.shape, value).numpy() for name, p in model.named_parameters()}
-        tensors.adopt(0, Handle(tensors.stage(version)), None, overwrite=True)
+        tensors.adopt(0, Handle(host_tensors(version)), None, overwrite=True)
 
     def values_after_a_step():
         optimizer.step()

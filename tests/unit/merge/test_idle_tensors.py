@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from decodiloco.learner.device_link import HostTensors
-from decodiloco.learner.tensors.active_elements import active_elements, measure_growth
+from decodiloco.learner.tensors.active_elements import active_elements, add_growth, measure_growth
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.merge.fragment import MergedFragment, merge_fragment
@@ -164,8 +164,7 @@ def test_any_sharding_counts_the_same_active_elements(dtype):
 
     def counted(borders):
         parts = zip(base.tensor_split(borders), live.tensor_split(borders), strict=True)
-        return active_elements(
-            base.shape, [measure_growth(copy_of({"w": a}, {"w": b}), "w") for a, b in parts]
-        )
+        growth = (measure_growth(a.float().numpy(), b.float().numpy()) for a, b in parts)
+        return active_elements(base.shape, add_growth(growth))
 
     assert counted([]) == counted([0, 1, 9]) == pytest.approx(1.5 * 2 * 8 * 32, rel=0.1)

@@ -5,14 +5,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.errors import BlobMissing
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge.fragment import merge_and_store, merge_fragment
 from decodiloco.merge.written_versions import WrittenVersions
 from decodiloco.merger.messages import MergeDone, decode_answer, encode_answer, result_error
 from decodiloco.store import byte_buffer
-from decodiloco.store.formats.patches import apply_patches
-from decodiloco.store.formats.tensors import open_tensors, read_tensors
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import global_key, version_blobs
 from tests.support.merge_orders import RUN, FragmentBench, filled, tensor
 
@@ -41,11 +40,13 @@ def chain(name, codec, count, tensors=SMALL):
 @pytest.mark.parametrize("count", [1, 3])
 def test_patches_give_the_stored_version_bit_for_bit(codec, count):
     bench, first, versions = chain(f"patches-{codec}-{count}", codec, count, LARGE)
-    base = open_tensors(bench.store, global_key(RUN, 0, 0, first.parameters), first.parameters)
+    arrays = read_tensors(bench.store, global_key(RUN, 0, 0, first.parameters), first.parameters)
 
-    patched = apply_patches(base, [open_tensors(bench.store, *each["patch"]) for each in versions])
+    for each in versions:
+        for name, step in read_tensors(bench.store, *each["patch"]).items():
+            arrays[name] += step
 
-    assert patched.manifest == versions[-1]["parameters"][1]
+    assert encode_tensors(arrays, "fp32").manifest == versions[-1]["parameters"][1]
 
 
 @pytest.mark.parametrize(("codec", "error_max"), [("q4", 0.15), ("q2", 0.5)])
@@ -71,15 +72,6 @@ def test_threads_and_files_change_no_bit_of_a_patch(monkeypatch):
 
     assert found.manifests == expected.manifests
     assert b"".join(found.patch.parts) == b"".join(expected.patch.parts)
-
-
-def test_a_patch_of_other_tensors_is_refused():
-    bench, _, [version] = chain("patch-small", "q4", 1)
-    other, _, [foreign] = chain("patch-other", "q4", 1, SMALL[:2])
-
-    with pytest.raises(BlobCorrupt, match="does not hold the tensors"):
-        base = open_tensors(bench.store, *version["parameters"])
-        apply_patches(base, [open_tensors(other.store, *foreign["patch"])])
 
 
 def test_a_mergers_answer_needs_the_patch_that_its_order_asks_for():

@@ -1,0 +1,248 @@
+"""A delta of several ranks: each codes its own blocks, and rank 0 joins the coded bytes.
+
+Only *loose* blocks pass between ranks as float32, and rank 0 codes them: those in which a share
+ends, and all of a tensor that is sharded by columns. A residual stays where its blocks were coded.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from threading import Lock
+from typing import Any, assert_never
+
+import numpy as np
+import torch
+
+from decodiloco.exact import Floats
+from decodiloco.learner.machine.error_feedback import CodedResidual, residual_codec
+from decodiloco.learner.ranks import requests
+from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
+from decodiloco.learner.ranks.requests import send_request
+from decodiloco.learner.ranks.sharding import Sharding
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors import share
+from decodiloco.learner.tensors.active_elements import Growth, add_growth, measure_growth
+from decodiloco.learner.tensors.anchors import HostCopy
+from decodiloco.learner.tensors.delta import Coded, Difference, code_differences, delta_blob
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.store.blobs import Part
+from decodiloco.store.byte_buffer import Bytes, allocate_bytes
+from decodiloco.store.formats.codecs import byte_range, encoded_bytes, tensor_codec
+from decodiloco.store.formats.tensors import PreparedBlob
+
+Span = tuple[str, range]  # whole blocks of a tensor, by their positions
+Residual = dict[Span, Part]  # of one rank
+
+
+class _Coder:
+    """What all ranks do alike."""
+
+    def __init__(self, wire: Wire, sharding: Sharding, tensors: LearnerTensors) -> None:
+        self._wire, self._sharding = wire, sharding
+        self._shapes, self._threads = tensors.shapes, tensors.threads
+
+    def _spans(self, rank: int, fragment: int) -> list[Span]:
+        shares = self._sharding.of_rank[rank]
+        spans = ((name, shares[name].coded) for name in self._shapes[fragment] if name in shares)
+        return [span for span in spans if span[1]]
+
+    def _codecs(self, fragment: int, codec: str) -> dict[str, str]:
+        return {name: tensor_codec(codec, shape) for name, shape in self._shapes[fragment].items()}
+
+    def _code_own(
+        self, fragment: int, copy: HostCopy, codec: str, residuals: Sequence[Residual] | None
+    ) -> dict[Span, Coded]:
+        spans, codecs = self._spans(self._sharding.rank, fragment), self._codecs(fragment, codec)
+        differences = [
+            Difference(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
+            for span in spans
+        ]
+        return dict(zip(spans, code_differences(differences, self._threads), strict=True))
+
+    def _own_difference(self, copy: HostCopy, span: Span) -> tuple[Floats, Growth]:
+        base, live = (each.float().numpy() for each in self._own_elements(copy, span))
+        with np.errstate(all="ignore"):  # the merge detects and records non-finite values
+            return base - live, measure_growth(base, live)
+
+    def _own_elements(self, copy: HostCopy, span: Span) -> tuple[torch.Tensor, torch.Tensor]:
+        indices, (base, live) = self._sharding.own[span[0]].indices(span[1]), copy.flat(span[0])
+        return base[indices.start : indices.stop], live[indices.start : indices.stop]
+
+
+class SharedResidual(Mapping[str, memoryview]):
+    """A `CodedResidual` that lies on all ranks. Reading a tensor gathers it."""
+
+    def __init__(
+        self, own: Handle[Residual], names: Sequence[str], gather: Callable[[str], memoryview]
+    ) -> None:
+        self.own, self._names, self._gather = own, names, gather
+
+    def __getitem__(self, name: str) -> memoryview:
+        return self._gather(name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+
+class RootDeltas(_Coder):
+    """Rank 0's side, for any thread."""
+
+    def __init__(
+        self, wire: Wire, sharding: Sharding, tensors: LearnerTensors, handles: RootHandles
+    ) -> None:
+        super().__init__(wire, sharding, tensors)
+        self._handles, self._lock = handles, Lock()
+
+    def encode(
+        self,
+        fragment: int,
+        copy: Handle[HostCopy],
+        codec: str,
+        residuals: Sequence[CodedResidual] | None,
+        with_activity: bool,
+    ) -> tuple[PreparedBlob, CodedResidual | None]:
+        """See `tensors.delta.encode_delta`."""
+        lost: Handle[Residual] = self._handles.new({})
+        codecs = self._codecs(fragment, codec)
+        with self._lock:
+            shared = [self._share_out(fragment, codec, each) for each in residuals or ()]
+            numbers = None if residuals is None else [each.number for each in shared]
+            held = None if residuals is None else [each.value for each in shared]
+            request = requests.CodeDelta(lost.number, copy.number, fragment, codec, numbers)
+            send_request(self._wire, self._wire.peers, request)
+            coded = self._code_own(fragment, copy.value, codec, held)
+            theirs = self._receive_coded(fragment, codecs)
+            for span in self._loose_spans(fragment):
+                coded[span] = self._code_loose(copy, span, codecs[span[0]], _at(held, span))
+        lost.value.update({span: each.residual.data for span, each in coded.items()})
+        pieces: dict[str, list[Coded]] = {name: [] for name in codecs}
+        for (name, _), each in sorted((coded | theirs).items(), key=lambda item: item[0][1].start):
+            pieces[name].append(each)
+        blob = delta_blob(self._shapes[fragment], pieces, codec, with_activity)
+        gather = partial(self._gather_residual, lost, fragment, codecs)
+        return blob, None if residuals is None else SharedResidual(lost, list(codecs), gather)
+
+    def _receive_coded(self, fragment: int, codecs: Mapping[str, str]) -> dict[Span, Coded]:
+        wire, found = self._wire, {}
+        for rank in wire.peers:
+            [sums] = wire.receive(Channel.DELTAS, [rank])
+            for span, (squares, growth) in zip(self._spans(rank, fragment), sums, strict=True):
+                size = encoded_bytes(len(span[1]), codecs[span[0]])
+                payload = wire.receive_array(Channel.DELTAS, rank, size)
+                found[span] = Coded(payload, np.frombuffer(squares), payload[:0], Growth(*growth))
+        return found
+
+    def _loose_spans(self, fragment: int) -> Iterator[Span]:
+        for name, shape in self._shapes[fragment].items():
+            coded = [each[name].coded for each in self._sharding.of_rank if name in each]
+            done, end = 0, math.prod(shape)
+            for start, stop in [*sorted((x.start, x.stop) for x in coded if x), (end, end)]:
+                for slab in share.split_range(range(done, start), share.SLAB_ELEMENTS):
+                    yield name, slab
+                done = stop
+
+    def _code_loose(
+        self, copy: Handle[HostCopy], span: Span, codec: str, residuals: Sequence[Part] | None
+    ) -> Coded:
+        (name, positions), wire, own = span, self._wire, self._sharding.own.get(span[0])
+        peers = {r: x for r, x in self._sharding.peers_with(name).items() if x.indices(positions)}
+        request = requests.SendDifference(copy.number, name, positions.start, positions.stop)
+        send_request(wire, peers, request)
+        values, growth = np.empty(len(positions), np.float32), []
+        if own is not None:
+            taken, grown = self._own_difference(copy.value, span)
+            own.put(values, positions.start, taken)
+            growth.append(grown)
+        for rank, theirs in peers.items():
+            growth.append(Growth(*wire.receive(Channel.DELTAS, [rank])[0]))
+            size = len(theirs.indices(positions))
+            taken = wire.receive_array(Channel.DELTAS, rank, size, np.float32)
+            theirs.put(values, positions.start, taken)
+        pair = torch.from_numpy(values), torch.from_numpy(np.zeros_like(values))
+        [coded] = code_differences([Difference(*pair, codec, residuals)], self._threads)
+        coded.growth = add_growth(growth)
+        return coded
+
+    def _share_out(self, fragment: int, codec: str, residual: CodedResidual) -> Handle[Residual]:
+        """A residual from a checkpoint is whole."""
+        if isinstance(residual, SharedResidual):
+            return residual.own
+        codecs = self._codecs(fragment, codec)
+
+        def cut(span: Span) -> Bytes:
+            whole = np.frombuffer(residual[span[0]], np.uint8)
+            return whole[byte_range(span[1], residual_codec(codecs[span[0]]))]
+
+        spans = *self._spans(0, fragment), *self._loose_spans(fragment)
+        own: Handle[Residual] = self._handles.new({span: cut(span).data for span in spans})
+        send_request(
+            self._wire, self._wire.peers, requests.TakeResidual(own.number, fragment, codec)
+        )
+        for rank in self._wire.peers:
+            for span in self._spans(rank, fragment):
+                self._wire.send_array(Channel.DELTAS, rank, cut(span))
+        return own
+
+    def _gather_residual(
+        self, own: Handle[Residual], fragment: int, codecs: Mapping[str, str], name: str
+    ) -> memoryview:
+        codec = residual_codec(codecs[name])
+        whole = allocate_bytes(encoded_bytes(math.prod(self._shapes[fragment][name]), codec))
+        for (tensor, positions), payload in own.value.items():
+            if tensor == name:
+                whole[byte_range(positions, codec)] = np.frombuffer(payload, np.uint8)
+        places = {
+            rank: torch.from_numpy(whole[byte_range(each.coded, codec)])
+            for rank, each in self._sharding.peers_with(name).items()
+            if each.coded
+        }
+        with self._lock:
+            send_request(self._wire, places, requests.SendResidual(own.number, name))
+            self._wire.receive_tensors(Channel.DELTAS, places)
+        return whole.data
+
+
+class PeerDeltas(_Coder):
+    """The side of another rank."""
+
+    def __init__(
+        self, wire: Wire, sharding: Sharding, tensors: LearnerTensors, handles: PeerHandles
+    ) -> None:
+        super().__init__(wire, sharding, tensors)
+        self._handles = handles
+
+    def serve(self, request: requests.DeltaRequest) -> None:
+        wire, handles = self._wire, self._handles
+        match request:
+            case requests.CodeDelta(number, copy, fragment, codec, residuals):
+                held = None if residuals is None else [handles.get(each) for each in residuals]
+                coded = self._code_own(fragment, handles.get(copy), codec, held)
+                handles.put(number, {span: each.residual.data for span, each in coded.items()})
+                sums = ((each.squares.tobytes(), tuple(each.growth)) for each in coded.values())
+                wire.send(Channel.DELTAS, [0], *sums)
+                for each in coded.values():
+                    wire.send_array(Channel.DELTAS, 0, each.payload)
+            case requests.SendDifference(copy, name, start, stop):
+                values, growth = self._own_difference(handles.get(copy), (name, range(start, stop)))
+                wire.send(Channel.DELTAS, [0], *growth)
+                wire.send_array(Channel.DELTAS, 0, values)
+            case requests.TakeResidual(number, fragment, codec):
+                codecs, residual = self._codecs(fragment, codec), dict[Span, Any]()
+                for name, positions in self._spans(self._sharding.rank, fragment):
+                    size = encoded_bytes(len(positions), residual_codec(codecs[name]))
+                    residual[name, positions] = wire.receive_array(Channel.DELTAS, 0, size).data
+                handles.put(number, residual)
+            case requests.SendResidual(number, name):
+                payload = handles.get(number)[name, self._sharding.own[name].coded]
+                wire.send_array(Channel.DELTAS, 0, np.frombuffer(payload, np.uint8))
+            case _:
+                assert_never(request)
+
+
+def _at(residuals: Sequence[Residual] | None, span: Span) -> list[Part] | None:
+    return None if residuals is None else [residual[span] for residual in residuals]

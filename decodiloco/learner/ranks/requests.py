@@ -1,0 +1,252 @@
+"""What rank 0 asks of the other ranks, by the channel that it is sent on.
+
+A `number` names a value that the ranks keep until it is released; see `tensors.model.Handle`.
+"Then" says what follows a request on its channel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import cache
+from typing import Any, NamedTuple
+
+from pydantic import TypeAdapter
+
+from decodiloco.learner.ranks.failures import decode_error, encode_error
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors.version_part import Version
+from streams.errors import Failure
+from streams.manifest import Manifest
+
+
+class Resume(NamedTuple):
+    """Ends `PeerTensors.follow` with this result."""
+
+    released: list[int]
+    result: Any
+
+
+class Copy(NamedTuple):
+    released: list[int]
+    number: int
+    fragment: int
+    learner_step: int
+
+
+class RetainCopies(NamedTuple):
+    learner_steps: list[list[int]]
+
+
+class Adopt(NamedTuple):
+    number: int
+    fragment: int
+    merged_step: int | None
+    overwrite: bool
+
+
+class ShowMerged(NamedTuple):
+    numbers: list[tuple[int, int]]  # by fragment
+
+
+class ShowOwn(NamedTuple): ...
+
+
+class WriteStatistics(NamedTuple):
+    values: dict[str, list[float]]
+
+
+class ResetOptimizers(NamedTuple): ...
+
+
+class Capture(NamedTuple):
+    number: int
+    is_last: bool
+
+
+class Restore(NamedTuple):
+    number: int
+
+
+class Read(NamedTuple):
+    """Then the peer sends its share of this entry."""
+
+    name: str
+
+
+class Sample(NamedTuple):
+    name: str
+
+
+_FragmentRequest = Copy | RetainCopies | Adopt | ShowMerged | ShowOwn | Read | Sample
+StepRequest = Resume | _FragmentRequest | WriteStatistics | ResetOptimizers | Capture | Restore
+
+
+class CodeDelta(NamedTuple):
+    """Then the peer sends what it has coded of a copy, and keeps its new residual as `number`."""
+
+    number: int
+    copy: int
+    fragment: int
+    codec: str
+    residuals: list[int] | None
+
+
+class SendDifference(NamedTuple):
+    """Then the peer sends its elements at these positions of a delta, and their growth."""
+
+    copy: int
+    name: str
+    start: int
+    stop: int
+
+
+class TakeResidual(NamedTuple):
+    """Then rank 0 sends the peer's bytes of a residual from a checkpoint."""
+
+    number: int
+    fragment: int
+    codec: str
+
+
+class SendResidual(NamedTuple):
+    """Then the peer sends its bytes of one tensor, for a checkpoint."""
+
+    number: int
+    name: str
+
+
+DeltaRequest = CodeDelta | SendDifference | TakeResidual | SendResidual
+
+
+class Release(NamedTuple):
+    numbers: list[int]
+
+
+class FindAge(NamedTuple):
+    disk: str
+    fragment: int
+    by_age: list[Version]
+
+
+class ApplyPatches(NamedTuple):
+    """Then rank 0 sends the peer's bytes of each patch since `base`, oldest first."""
+
+    number: int
+    disk: str
+    fragment: int
+    base: Version
+    codecs: list[str]
+    version: Version
+
+
+class BeginVersion(NamedTuple):
+    number: int
+    disk: str | None
+    fragment: int
+    version: Version
+
+
+class TakeSlab(NamedTuple):
+    """Then rank 0 sends the peer's elements at these positions."""
+
+    number: int
+    name: str
+    start: int
+    stop: int
+
+
+class EndVersion(NamedTuple):
+    number: int
+    disk: str | None
+
+
+VersionRequest = Release | FindAge | ApplyPatches | BeginVersion | TakeSlab | EndVersion
+
+
+class SaveCheckpoint(NamedTuple):
+    """To the disk of this name, or else to the store."""
+
+    number: int
+    disk: str | None
+    learner: str
+    learner_step: int
+
+
+class LoadCheckpoint(NamedTuple):
+    """From the disks of this name, or else from the store."""
+
+    number: int
+    disk: str | None
+    blobs: list[tuple[str, Manifest]]
+    is_own: bool
+
+
+class ReadDisk(NamedTuple):
+    disk: str
+    key: str
+    start: int
+    stop: int
+
+
+class PruneDisk(NamedTuple):
+    disk: str
+    keys: list[str]
+
+
+CheckpointRequest = SaveCheckpoint | LoadCheckpoint | ReadDisk | PruneDisk
+Request = StepRequest | DeltaRequest | VersionRequest | CheckpointRequest
+
+
+def channel_of(request: Request) -> Channel:
+    if isinstance(request, StepRequest):
+        return Channel.STEP
+    if isinstance(request, DeltaRequest):
+        return Channel.DELTAS
+    return Channel.VERSIONS if isinstance(request, VersionRequest) else Channel.CHECKPOINTS
+
+
+def send_request(wire: Wire, ranks: Iterable[int], request: Request) -> None:
+    kind = type(request).__name__
+    wire.send(channel_of(request), ranks, kind, _adapter(kind).dump_python(request))
+
+
+def receive_request(wire: Wire, channel: Channel) -> Any:
+    """One of the channel's requests."""
+    [(kind, fields)] = wire.receive(channel, [0])
+    return _adapter(kind).validate_python(fields)
+
+
+def on_all_ranks(wire: Wire, request: Request) -> AbstractContextManager[list[Any]]:
+    """Sends a request to which the peers `reply`."""
+    send_request(wire, wire.peers, request)
+    return awaiting_replies(wire, channel_of(request))
+
+
+@contextmanager
+def awaiting_replies(wire: Wire, channel: Channel) -> Iterator[list[Any]]:
+    """The peers work during the block. After it, the list has their results, or one raises."""
+    results: list[Any] = []
+    try:
+        yield results
+    finally:
+        replies = wire.receive(channel, wire.peers)
+    for error, result in replies:
+        if error is not None:
+            raise decode_error(error)
+        results.append(result)
+
+
+def reply(wire: Wire, channel: Channel, work: Callable[[], Any]) -> None:
+    """Rank 0 raises a failure as its own, and so retries it or passes the checkpoint over."""
+    group, error, result = wire.group, None, None
+    try:
+        result = work()
+    except Failure as failure:
+        error = encode_error(failure, group.describe([group.rank]))
+    wire.send(channel, [0], error, result)
+
+
+@cache
+def _adapter(kind: str) -> TypeAdapter[Any]:
+    return TypeAdapter(globals()[kind])

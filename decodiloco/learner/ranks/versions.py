@@ -1,0 +1,191 @@
+"""A version for several ranks: rank 0 downloads, and each rank patches and keeps its own shares.
+
+Patches pass between ranks in their codec. Only a whole version, as on joining, passes as float32.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from threading import Lock
+from typing import assert_never
+
+import numpy as np
+
+from decodiloco.errors import BlobCorrupt
+from decodiloco.exact import Floats
+from decodiloco.learner.device_link import HostTensors
+from decodiloco.learner.disk import Disk
+from decodiloco.learner.ranks import requests
+from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
+from decodiloco.learner.ranks.requests import on_all_ranks, reply, send_request
+from decodiloco.learner.ranks.sharding import Sharding
+from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors import share
+from decodiloco.learner.tensors.model import Bases, Handle, LearnerTensors
+from decodiloco.learner.tensors.version_part import Version, read_slabs, whole_blocks
+from decodiloco.store.byte_buffer import Bytes
+from decodiloco.store.formats.codecs import byte_range, decode, encoded_bytes, tensor_codec
+from decodiloco.store.formats.tensors import RangeReader
+
+
+class RootVersions:
+    """Rank 0's side, for any thread; see the methods of these names in `LearnerTensors`.
+
+    A version counts as fetched when every rank has staged its shares.
+    """
+
+    def __init__(self, wire: Wire, sharding: Sharding, handles: RootHandles) -> None:
+        self._wire, self._sharding, self._handles = wire, sharding, handles
+        self._lock = Lock()
+
+    def ages_on_disks(
+        self, tensors: LearnerTensors, disk: Disk, fragment: int, by_age: Sequence[Version]
+    ) -> list[int] | None:
+        request = requests.FindAge(disk.name, fragment, list(by_age))
+        with self._lock, on_all_ranks(self._wire, request) as ages:
+            ages.append(tensors.parts[fragment].age_on(disk, by_age))
+        return None if None in ages else ages
+
+    def patch(
+        self, tensors: LearnerTensors, disk: Disk, fragment: int, bases: Bases, version: Version
+    ) -> Handle[HostTensors] | None:
+        wire, staged = self._wire, self._handles.new(HostTensors())
+        with self._lock:
+            self._release_copies()
+            for rank, (base, patches) in enumerate(bases[1:], 1):
+                codecs = [patch.codec for patch in patches]
+                request = requests.ApplyPatches(
+                    staged.number, disk.name, fragment, base, codecs, version
+                )
+                send_request(wire, [rank], request)
+                for patch in patches:
+                    for name, at in _places(self._sharding, rank, patch.names, patch.codec).items():
+                        coded = patch.read_bytes(name, at.start, at.stop)
+                        wire.send_array(Channel.VERSIONS, rank, coded)
+            base, patches = bases[0]
+            with requests.awaiting_replies(wire, Channel.VERSIONS) as are_sound:
+                steps = [patch.read_elements for patch in patches]
+                own = tensors.patch_own(disk, fragment, base, steps, version)
+        if own is None or not all(are_sound):
+            return None
+        staged.value = own
+        return staged
+
+    def download(
+        self,
+        tensors: LearnerTensors,
+        store: RangeReader,
+        fragment: int,
+        version: Version,
+        disk: Disk | None,
+    ) -> Handle[HostTensors]:
+        wire, staged = self._wire, self._handles.new(HostTensors())
+        disk_name = None if disk is None else disk.name
+        begin = requests.BeginVersion(staged.number, disk_name, fragment, version)
+        with self._lock:
+            self._release_copies()
+            with on_all_ranks(wire, begin):
+                part = tensors.begin_version(fragment, version, disk)
+        slabs = read_slabs(store, version, tensors.shapes[fragment], share.SLAB_ELEMENTS)
+        for name, slab, values in slabs:
+            if name in part.shares:
+                part.put(name, slab, part.shares[name].take(values, slab.start))
+            request = requests.TakeSlab(staged.number, name, slab.start, slab.stop)
+            for rank, theirs in self._sharding.peers_with(name).items():
+                if theirs.indices(slab):
+                    with self._lock:
+                        send_request(wire, [rank], request)
+                        wire.send_array(Channel.VERSIONS, rank, theirs.take(values, slab.start))
+        with self._lock, on_all_ranks(wire, requests.EndVersion(staged.number, disk_name)):
+            staged.value = part.finish(disk)
+        return staged
+
+    def _release_copies(self) -> None:
+        request = requests.Release(self._handles.take_released_copies())
+        send_request(self._wire, self._wire.peers, request)
+
+
+class PeerVersions:
+    """The side of another rank."""
+
+    def __init__(
+        self,
+        wire: Wire,
+        sharding: Sharding,
+        tensors: LearnerTensors,
+        handles: PeerHandles,
+        disk_named: Callable[[str], Disk],
+    ) -> None:
+        self._wire, self._sharding, self._tensors = wire, sharding, tensors
+        self._handles, self._disk_named = handles, disk_named
+
+    def serve(self, request: requests.VersionRequest) -> None:
+        handles, answer = self._handles, partial(reply, self._wire, Channel.VERSIONS)
+        match request:
+            case requests.Release(numbers):
+                handles.release(numbers)
+            case requests.FindAge(disk, fragment, by_age):
+                answer(lambda: self._tensors.parts[fragment].age_on(self._disk_named(disk), by_age))
+            case requests.ApplyPatches():
+                answer(lambda: self._patch(request))
+            case requests.BeginVersion(number, _, fragment, version):
+                begin, cleared = self._tensors.begin_version, self._disk(request.disk)
+                answer(lambda: handles.put(number, begin(fragment, version, cleared)))
+            case requests.TakeSlab(number, name, start, stop):
+                part, slab = handles.get(number), range(start, stop)
+                size = len(part.shares[name].indices(slab))
+                part.put(
+                    name, slab, self._wire.receive_array(Channel.VERSIONS, 0, size, np.float32)
+                )
+            case requests.EndVersion(number):
+                part, kept = handles.pop(number), self._disk(request.disk)
+                answer(lambda: handles.put(number, part.finish(kept)))
+            case _:
+                assert_never(request)
+
+    def _patch(self, request: requests.ApplyPatches) -> bool:
+        shapes, patches = self._tensors.shapes[request.fragment], []
+        for codec in request.codecs:
+            places = _places(self._sharding, self._sharding.rank, sorted(shapes), codec)
+            coded = {
+                name: (at.start, self._wire.receive_array(Channel.VERSIONS, 0, at.stop - at.start))
+                for name, at in places.items()
+            }
+            patches.append(partial(_decode, shapes, codec, coded))
+        disk = self._disk_named(request.disk)
+        own = self._tensors.patch_own(
+            disk, request.fragment, request.base, patches, request.version
+        )
+        self._handles.put(request.number, own)
+        return own is not None
+
+    def _disk(self, name: str | None) -> Disk | None:
+        return None if name is None else self._disk_named(name)
+
+
+def _places(sharding: Sharding, rank: int, names: Sequence[str], codec: str) -> dict[str, slice]:
+    """The bytes that a rank needs of each tensor of a patch."""
+    places = {}
+    for name in sorted(names):
+        if (each := sharding.of_rank[rank].get(name)) is not None:
+            blocks = whole_blocks(each, range(each.part.elements))
+            places[name] = byte_range(blocks, tensor_codec(codec, each.shape))
+    return places
+
+
+def _decode(
+    shapes: Mapping[str, tuple[int, ...]],
+    codec: str,
+    coded: Mapping[str, tuple[int, Bytes]],
+    name: str,
+    first: int,
+    stop: int,
+) -> Floats:
+    """A `Patch`, from each tensor's bytes and their offset."""
+    codec, (offset, payload) = tensor_codec(codec, shapes[name]), coded[name]
+    start, end = (encoded_bytes(at, codec) - offset for at in (first, stop))
+    try:
+        return decode(payload[start:end].data, codec, stop - first)
+    except ValueError as error:
+        raise BlobCorrupt(f"a patch of {name}: {error}") from None

@@ -1,0 +1,242 @@
+"""One rank's part of a merged version: staged for adoption, and kept on the learner's disk.
+
+On the disk it is a float32 blob of the rank's shares. If these are the whole fragment, it is the
+version's own blob under its own key. Patches are added as the merge has done, in one pass:
+
+    ((base + patch 1) + patch 2) ...     in float32
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from blake3 import blake3
+
+from decodiloco.errors import BlobCorrupt
+from decodiloco.exact import TILE_ELEMENTS, Floats
+from decodiloco.learner.device_link import HostTensors
+from decodiloco.learner.disk import Disk
+from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, Share, split_range
+from decodiloco.process.shared_work import SharedWork
+from decodiloco.store.blobs import LazyParts, Part
+from decodiloco.store.byte_buffer import allocate_floats
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.header import CHUNK_BYTES
+from decodiloco.store.formats.rotated import BLOCK
+from decodiloco.store.formats.tensors import RangeReader, TensorBlob, build_header, open_tensors
+from streams.errors import Corrupt
+from streams.manifest import DIGEST_BYTES, Manifest
+
+CHUNK_ELEMENTS = CHUNK_BYTES // 4
+
+Patch = Callable[[str, int, int], Floats]
+"""Decodes a tensor from one position to another; see `TensorBlob.read_elements`."""
+Tile = tuple[str, range]
+
+
+class Version(NamedTuple):
+    key: str
+    manifest: Manifest
+
+
+class PartLayout:
+    """How a rank's shares of one fragment lie in a blob."""
+
+    def __init__(self, shares: Mapping[str, Share], shapes: Mapping[str, tuple[int, ...]]) -> None:
+        self.shares = dict(sorted(shares.items()))
+        self.is_whole = self.shares == {name: Share.whole(each) for name, each in shapes.items()}
+        self.chunks: list[list[Tile]] = []
+        done = 0
+        for name, share in self.shares.items():
+            rest = range(share.part.elements)
+            while rest:
+                if not done % CHUNK_ELEMENTS:
+                    self.chunks.append([])
+                size = min(len(rest), TILE_ELEMENTS, CHUNK_ELEMENTS - done % CHUNK_ELEMENTS)
+                self.chunks[-1].append((name, rest[:size]))
+                rest, done = rest[size:], done + size
+        self.elements = done
+        self.header_bytes = len(self.header([bytes(DIGEST_BYTES)] * len(self.chunks))[0])
+        places = [(name, each.part.start, each.part.shape) for name, each in self.shares.items()]
+        self._folder = (
+            "" if self.is_whole else f"part-{blake3(repr(places).encode()).hexdigest(8)}/"
+        )
+
+    def key_of(self, version: Version) -> str:
+        return folder_of(version.key) + self._folder + version.key.rpartition("/")[2]
+
+    def header(self, digests: Sequence[bytes]) -> tuple[bytes, Manifest]:
+        specs = [(name, "F32", share.part.shape) for name, share in self.shares.items()]
+        return build_header(specs, tuple(digests), LOSSLESS)
+
+    def age_on(self, disk: Disk, versions: Sequence[Version]) -> int | None:
+        """The index of the first of these versions that the disk has."""
+        found = (not self.shares or disk.has(self.key_of(each)) for each in versions)
+        return next((age for age, is_there in enumerate(found) if is_there), None)
+
+    def open(self, disk: Disk, version: Version) -> TensorBlob:
+        """No event names a part. But any damage to its header makes a digest or a shape differ."""
+        key, manifest = self.key_of(version), version.manifest
+        if not self.is_whole:
+            digest = blake3(disk.read(key, 0, self.header_bytes)).digest()
+            size_bytes = self.header_bytes + 4 * self.elements
+            manifest = Manifest(bytes=size_bytes, digest=digest, codec=LOSSLESS)
+        blob = open_tensors(disk, key, manifest)
+        check_shapes(blob, {name: share.part.shape for name, share in self.shares.items()})
+        return blob
+
+
+class VersionPart:
+    """Fills `staged` with a version, by `patch`, or by `put` and then `finish`."""
+
+    def __init__(
+        self, layout: PartLayout, version: Version, staged: HostTensors, threads: int
+    ) -> None:
+        self.shares = layout.shares
+        self._layout, self._version, self._staged = layout, version, staged
+        self._threads = min(threads, layout.elements // THREAD_ELEMENTS_MIN)
+        self._arrays = {
+            name: each.view(-1).numpy()
+            if each.dtype == torch.float32
+            else allocate_floats((each.numel(),))
+            for name, each in staged.items()
+        }
+
+    def put(self, name: str, positions: range, values: Floats) -> None:
+        """`values` are the elements of this rank among these."""
+        indices = self.shares[name].indices(positions)
+        self._arrays[name][indices.start : indices.stop] = values
+
+    def patch(self, disk: Disk, base: Version, patches: Sequence[Patch]) -> HostTensors | None:
+        """Starts from the disk's `base`. Returns None, with a warning, if it or a patch is bad."""
+        layout = self._layout
+        try:
+            # A result with the digest on the tape proves its base, which saves hashing that.
+            is_proved = layout.is_whole and bool(patches)
+            read = partial(self._read_unchecked, disk, base.key)
+            read_chunk = read if is_proved else layout.open(disk, base).read_chunk
+            if patches:
+                self._write(disk, partial(self._add, read_chunk, patches))
+            else:
+                tasks = [partial(self._copy, read_chunk, at) for at in range(len(layout.chunks))]
+                SharedWork(tasks, self._threads).results()
+            return self.finish()
+        except Corrupt as error:
+            try:
+                blob = layout.open(disk, base)
+                for index in range(blob.chunk_count):
+                    blob.read_chunk(index)
+            except Corrupt as loss:
+                disk.report_loss(loss)
+            else:
+                disk.report_bad_patch(error)
+            return None
+
+    def finish(self, disk: Disk | None = None) -> HostTensors:
+        """Keeps the part on this disk, and rounds it to the staged dtypes."""
+        if disk is not None and self.shares:
+            self._write(disk, self._hash)
+        tasks = [
+            partial(tensor.view(-1).copy_, torch.from_numpy(self._arrays.pop(name)))
+            for name, tensor in self._staged.items()
+            if tensor.dtype != torch.float32
+        ]
+        SharedWork(tasks, self._threads).results()
+        self._staged.version_key = self._version.key
+        return self._staged
+
+    def _write(self, disk: Disk, make_chunk: Callable[[int], bytes]) -> None:
+        """The disk takes each chunk as soon as it is made, and the header last."""
+        layout, key = self._layout, self._layout.key_of(self._version)
+        tasks = [partial(make_chunk, index) for index in range(len(layout.chunks))]
+        work = SharedWork(tasks, self._threads)
+
+        def header() -> bytes:
+            start, manifest = layout.header(work.results())
+            if layout.is_whole and manifest != self._version.manifest:
+                raise BlobCorrupt(f"the patches to {key} give another digest")
+            return start
+
+        def load(index: int, name: str, tile: range) -> Part:
+            work.result(index)
+            return self._arrays[name][tile.start : tile.stop].data.cast("B")
+
+        tiles = [
+            (4 * len(tile), partial(load, index, name, tile))
+            for index, chunk in enumerate(layout.chunks)
+            for name, tile in chunk
+        ]
+        if disk.put_or_copy(key, LazyParts([(layout.header_bytes, header), *tiles])):
+            disk.keep_only(folder_of(key), [key])
+        else:
+            header()
+
+    def _read_unchecked(self, disk: Disk, key: str, index: int) -> Part:
+        first, stop = index * CHUNK_BYTES, min((index + 1) * CHUNK_BYTES, 4 * self._layout.elements)
+        return disk.read(key, self._layout.header_bytes + first, self._layout.header_bytes + stop)
+
+    def _tiles(self, index: int, chunk: Part) -> Iterator[tuple[str, range, Floats, Floats]]:
+        """With their elements in `chunk`, and the place of the result."""
+        rest = np.frombuffer(chunk, np.float32)
+        for name, tile in self._layout.chunks[index]:
+            yield name, tile, rest[: len(tile)], self._arrays[name][tile.start : tile.stop]
+            rest = rest[len(tile) :]
+
+    def _copy(self, read_chunk: Callable[[int], Part], index: int) -> None:
+        for _, _, stored, out in self._tiles(index, read_chunk(index)):
+            out[:] = stored
+
+    def _add(
+        self, read_chunk: Callable[[int], Part], patches: Sequence[Patch], index: int
+    ) -> bytes:
+        hasher = blake3()
+        for name, tile, total, out in self._tiles(index, read_chunk(index)):
+            share = self.shares[name]
+            blocks = whole_blocks(share, tile)
+            for patch in patches:
+                step = share.take(patch(name, blocks.start, blocks.stop), blocks.start)
+                with np.errstate(all="ignore"):  # a wrong patch shows in the digest
+                    first = tile.start - share.indices(blocks).start
+                    total = np.add(total, step[first : first + len(tile)], out=out)
+            hasher.update(out.data.cast("B"))
+        return hasher.digest()
+
+    def _hash(self, index: int) -> bytes:
+        hasher = blake3()
+        for name, tile in self._layout.chunks[index]:
+            hasher.update(self._arrays[name][tile.start : tile.stop].data.cast("B"))
+        return hasher.digest()
+
+
+def folder_of(key: str) -> str:
+    return key.rpartition("/")[0] + "/"
+
+
+def whole_blocks(share: Share, indices: range) -> range:
+    """The positions that a patch must be decoded at, for these elements of a share."""
+    first, stop = (positions := share.positions(indices)).start, positions.stop
+    return range(first - first % BLOCK, min(stop + -stop % BLOCK, math.prod(share.shape)))
+
+
+def read_slabs(
+    store: RangeReader, version: Version, shapes: Mapping[str, tuple[int, ...]], elements: int
+) -> Iterator[tuple[str, range, Floats]]:
+    """Downloads a whole version, so many elements at a time."""
+    blob = open_tensors(store, *version, will_read_all=True)
+    if blob.codec != LOSSLESS:
+        raise BlobCorrupt(f"blob {blob.key}: a merged version in {blob.codec}")
+    check_shapes(blob, shapes)
+    for name in blob.names:
+        for slab in split_range(range(math.prod(shapes[name])), elements):
+            yield name, slab, blob.read_elements(name, slab.start, slab.stop)
+
+
+def check_shapes(blob: TensorBlob, shapes: Mapping[str, tuple[int, ...]]) -> None:
+    if different := {(name, blob.shape(name)) for name in blob.names} ^ set(shapes.items()):
+        name, shape = min(different)
+        raise BlobCorrupt(f"only one of blob {blob.key} and the model has {name} of {shape}")
