@@ -135,6 +135,10 @@ class Layout(EventPart):
         """How many entries have each shape; even a large model has few shapes."""
         return Counter(tensor.shape for tensor in self.tensors)
 
+    @cached_property
+    def total_elements(self) -> int:
+        return sum(tensor.elements for tensor in self.tensors)
+
     def elements(self, fragment: int) -> int:
         """How many numbers one fragment holds."""
         return sum(tensor.elements for tensor in self.tensors_of(fragment))

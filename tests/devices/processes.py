@@ -15,7 +15,7 @@ def run_on_devices(kind, function, *arguments, ranks=1):
 
     One process gets the last device and does not select it, as with `here.device = "cuda:1"`.
     """
-    results = run_ranks(ranks, _enter, kind, function, arguments)
+    results = run_ranks(ranks, enter_device, kind, function, arguments)
     return results if ranks > 1 else results[0]
 
 
@@ -30,14 +30,14 @@ def await_pinning():
             thread.join()
 
 
-def _enter(kind, function, arguments):
+def enter_device(kind, function, arguments):
     if kind == "sim":
         import_module("tests.devices.sim")
     backend, rank, ranks = torch.get_device_module(kind), dist.get_rank(), dist.get_world_size()
     store = dist.PrefixStore("devices", dist.distributed_c10d._get_default_store())
     dist.barrier()
     dist.destroy_process_group()
-    device = torch.device(kind, rank if ranks > 1 else backend.device_count() - 1)
+    device = torch.device(kind, (rank if ranks > 1 else -1) % backend.device_count())
     if ranks > 1:
         backend.set_device(device)
         name = "cpu:gloo,sim:gloo" if kind == "sim" else dist.get_default_backend_for_device(device)

@@ -88,7 +88,9 @@ def play_on_rank(kind, codec):
             peer = PeerTensors(user, wire, run.store, memory_disk)
             while (step := peer.follow()) is not None:
                 add_noise(model, step)
-            assert not peer._handles, "copies and versions are freed"
+            kept = [type(each.result()) for each in peer._handles._values.values()]
+            assert set(kept) <= {dict}, "copies and versions are freed"
+            assert len(kept) <= 2 * 3 * run.opening.run.codecs.feeds_back, "and old residuals"
     wire.finish()
     return events, digest_of(model, run.opening.run)
 

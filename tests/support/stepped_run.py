@@ -84,7 +84,7 @@ def plain_run(**settings: object) -> RunConfig:
     )
 
 
-def memory_disk(name: str = "") -> Disk:
+def memory_disk(name: str = "", opening: Opening | None = None) -> Disk:
     return Disk(MemoryStore("disk"), get_logger("learner"), name)
 
 

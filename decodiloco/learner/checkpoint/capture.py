@@ -56,12 +56,19 @@ class CapturedState:
         self._link.follow(self._copies)
         self._spool_live()
 
-    def encode(self, extra: RawArrays) -> PreparedBlob:
-        """The blob, with the `extra` arrays. Any one thread may call this, repeatedly."""
+    def encode(self, extra: RawArrays, is_brief: bool = False) -> PreparedBlob:
+        """The blob, with the `extra` arrays. Any one thread may call this, repeatedly.
+
+        A blob that is needed briefly is read straight from the pinned memory. Any other is spooled,
+        which frees that memory for the next checkpoint.
+        """
         self._spool_live()
         self._copies.wait()
-        for name, tensor in self._copies.items():
-            self._spool.add(name, to_array(tensor))
+        copies = {name: to_array(tensor) for name, tensor in self._copies.items()}
+        if is_brief:
+            return self._spool.encode(copies | self._arrays | extra)
+        for name, array in copies.items():
+            self._spool.add(name, array)
         self._copies.clear()
         return self._spool.encode(self._arrays | extra)
 

@@ -212,7 +212,8 @@ class Spool:
 
 
 def _in_memory(name: str, array: npt.NDArray[Any]) -> _Spooled:
-    parts = [_held(_bytes_of(array).data)] if array.size else []
+    payload = _bytes_of(array).data
+    parts = [_held(payload[at : at + CHUNK_BYTES]) for at in range(0, len(payload), CHUNK_BYTES)]
     return _Spooled(raw_dtype(name, array), array.shape, parts)
 
 

@@ -29,7 +29,12 @@ from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
 
-SPARE_FRAGMENTS_SHARE = 1 / 8  # with anchors and residuals, at most 2.5 times the model
+# Copies and waiting versions, beside the anchors.
+HELD_SHARE = 1 / 2  # of a large model: with anchors and residuals, under 2.2 times its size
+HELD_SHARE_MAX = 9 / 8
+HELD_ELEMENTS_MIN = 2**26  # less memory is not worth a later offer
+HELD_FRAGMENTS_MIN = 12  # about so many are under way on a line that just keeps up
+HELD_STEPS_MIN = 4  # from a copy to the adoption of its merge
 
 
 def boundary_commands(
@@ -191,7 +196,14 @@ def _is_memory_limited(state: LearnerState) -> bool:
 
 def _fragments_held_max(state: LearnerState) -> int:
     """Of copies and waiting versions together, beside the anchors."""
-    return len(state.fragments) + math.ceil(len(state.fragments) * SPARE_FRAGMENTS_SHARE)
+    count = len(state.fragments)
+    shares = (
+        HELD_SHARE,
+        HELD_ELEMENTS_MIN / max(1, state.opening.layout.total_elements),
+        HELD_FRAGMENTS_MIN / count,
+        HELD_STEPS_MIN / state.settings.inner_steps,
+    )
+    return math.ceil(count * min(HELD_SHARE_MAX, max(shares)))
 
 
 def _versions_held(state: LearnerState) -> int:

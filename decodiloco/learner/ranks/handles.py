@@ -43,9 +43,6 @@ class PeerHandles:
         self._seconds_max = seconds_max
         self._values: dict[int, Future[Any]] = {}
 
-    def __len__(self) -> int:
-        return len(self._values)
-
     def put(self, number: int, value: object) -> None:
         self._values.setdefault(number, Future()).set_result(value)
 

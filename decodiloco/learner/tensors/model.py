@@ -97,7 +97,7 @@ class LearnerTensors:
         self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
         if self._link.is_async:
             # Fills torch's cache for anchors and copies, so that steps find pinned memory there.
-            _ = [self._link.allocate(formats) for formats in 2 * self._formats]
+            _ = [self._link.allocate(formats) for formats in self._formats + self._formats[::2]]
         self._guard = ParameterGuard(
             model.module, self.parameters, model.optimizers, opening.run.unchecked_tensors
         )
@@ -226,10 +226,10 @@ class LearnerTensors:
         """See `VersionPart.patch`."""
         if not self.parts[fragment].shares:
             return HostTensors()
-        # A healing and the end of the run ask for every version again.
-        if not patches and (anchor := self._anchors.holding(fragment, version.key)) is not None:
+        anchor = self._anchors.holding(fragment, base.key)
+        if anchor is not None and not patches:  # a healing and the run's end ask for all again
             return anchor
-        return self.begin_version(fragment, version).patch(disk, base, patches)
+        return self.begin_version(fragment, version).patch(disk, base, anchor, patches)
 
     def download(
         self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
@@ -275,11 +275,11 @@ class LearnerTensors:
         extra: RawArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
         """Like `store_checkpoint`, to each rank's disk; also whether all disks took their blobs."""
-        encoded = captured.value.encode(extra)
+        encoded = captured.value.encode(extra, is_brief=True)
         key = checkpoint_key(self.opening.run.name, learner, learner_step, encoded.manifest)
         is_durable = disk.put(key, encoded.parts)
         if not is_durable:
-            disk.hold(key, encoded.parts)
+            disk.hold(key, captured.value.encode(extra).parts)
         return (encoded.manifest,), is_durable
 
     def read_written(

@@ -36,7 +36,8 @@ CHUNK_ELEMENTS = CHUNK_BYTES // 4
 
 Patch = Callable[[str, int, int], Floats]
 """Decodes a tensor from one position to another; see `TensorBlob.read_elements`."""
-Tile = tuple[str, range]
+Source = Callable[[int], list[Floats]]
+"""Gives the tiles of the chunk with this index."""
 
 
 class Version(NamedTuple):
@@ -50,7 +51,7 @@ class PartLayout:
     def __init__(self, shares: Mapping[str, Share], shapes: Mapping[str, tuple[int, ...]]) -> None:
         self.shares = dict(sorted(shares.items()))
         self.is_whole = self.shares == {name: Share.whole(each) for name, each in shapes.items()}
-        self.chunks: list[list[Tile]] = []
+        self.chunks: list[list[tuple[str, range]]] = []
         done = 0
         for name, share in self.shares.items():
             rest = range(share.part.elements)
@@ -90,6 +91,17 @@ class PartLayout:
         check_shapes(blob, {name: share.part.shape for name, share in self.shares.items()})
         return blob
 
+    def read_unchecked(self, disk: Disk, version: Version, index: int) -> Part:
+        first, stop = index * CHUNK_BYTES, min((index + 1) * CHUNK_BYTES, 4 * self.elements)
+        return disk.read(self.key_of(version), self.header_bytes + first, self.header_bytes + stop)
+
+    def split(self, read_chunk: Callable[[int], Part], index: int) -> list[Floats]:
+        borders = np.cumsum([len(tile) for _, tile in self.chunks[index][:-1]], dtype=int)
+        return np.split(np.frombuffer(read_chunk(index), np.float32), borders)
+
+    def tiles_in(self, flat: Mapping[str, Floats], index: int) -> list[Floats]:
+        return [flat[name][tile.start : tile.stop] for name, tile in self.chunks[index]]
+
 
 class VersionPart:
     """Fills `staged` with a version, by `patch`, or by `put` and then `finish`."""
@@ -112,18 +124,26 @@ class VersionPart:
         indices = self.shares[name].indices(positions)
         self._arrays[name][indices.start : indices.stop] = values
 
-    def patch(self, disk: Disk, base: Version, patches: Sequence[Patch]) -> HostTensors | None:
-        """Starts from the disk's `base`. Returns None, with a warning, if it or a patch is bad."""
+    def patch(
+        self, disk: Disk, base: Version, anchor: HostTensors | None, patches: Sequence[Patch]
+    ) -> HostTensors | None:
+        """Returns None, with a warning, if the disk's `base` or a patch is bad.
+
+        An `anchor` that holds `base` is used instead of the disk, unless it is rounded.
+        """
         layout = self._layout
         try:
-            # A result with the digest on the tape proves its base, which saves hashing that.
-            is_proved = layout.is_whole and bool(patches)
-            read = partial(self._read_unchecked, disk, base.key)
-            read_chunk = read if is_proved else layout.open(disk, base).read_chunk
-            if patches:
-                self._write(disk, partial(self._add, read_chunk, patches))
+            if anchor is not None and all(x.dtype == torch.float32 for x in anchor.values()):
+                flat = {name: tensor.view(-1).numpy() for name, tensor in anchor.items()}
+                source: Source = partial(layout.tiles_in, flat)
+            elif layout.is_whole and patches:  # the digest of the result also proves its base
+                source = partial(layout.split, partial(layout.read_unchecked, disk, base))
             else:
-                tasks = [partial(self._copy, read_chunk, at) for at in range(len(layout.chunks))]
+                source = partial(layout.split, layout.open(disk, base).read_chunk)
+            if patches:
+                self._write(disk, partial(self._add, source, patches))
+            else:
+                tasks = [partial(self._copy, source, at) for at in range(len(layout.chunks))]
                 SharedWork(tasks, self._threads).results()
             return self.finish()
         except Corrupt as error:
@@ -176,41 +196,33 @@ class VersionPart:
         else:
             header()
 
-    def _read_unchecked(self, disk: Disk, key: str, index: int) -> Part:
-        first, stop = index * CHUNK_BYTES, min((index + 1) * CHUNK_BYTES, 4 * self._layout.elements)
-        return disk.read(key, self._layout.header_bytes + first, self._layout.header_bytes + stop)
-
-    def _tiles(self, index: int, chunk: Part) -> Iterator[tuple[str, range, Floats, Floats]]:
-        """With their elements in `chunk`, and the place of the result."""
-        rest = np.frombuffer(chunk, np.float32)
-        for name, tile in self._layout.chunks[index]:
-            yield name, tile, rest[: len(tile)], self._arrays[name][tile.start : tile.stop]
-            rest = rest[len(tile) :]
-
-    def _copy(self, read_chunk: Callable[[int], Part], index: int) -> None:
-        for _, _, stored, out in self._tiles(index, read_chunk(index)):
+    def _copy(self, source: Source, index: int) -> None:
+        for stored, out in zip(source(index), self._results(index), strict=True):
             out[:] = stored
 
-    def _add(
-        self, read_chunk: Callable[[int], Part], patches: Sequence[Patch], index: int
-    ) -> bytes:
-        hasher = blake3()
-        for name, tile, total, out in self._tiles(index, read_chunk(index)):
+    def _add(self, source: Source, patches: Sequence[Patch], index: int) -> bytes:
+        tiles, hasher = self._layout.chunks[index], blake3()
+        for (name, tile), total, out in zip(
+            tiles, source(index), self._results(index), strict=True
+        ):
             share = self.shares[name]
             blocks = whole_blocks(share, tile)
+            first = tile.start - share.indices(blocks).start
             for patch in patches:
                 step = share.take(patch(name, blocks.start, blocks.stop), blocks.start)
                 with np.errstate(all="ignore"):  # a wrong patch shows in the digest
-                    first = tile.start - share.indices(blocks).start
                     total = np.add(total, step[first : first + len(tile)], out=out)
             hasher.update(out.data.cast("B"))
         return hasher.digest()
 
     def _hash(self, index: int) -> bytes:
         hasher = blake3()
-        for name, tile in self._layout.chunks[index]:
-            hasher.update(self._arrays[name][tile.start : tile.stop].data.cast("B"))
+        for tile in self._results(index):
+            hasher.update(tile.data.cast("B"))
         return hasher.digest()
+
+    def _results(self, index: int) -> list[Floats]:
+        return self._layout.tiles_in(self._arrays, index)
 
 
 def folder_of(key: str) -> str:

@@ -135,7 +135,7 @@ def test_an_unusable_patch_is_replaced_by_the_whole_version(tmp_path, fault):
 @pytest.mark.parametrize("fault", ["wiped", "flipped", "cut", "emptied"])
 def test_a_fault_of_the_disk_costs_one_whole_version_and_one_warning(tmp_path, fault):
     with capture_logs() as lines:
-        run = PatchedRun(tmp_path / "disk")
+        run = PatchedRun(tmp_path / "disk", torch.bfloat16)  # whose anchors are no base
         for _ in range(2):
             run.advance()
             (path,) = tmp_path.glob("disk/trial/global/f0/*")
@@ -149,6 +149,14 @@ def test_a_fault_of_the_disk_costs_one_whole_version_and_one_warning(tmp_path, f
             assert (requests.count("whole"), requests[-1]) == (1, "patch")
     assert warnings_in(lines) == [LOST]
     assert run.core.digest() == run.digest()
+
+
+def test_a_float32_anchor_is_patched_in_place_of_a_damaged_file(tmp_path):
+    run = PatchedRun(tmp_path)
+    run.advance()
+    next(tmp_path.glob("trial/global/f0/*")).write_bytes(b"")
+
+    assert (run.advance(), run.restart("a")) == (["patch"], [])
 
 
 @pytest.mark.parametrize(("memory_bytes", "kind"), [(2**20, "patch"), (0, "whole")])
