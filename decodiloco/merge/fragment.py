@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 
 from decodiloco.config.times import MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
@@ -26,10 +27,12 @@ from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
 from decodiloco.merge.written_versions import WrittenVersions
+from decodiloco.store.backends.local import LocalStore, StagedFile
 from decodiloco.store.blobs import BlobReader, BlobStore, put_all, read_small
+from decodiloco.store.byte_buffer import ByteBuffer, allocate_buffer
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
-from decodiloco.store.keys import global_key, outer_key, report_key, residual_key
+from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key, residual_key
 from streams.event_parts import LeftOut
 
 __all__ = [
@@ -41,12 +44,16 @@ __all__ = [
     "merge_fragment",
 ]
 
+THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
+STAGED_BYTES_MIN = 8 * 1024 * 1024
+
 
 def merge_fragment(
     order: MergeOrder,
     store: BlobReader,
     threads: int = 1,
     sleep: Callable[[float], None] = time.sleep,
+    allocate: Callable[[str, int], ByteBuffer] = lambda _, nbytes: allocate_buffer(nbytes),
 ) -> MergedFragment | AbandonedMerge:
     """Merge the deltas that pass the checks, if they are a quorum, and take the outer step.
 
@@ -57,10 +64,10 @@ def merge_fragment(
     the others, as long as these are more than half.
 
     Memory holds a few chunks of each delta (`decodiloco.merge.read_ahead`) and the new version,
-    unless it is so long that it goes to a file (`decodiloco.store.byte_buffer`).
+    unless `allocate` (see MergePass) puts that into files.
 
     Raises BlobMissing, BlobCorrupt or StoreUnreachable if the previous version cannot be read,
-    StoreUnreachable if there is no space for the file, and Disagreement if this thread's arithmetic
+    StoreUnreachable if there is no space for a file, and Disagreement if this thread's arithmetic
     fails the self-test.
     """
     _check_order(order)
@@ -71,7 +78,7 @@ def merge_fragment(
     outliers: dict[int, str] = {}  # left out by comparison with the others
     with ReadAheadPool(store) as read_pool:
         while len(deltas) - len(outliers) >= order.quorum:
-            attempt = MergePass(order, previous, _without(deltas, outliers), read_pool)
+            attempt = MergePass(order, previous, _without(deltas, outliers), read_pool, allocate)
             outliers |= (found := attempt.find_extreme_norms())
             if found:
                 continue
@@ -207,12 +214,23 @@ def merge_and_store(
 ) -> StoredMerge | AbandonedMerge:
     """Merge a fragment and store its new version. Raises what `merge_fragment` raises.
 
+    Where the store is a folder, large blobs are built in it.
     This is idempotent: every call, on any machine, stores the same bytes under the same keys.
     """
-    result = merge_fragment(order, written or store, threads, sleep)
-    if not isinstance(result, MergedFragment):
-        return result
-    put_all(store, blobs := result.blobs(order))
+    threads = min(threads, 1 + order.elements // THREAD_ELEMENTS_MIN)
+    with ExitStack() as staged:
+
+        def allocate(kind: str, nbytes: int) -> ByteBuffer:
+            if not isinstance(store, LocalStore) or nbytes <= STAGED_BYTES_MIN:
+                return allocate_buffer(nbytes)
+            key = f"{prefixes_of(order.run)[kind]}f{order.fragment}/{order.version}"
+            staged.callback((file := StagedFile(store, key, nbytes)).release)
+            return file
+
+        result = merge_fragment(order, written or store, threads, sleep, allocate)
+        if not isinstance(result, MergedFragment):
+            return result
+        put_all(store, blobs := result.blobs(order))
     if written is not None:
         written.keep(order.fragment, blobs)
     return result.to_stored()

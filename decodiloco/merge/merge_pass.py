@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -28,13 +28,14 @@ from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.outer_steps.interface import (
+    MOMENTUM,
     OuterStep,
     TensorUpdate,
     stored_name,
 )
 from decodiloco.merge.outer_steps.nesterov import NESTEROV
 from decodiloco.merge.outer_steps.registry import outer_step_named
-from decodiloco.merge.patch import PatchBlobs, PatchedTensor
+from decodiloco.merge.patch import RESIDUAL_CODEC, PatchBlobs, PatchedTensor
 from decodiloco.merge.plan import (
     COHORT_SIZE_MIN,
     MergePlan,
@@ -55,9 +56,10 @@ from decodiloco.merge.sign_pattern import looks_trained, sampled_matrix
 from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.rules_versions import rules_of
+from decodiloco.store.byte_buffer import ByteBuffer
 from decodiloco.store.formats.blob_builder import BlobBuilder
-from decodiloco.store.formats.codecs import LOSSLESS
-from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob
+from decodiloco.store.formats.codecs import LOSSLESS, decode, encoded_bytes, tensor_codec
+from decodiloco.store.formats.tensors import Part, PreparedBlob, TensorBlob
 from streams.event_parts import LeftOut
 
 if TYPE_CHECKING:
@@ -108,7 +110,10 @@ class PassInputs:
 
 
 class MergePass:
-    """One attempt to merge a fragment from `deltas`, which are keyed by position."""
+    """One attempt to merge a fragment from `deltas`, which are keyed by position.
+
+    `allocate(kind, size)` gives the buffer of a new blob; the kinds are those of `prefixes_of`.
+    """
 
     def __init__(
         self,
@@ -116,6 +121,7 @@ class MergePass:
         previous: PreviousVersion,
         deltas: Mapping[int, TensorBlob],
         read_pool: ReadAheadPool,
+        allocate: Callable[[str, int], ByteBuffer],
     ) -> None:
         self._order = order
         self._previous = previous
@@ -146,11 +152,14 @@ class MergePass:
         )
         self._verdict = DirectionVerdict()
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
-        self._parameters = BlobBuilder(shapes, read_pool.submit)
+        in_global, in_outer = partial(allocate, "global"), partial(allocate, "outer")
+        self._parameters = BlobBuilder(shapes, LOSSLESS, in_global)
         self._step = outer_step_named(order.settings.step)
-        self._state = BlobBuilder(self._step.state_shapes(order.tensors), read_pool.submit)
-        codec = order.settings.fragment_codec
-        self._coded = None if codec == LOSSLESS else PatchBlobs(shapes, read_pool.submit, codec)
+        self._state = BlobBuilder(self._step.state_shapes(order.tensors), LOSSLESS, in_outer)
+        self._coded = None
+        if (codec := order.settings.fragment_codec) != LOSSLESS:
+            patch = BlobBuilder(shapes, codec, in_global)
+            self._coded = PatchBlobs(patch, BlobBuilder(shapes, RESIDUAL_CODEC, in_outer))
 
     def find_extreme_norms(self) -> dict[int, str]:
         """Deltas whose norm per inner step is extreme, by position, as their headers have it."""
@@ -276,7 +285,7 @@ class MergePass:
         plan = plan_merge(
             tensor.rule, self._weights, squares, self._limits.clipping(tensor, squares), gram
         )
-        momentum = self._state.tensor(name)
+        momentum = self._state.tensor(name, is_rewritten=True)
         # The buffer of the new momentum holds the sum until the outer step overwrites it, which
         # saves a third buffer.
         sums, direction_sums = self._sum_deltas(name, plan, inputs, momentum, executor)
@@ -304,7 +313,10 @@ class MergePass:
             parameter=parameter,
             state={state: _tiles_of(inputs.state[state], name) for state, name in names.items()},
             new_parameter=new_parameter,
-            new_state={state: self._state.tensor(name) for state, name in names.items()},
+            new_state={
+                state: self._state.tensor(name, is_rewritten=state == MOMENTUM)
+                for state, name in names.items()
+            },
             factor=factor,
             mean_share=mean_share,
             has_kernels=check_this_thread(self._step),
@@ -317,8 +329,10 @@ class MergePass:
         before = inputs.parameters.iter_elements(name, TILE_ELEMENTS)
         if self._coded is None:
             return before, self._parameters.tensor(name)
-        patched = PatchedTensor(name, self._parameters.tensor(name), self._coded)
-        return patched.stepping_from(before, _tiles_of(inputs.residual, name)), patched
+        has_kernels = check_this_thread(self._step)
+        patched = PatchedTensor(name, self._parameters.tensor(name), self._coded, has_kernels)
+        residual = inputs.residual.iter_bf16_bits(name, TILE_ELEMENTS) if inputs.residual else None
+        return patched.stepping_from(before, residual), patched
 
     def _sum_deltas(
         self,
@@ -336,24 +350,16 @@ class MergePass:
             return tensor_numpy.sum_deltas(deltas, plan, out, unit_scales, momentum)
         from decodiloco.merge import tensor_compiled  # loads the kernels
 
-        encoded = self._encoded_streams(name, inputs.deltas)
+        encoded = [
+            _undecoded_tiles(offer.position, delta, name)
+            for offer, delta in zip(self._offers, inputs.deltas, strict=True)
+        ]
         return tensor_compiled.sum_deltas(encoded, plan, out, executor, unit_scales, momentum)
 
     def _tile_streams(self, name: str, deltas: Sequence[TensorBlob]) -> list[Iterator[Floats]]:
         """The elements of a tensor, one iterator per delta."""
         return [
             _attribute_failures(offer.position, delta.iter_elements(name, TILE_ELEMENTS))
-            for offer, delta in zip(self._offers, deltas, strict=True)
-        ]
-
-    def _encoded_streams(
-        self, name: str, deltas: Sequence[TensorBlob]
-    ) -> list[Iterator[EncodedElements]]:
-        """The same for the kernels, which decode bf16 themselves."""
-        if self._order.settings.delta_codec != "bf16":
-            return list(self._tile_streams(name, deltas))
-        return [
-            _attribute_failures(offer.position, delta.iter_bf16_bits(name, TILE_ELEMENTS))
             for offer, delta in zip(self._offers, deltas, strict=True)
         ]
 
@@ -396,6 +402,36 @@ def _attribute_failures(position: int, tiles: Iterator[T]) -> Iterator[T]:
         yield from tiles
     except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
         raise UnfitDeltas({position: gates.read_failure_reason(error)}) from None
+
+
+def _undecoded_tiles(
+    position: int, delta: TensorBlob, name: str
+) -> Iterator[Callable[[], EncodedElements]]:
+    """Tiles for the kernels: read now, and decoded by the thread that calls them.
+
+    Only that call raises UnfitDeltas, so which delta fails first does not depend on the threads.
+    """
+    codec, elements = tensor_codec(delta.codec, delta.shape(name)), math.prod(delta.shape(name))
+
+    def decoded(coded: Part | Exception, count: int) -> EncodedElements:
+        if not isinstance(coded, Exception):
+            if delta.codec == "bf16":  # the kernels decode it themselves
+                return np.frombuffer(coded, np.uint16)
+            try:
+                return decode(coded, codec, count)
+            except ValueError as error:
+                coded = BlobCorrupt(f"blob {delta.key}: {name}: {error}")
+        raise UnfitDeltas({position: gates.read_failure_reason(coded)})
+
+    coded: Part | Exception = b""
+    for first in range(0, elements, TILE_ELEMENTS):
+        last = min(first + TILE_ELEMENTS, elements)
+        try:
+            if not isinstance(coded, Exception):
+                coded = delta.view_bytes(name, *(encoded_bytes(at, codec) for at in (first, last)))
+        except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
+            coded = error.with_traceback(None)  # a cycle would keep the pass's buffers
+        yield partial(decoded, coded, last - first)
 
 
 def _delta_squares(delta: TensorBlob) -> float:

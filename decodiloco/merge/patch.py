@@ -10,38 +10,49 @@ with the next one, so V stays within one coding error of the exact outer steps.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from decodiloco.exact import TILE_ELEMENTS, Floats
-from decodiloco.store.formats.blob_builder import BlobBuilder, Submit, TensorWriter
-from decodiloco.store.formats.codecs import decode, tensor_codec
+from decodiloco.merge.tensor_buffer import TensorSink
+from decodiloco.store.formats.bf16 import from_bf16, to_bf16
+from decodiloco.store.formats.blob_builder import BlobBuilder
+from decodiloco.store.formats.codecs import decode, encoded_view
 
 RESIDUAL_CODEC = "bf16"  # loses 0.2 % of a residual, which is itself a fraction of one step
 
+Bits = npt.NDArray[np.uint16]
 
-class PatchBlobs:
+
+class PatchBlobs(NamedTuple):
     """The patch and the residual of one version, under construction."""
 
-    def __init__(self, shapes: Mapping[str, tuple[int, ...]], submit: Submit, codec: str) -> None:
-        self.patch = BlobBuilder(shapes, submit, codec)
-        self.residual = BlobBuilder(shapes, submit, RESIDUAL_CODEC)
-        self.codecs = {name: tensor_codec(codec, shape) for name, shape in shapes.items()}
+    patch: BlobBuilder
+    residual: BlobBuilder
 
 
 class PatchedTensor:
     """A `TensorSink` for the outer step: it is given θ', and writes V' to `version`."""
 
-    def __init__(self, name: str, version: TensorWriter, blobs: PatchBlobs) -> None:
+    def __init__(
+        self, name: str, version: TensorSink, blobs: PatchBlobs, has_kernels: bool
+    ) -> None:
         self.elements = version.elements
         self._name = name
         self._version = version
         self._blobs = blobs
-        self._before: dict[int, tuple[Floats, Floats | None]] = {}  # V and r of tiles under way
+        self._before: dict[int, tuple[Floats, Bits | None]] = {}  # V and r of tiles under way
+        self._to_step, self._to_version = to_step, to_version
+        if has_kernels:
+            from decodiloco.merge import patch_kernels
+
+            self._to_step, self._to_version = patch_kernels.to_step, patch_kernels.to_version
 
     def stepping_from(
-        self, parameter: Iterator[Floats], residual: Iterator[Floats] | None
+        self, parameter: Iterator[Floats], residual: Iterator[Bits] | None
     ) -> Iterator[Floats]:
         """Passes the tiles of V on to the outer step, and keeps each until its θ' is known."""
         for index, tile in enumerate(parameter):
@@ -53,14 +64,26 @@ class PatchedTensor:
 
     def finalize(self, start: int, tile: Floats) -> None:
         """Threads may call this for different tiles. `tile` is overwritten."""
-        name, blobs = self._name, self._blobs
+        name, (patches, residuals) = self._name, self._blobs
         before, residual = self._before.pop(start)
+        codec, lost = patches.codec_of(name), np.empty(len(tile), np.uint16)
         with np.errstate(all="ignore"):
-            step = np.subtract(tile, before, out=tile)
-            if residual is not None:
-                np.add(step, residual, out=step)
-            decoded = decode(blobs.patch.encode(name, start, step), blobs.codecs[name], len(step))
-            blobs.residual.encode(name, start, np.subtract(step, decoded, out=step))
-            np.add(before, decoded, out=tile)
-        assert np.isfinite(tile).all(), "parameters are not finite after the outer step"
+            self._to_step(tile, before, residual)
+            patches.write(name, start, coded := encoded_view(tile, codec))
+            is_finite = self._to_version(tile, before, decode(coded, codec, len(tile)), lost)
+        assert is_finite, "parameters are not finite after the outer step"
         self._version.finalize(start, tile)
+        residuals.write(name, start, lost.data)
+
+
+def to_step(tile: Floats, before: Floats, residual: Bits | None) -> None:
+    """Replaces θ' by x."""
+    np.subtract(tile, before, out=tile)
+    if residual is not None:
+        np.add(tile, from_bf16(residual), out=tile)
+
+
+def to_version(tile: Floats, before: Floats, decoded: Floats, lost: Bits) -> bool:
+    """Replaces x by V', and writes r' to `lost`. Returns whether V' is finite."""
+    lost[...] = to_bf16(np.subtract(tile, decoded, out=tile))
+    return bool(np.isfinite(np.add(before, decoded, out=tile)).all())

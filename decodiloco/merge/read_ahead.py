@@ -7,15 +7,11 @@ chunk is read again by the merge itself, which may wait for it.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
-from typing import TypeVar
 
 from decodiloco.store.formats.tensors import RangeReader, TensorBlob
 from streams.errors import Failure
-
-T = TypeVar("T")
 
 READ_THREADS = 4
 """Threads that read for one merge: enough to hide the round trips of an object store."""
@@ -61,10 +57,6 @@ class ReadAheadPool:
 
     def submit_chunk(self, blob: TensorBlob, index: int) -> Future[memoryview]:
         return self._pool.submit(blob.read_chunk, index, self._store)
-
-    def submit(self, work: Callable[[], T]) -> Future[T]:
-        """Run other work of the merge in these threads."""
-        return self._pool.submit(work)
 
 
 class _ReadAhead:

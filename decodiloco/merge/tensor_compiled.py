@@ -25,13 +25,15 @@ from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 if TYPE_CHECKING:
     from decodiloco.merge.compiled import EncodedElements
 
+    Tile = EncodedElements | Callable[[], EncodedElements]  # or how its thread decodes it
+
 _NO_MOMENTUM = np.empty(0, np.float32)
 
 PENDING_PER_THREAD = 2
 
 
 def sum_deltas(
-    deltas: Sequence[Iterator[EncodedElements]],
+    deltas: Sequence[Iterator[Tile]],
     plan: MergePlan,
     out: TensorBuffer,
     executor: TileExecutor,
@@ -104,7 +106,7 @@ def step_tile(
 
 
 def _sum_tile(
-    parts: Sequence[EncodedElements],
+    parts: Sequence[Tile],
     scales: Doubles,
     unit_scales: Doubles,
     momentum: Floats,
@@ -115,7 +117,8 @@ def _sum_tile(
     from decodiloco.merge.compiled import sum_tile
 
     tile = out.reserve(*span)
-    sum_tile(parts, scales, unit_scales, momentum, tile, rows)
+    decoded = [part() if callable(part) else part for part in parts]
+    sum_tile(decoded, scales, unit_scales, momentum, tile, rows)
     out.commit(span[0], tile)
 
 

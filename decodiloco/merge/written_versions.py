@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from threading import Lock
 
-from decodiloco.store.blobs import BlobStore, JoinedParts, Part, check_range
+from decodiloco.store.blobs import BlobStore, BufferedParts, JoinedParts, Part, check_range
 
 
 class WrittenVersions:
@@ -24,8 +24,11 @@ class WrittenVersions:
         self._keys: dict[int, list[str]] = {}  # by fragment
 
     def keep(self, fragment: int, blobs: Iterable[tuple[str, Sequence[Part]]]) -> None:
-        """Replaces the fragment's blobs with these, which are durable, if they fit."""
-        new = {key: JoinedParts(parts) for key, parts in blobs}
+        """Replaces the fragment's blobs with these, which are durable, if they fit.
+
+        A blob that was built in a file is not kept: a folder has the operating system's cache.
+        """
+        new = {key: JoinedParts(each) for key, each in blobs if not isinstance(each, BufferedParts)}
         with self._lock:
             for key in self._keys.pop(fragment, ()):
                 del self._blobs[key]

@@ -186,6 +186,14 @@ class BackgroundParts(LazyParts):
     """
 
 
+class BufferedParts(LazyParts):
+    """The parts of a blob that is complete in `buffer`. A store may take that in their place."""
+
+    def __init__(self, parts: Sequence[LazyPart], buffer: object) -> None:
+        super().__init__(parts)
+        self.buffer = buffer
+
+
 def sizes_of(parts: Sequence[Part]) -> list[int]:
     """The size of each part in bytes. No lazy part is loaded."""
     if isinstance(parts, LazyParts):

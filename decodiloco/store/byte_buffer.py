@@ -1,6 +1,6 @@
-"""Buffers that are written piece by piece: small ones in memory, large ones in a temporary file.
+"""Buffers that are written piece by piece: in memory, or in a file.
 
-Memory is pooled, so consecutive merges reuse it. The file is created in TMPDIR and never has a
+Small blocks of memory are pooled, so consecutive merges reuse them. A file in TMPDIR never has a
 name, so the kernel frees it when the process closes it or dies.
 """
 
@@ -11,18 +11,24 @@ import math
 import mmap
 import os
 import tempfile
+import threading
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import cache
 from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from decodiloco.errors import StoreUnreachable
+from decodiloco.process.logs import get_logger
+from decodiloco.process.resources import free_memory_bytes
 
 MEMORY_BYTES_MAX = 128 * 1024 * 1024
-"""Larger buffers go to a file. A merge has two buffers, so at most twice this is in memory."""
+"""A larger buffer is in memory only if all such buffers together fit into a share of the free."""
+
+FREE_MEMORY_SHARE = 0.5
 
 POOL_BYTES_MAX = 2 * MEMORY_BYTES_MAX
 """Memory kept for reuse between merges: enough for one merge."""
@@ -36,12 +42,13 @@ class ByteBuffer(Protocol):
     """A fixed-size buffer. Several threads may use disjoint ranges at the same time."""
 
     is_in_memory: bool
+    nbytes: int
 
     def reserve(self, start: int, stop: int) -> Bytes:
         """An array to write this range into. Call `commit` afterwards."""
 
     def commit(self, start: int, piece: Bytes) -> None:
-        """Save an array from `reserve` or `read` at offset `start`."""
+        """Save an array at offset `start`: any, or the one from `reserve` or `read` for it."""
 
     def read(self, start: int, stop: int) -> Bytes:
         """The committed bytes of this range. They may be modified and committed again."""
@@ -91,18 +98,20 @@ class _Allocation:
 
 
 class MemoryBuffer:
-    """A buffer in memory. `reserve` and `read` return views, so `commit` copies nothing."""
+    """A buffer in memory. `reserve` and `read` return views, which `commit` need not copy."""
 
     is_in_memory = True
 
     def __init__(self, nbytes: int) -> None:
+        self.nbytes = nbytes
         self._bytes = _pool.allocate(nbytes)
 
     def reserve(self, start: int, stop: int) -> Bytes:
         return self._bytes[start:stop]
 
     def commit(self, start: int, piece: Bytes) -> None:
-        assert np.may_share_memory(piece, self._bytes), "the piece is not a view of this buffer"
+        if not np.may_share_memory(piece, self._bytes):
+            self._bytes[start : start + piece.nbytes] = piece
 
     def read(self, start: int, stop: int) -> Bytes:
         return self._bytes[start:stop]
@@ -117,10 +126,14 @@ class FileBuffer:
     is_in_memory = False
 
     def __init__(self, nbytes: int) -> None:
-        self._nbytes = nbytes
-        with self._translate_errors(), tempfile.TemporaryFile(buffering=0) as file:
-            self._descriptor = os.dup(file.fileno())
+        self.nbytes = nbytes
+        with self._translate_errors():
+            self._descriptor = self._open()
         weakref.finalize(self, os.close, self._descriptor)
+
+    def _open(self) -> int:
+        with tempfile.TemporaryFile(buffering=0) as file:
+            return os.dup(file.fileno())
 
     def reserve(self, start: int, stop: int) -> Bytes:
         return np.empty(stop - start, np.uint8)
@@ -154,15 +167,19 @@ class FileBuffer:
             )
         return memoryview(mapping)[padding:]
 
-    @contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise StoreUnreachable(
-                f"cannot buffer {self._nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
-                f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
-            ) from error
+    def _translate_errors(self) -> AbstractContextManager[None]:
+        return _blame_temporary_folder(self.nbytes)
+
+
+@contextmanager
+def _blame_temporary_folder(nbytes: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StoreUnreachable(
+            f"cannot buffer {nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
+            f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
+        ) from error
 
 
 def allocate_bytes(nbytes: int) -> Bytes:
@@ -186,10 +203,38 @@ def allocate_floats(shape: tuple[int, ...]) -> npt.NDArray[np.float32]:
 
 
 def allocate_buffer(nbytes: int) -> ByteBuffer:
-    return MemoryBuffer(nbytes) if nbytes <= MEMORY_BYTES_MAX else FileBuffer(nbytes)
+    """In memory if there is room; otherwise in TMPDIR, with a warning."""
+    if buffer := allocate_in_memory(nbytes):
+        return buffer
+    _warn_of_files(_temporary_folder())
+    return FileBuffer(nbytes)
+
+
+def allocate_in_memory(nbytes: int) -> MemoryBuffer | None:
+    """None if too little memory is free."""
+    if nbytes <= MEMORY_BYTES_MAX:
+        return MemoryBuffer(nbytes)
+    with _lock:
+        # Pages count as free until they are written to.
+        promised_bytes = sum(each.nbytes for each in _large_buffers)
+        if promised_bytes + nbytes > FREE_MEMORY_SHARE * free_memory_bytes():
+            return None
+        _large_buffers.add(buffer := MemoryBuffer(nbytes))
+    return buffer
 
 
 _pool = MemoryPool(POOL_BYTES_MAX)
+_lock = threading.Lock()
+_large_buffers: weakref.WeakSet[MemoryBuffer] = weakref.WeakSet()
+
+
+@cache
+def _warn_of_files(folder: str) -> None:
+    get_logger("store").warning(
+        "too little memory is free, so new versions pass through temporary files; give this "
+        "process more, or make sure that TMPDIR is on a local disk: a tmpfs takes memory too",
+        folder=folder,
+    )
 
 
 def _temporary_folder() -> str:

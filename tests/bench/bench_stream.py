@@ -40,7 +40,7 @@ def figures(quick: bool) -> Iterator[Figure]:
             stores["S3"] = server.store("bench", 60.0)
         for name, store in stores.items():
             yield _overlap(name, store, learners=4, megabytes=32 if quick else 128)
-        if not quick:  # large enough for the new version to be buffered in a file
+        if not quick:  # too large for the pool of buffers
             yield _overlap("file", stores["file"], learners=4, megabytes=160)
         if quick:
             yield _memory(folder / "large", learners=4, megabytes=100)

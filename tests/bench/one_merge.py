@@ -6,7 +6,8 @@ import json
 import sys
 from pathlib import Path
 
-from decodiloco.merge.fragment import MergedFragment, merge_fragment
+from decodiloco.merge.fragment import merge_and_store
+from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.self_test import self_test
 from decodiloco.store.backends.open_store import open_store
 from tests.bench.stored import order_of
@@ -23,10 +24,8 @@ def main() -> None:
     store, order = open_store(sys.argv[1]), order_of(sys.stdin.read())
     self_test()
     before = peak()
-    merged = merge_fragment(order, store)
-    assert isinstance(merged, MergedFragment), merged
-    for key, parts in merged.blobs(order):
-        store.put(key, parts)
+    merged = merge_and_store(order, store)
+    assert isinstance(merged, StoredMerge), merged
     print(json.dumps([before, peak()]))
 
 

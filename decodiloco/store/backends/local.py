@@ -6,20 +6,23 @@ A killed writer leaves only a temporary file, whose name is not a valid key.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import heapq
 import mmap
 import os
 import secrets
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from stat import S_ISREG
 
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import (
     BackgroundParts,
+    BufferedParts,
     CallProgress,
     JoinedParts,
     Part,
@@ -29,16 +32,20 @@ from decodiloco.store.blobs import (
     checked_prefix,
     is_key,
 )
+from decodiloco.store.byte_buffer import Bytes, FileBuffer
 
 MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
 
 WRITE_BYTES_MAX = 64 * 1024 * 1024
+WRITE_BACK_BYTES = 32 * 1024 * 1024
 TEMPORARY_PREFIX = ".tmp-"
 
 FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
 _NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EMLINK)
+_SYNC_FILE_RANGE_WRITE = 2
+_sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only Linux has it
 
 
 class LocalStore:
@@ -60,7 +67,10 @@ class LocalStore:
         with self._translate_errors(f"cannot write blob {key}"), progress.track() as on_progress:
             self._make_durable_folder(path.parent)
             stored_bytes = _file_size(path)
-            if stored_bytes is None:
+            staged = parts.buffer if isinstance(parts, BufferedParts) else None
+            if stored_bytes is None and isinstance(staged, StagedFile) and staged.store is self:
+                stored_bytes = staged.link(path)
+            elif stored_bytes is None:
                 stored_bytes = _write(path, body, on_progress)
             # Also when another process wrote it: its name may not have reached the disk yet.
             sync_folder(path.parent)
@@ -173,6 +183,41 @@ class LocalStore:
             if error.errno in _DENIED:
                 raise StoreDenied(f"{reason}; give this user write access to it") from error
             raise StoreUnreachable(reason) from error
+
+
+class StagedFile(FileBuffer):
+    """A blob that is built in the folder of `key`, so that `put` need not copy it.
+
+    Its temporary name is removed by `release`, or when it is garbage-collected.
+    """
+
+    def __init__(self, store: LocalStore, key: str, nbytes: int) -> None:
+        self.store, self._key, self._path = store, key, store.stage(key)
+        self.release = weakref.finalize(self, _remove, self._path)
+        super().__init__(nbytes)
+
+    def commit(self, start: int, piece: Bytes) -> None:
+        super().commit(start, piece)
+        # The disk works beside the merge, instead of getting gigabytes at the final sync.
+        if _sync_file_range and start % WRITE_BACK_BYTES < piece.nbytes:
+            span = ctypes.c_int64(0), ctypes.c_int64(1 + start)
+            _sync_file_range(self._descriptor, *span, _SYNC_FILE_RANGE_WRITE)
+
+    def link(self, path: Path) -> int:
+        """See `_write`."""
+        os.fsync(self._descriptor)
+        return _link(self._path, path, self.nbytes)
+
+    def _open(self) -> int:
+        return os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
+
+    def _translate_errors(self) -> AbstractContextManager[None]:
+        return self.store._translate_errors(f"cannot write blob {self._key}")
+
+
+def _remove(temporary: Path) -> None:
+    with suppress(OSError):  # `abort_uploads` tries again
+        temporary.unlink()
 
 
 def _file_size(path: Path) -> int | None:

@@ -4,8 +4,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
-import numpy as np
-
 from decodiloco.learner import joining
 from decodiloco.learner.machine import checkpoints, rounds, traffic
 from decodiloco.learner.tensors import model
@@ -68,12 +66,12 @@ def residual_by_chance():
     """A repeated merge gives the same version and another residual."""
     calls = count()
 
-    def wrong(encode, builder, name, start, values):
+    def wrong(write, builder, name, start, coded):
         if name.startswith("embedding") and builder._codec == "bf16":
-            values[-1] = np.float32(1e-20 * next(calls))
-        return encode(builder, name, start, values)
+            coded[-1] = next(calls) % 2**13
+        return write(builder, name, start, coded)
 
-    yield around(BlobBuilder, "encode", wrong)
+    yield around(BlobBuilder, "write", wrong)
 
 
 @newest_bug("finished with the model")

@@ -7,10 +7,12 @@ import pytest
 
 from decodiloco.errors import BlobMissing
 from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.merge import patch, patch_kernels
 from decodiloco.merge.fragment import merge_and_store, merge_fragment
 from decodiloco.merge.written_versions import WrittenVersions
 from decodiloco.merger.messages import MergeDone, decode_answer, encode_answer, result_error
 from decodiloco.store import byte_buffer
+from decodiloco.store.formats.bf16 import to_bf16
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import global_key, version_blobs
 from tests.support.merge_orders import RUN, FragmentBench, filled, tensor
@@ -68,10 +70,32 @@ def test_threads_and_files_change_no_bit_of_a_patch(monkeypatch):
     expected = bench.merge(order)
 
     monkeypatch.setattr(byte_buffer, "MEMORY_BYTES_MAX", 0)
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", 0)
     found = bench.merge(order, threads=3)
 
     assert found.manifests == expected.manifests
     assert b"".join(found.patch.parts) == b"".join(expected.patch.parts)
+
+
+@pytest.mark.parametrize("has_residual", [False, True])
+def test_the_compiled_loops_of_a_patch_have_the_bits_of_their_definition(has_residual):
+    draws = np.random.default_rng(0)
+    values = draws.integers(0, 0x7D000000, (4, 9999), np.uint32) >> draws.choice([0, 8, 32], 9999)
+    values = (values | draws.choice([0, 2**31], values.shape)).astype(np.uint32)
+    values[0, :999] = values[0, :999] & 0xFFFF0000 | 0x8000  # ties of the rounding
+    values[1:, :999] = 0
+    stepped, before, decoded, residual = values.view(np.float32)
+
+    def results(loops):
+        tile, lost = stepped.copy(), np.empty(9999, np.uint16)
+        loops.to_step(tile, before, to_bf16(residual) if has_residual else None)
+        step, is_finite = tile.tobytes(), loops.to_version(tile, before, decoded, lost)
+        return step, is_finite, tile.tobytes(), lost.tobytes()
+
+    assert results(patch_kernels) == results(patch)
+    for wrong in (np.inf, -np.inf, np.nan):
+        decoded[77] = wrong
+        assert not results(patch_kernels)[1]
 
 
 def test_a_mergers_answer_needs_the_patch_that_its_order_asks_for():

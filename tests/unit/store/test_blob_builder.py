@@ -1,23 +1,25 @@
-"""BlobBuilder and its buffers produce the same bytes in memory and in a temporary file."""
+"""BlobBuilder and its buffers produce the same bytes in memory and in files."""
 
 import resource
 import tempfile
 import weakref
-from concurrent.futures import Future, ThreadPoolExecutor, TimeoutError
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from queue import Queue
 
 import numpy as np
 import pytest
+from structlog.testing import capture_logs
 
 from decodiloco.errors import StoreUnreachable
-from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.fragment import merge_and_store, merge_fragment
 from decodiloco.store import byte_buffer
-from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.backends import local
+from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore
 from decodiloco.store.blobs import JoinedParts, LazyParts
-from decodiloco.store.byte_buffer import FileBuffer, MemoryBuffer, MemoryPool
-from decodiloco.store.formats.blob_builder import PENDING_WRITES_MAX, BlobBuilder
+from decodiloco.store.byte_buffer import FileBuffer, MemoryBuffer, MemoryPool, allocate_buffer
+from decodiloco.store.formats.blob_builder import BlobBuilder
 from decodiloco.store.formats.header import CHUNK_BYTES, parse_header
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import global_key
@@ -38,6 +40,7 @@ TENSORS = {
 def in_files(monkeypatch, tmp_path):
     """Put all buffers in files of the returned folder."""
     monkeypatch.setattr(byte_buffer, "MEMORY_BYTES_MAX", -1)
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", -1)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
@@ -48,35 +51,61 @@ def open_files(folder):
     return [link for link in links if link.startswith(str(folder))]
 
 
-def fill_builder(tensors):
+def fill_builder(tensors, allocate=allocate_buffer):
     """Write the tensors last piece first; each is committed and read back before it is final."""
-    with ThreadPoolExecutor(2) as pool:
-        blob = BlobBuilder({name: each.shape for name, each in tensors.items()}, pool.submit)
-        for name, array in tensors.items():
-            flat, buffer = array.reshape(-1), blob.tensor(name)
-            assert buffer.elements == array.size
-            for start in reversed(range(0, array.size, PIECE)):
-                piece = buffer.reserve(start, min(start + PIECE, array.size))
-                piece[...] = flat[start : start + PIECE] + 1
-                buffer.commit(start, piece)
-                again = buffer.read(start, start + len(piece))
-                again -= 1
-                buffer.finalize(start, again)
+    blob = BlobBuilder({name: each.shape for name, each in tensors.items()}, allocate=allocate)
+    for name, array in tensors.items():
+        flat, buffer = array.reshape(-1), blob.tensor(name, is_rewritten=True)
+        assert buffer.elements == array.size
+        for start in reversed(range(0, array.size, PIECE)):
+            piece = buffer.reserve(start, min(start + PIECE, array.size))
+            piece[...] = flat[start : start + PIECE] + 1
+            buffer.commit(start, piece)
+            again = buffer.read(start, start + len(piece))
+            again -= 1
+            buffer.finalize(start, again)
     return blob
 
 
-@pytest.mark.parametrize("where", ["memory", "file"])
+@pytest.mark.parametrize("where", ["memory", "file", "file, with drafts in memory"])
 def test_a_built_blob_equals_the_encoded_tensors(where, request):
     if where == "file":
         request.getfixturevalue("in_files")
     exact = {name: (each + 1) - 1 for name, each in TENSORS.items()}
     expected = encode_tensors(exact, "fp32")
 
-    result = fill_builder(exact).build()
+    result = fill_builder(exact, FileBuffer if "drafts" in where else allocate_buffer).build()
 
     assert result.manifest == expected.manifest
     assert b"".join(result.parts) == b"".join(expected.parts)
-    assert isinstance(result.parts, LazyParts) == (where == "file")
+    assert isinstance(result.parts, LazyParts) == (where != "memory")
+
+
+def test_threads_may_finalize_pieces_in_any_order():
+    flat, size = TENSORS["d"].reshape(-1), 5000
+    blob = BlobBuilder({"d": flat.shape}, allocate=FileBuffer)
+    starts = list(range(0, flat.size, size))
+    starts[::7] = reversed(starts[::7])
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda at: blob.write("d", at, flat[at : at + size].data), starts))
+
+    assert blob.build().manifest == encode_tensors({"d": flat}, "fp32").manifest
+
+
+def test_large_buffers_share_the_free_memory_and_a_file_is_announced(in_files, monkeypatch):
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", 0.5)
+    monkeypatch.setattr(byte_buffer, "free_memory_bytes", lambda: 1000)
+    monkeypatch.setattr(byte_buffer, "_large_buffers", weakref.WeakSet())
+    byte_buffer.get_logger("test")  # configures the log, which would end the capture
+
+    with capture_logs() as lines:
+        buffers = [allocate_buffer(200) for _ in range(4)]
+
+    assert [each.is_in_memory for each in buffers] == [True, True, False, False]
+    assert [(each["log_level"], each["folder"]) for each in lines] == [("warning", str(in_files))]
+    buffers.clear()
+    assert allocate_buffer(500).is_in_memory
 
 
 def test_the_file_is_unnamed_and_closed_with_its_last_reference(in_files):
@@ -92,7 +121,7 @@ def test_the_file_is_unnamed_and_closed_with_its_last_reference(in_files):
 
 
 def test_each_element_must_be_finalized_exactly_once():
-    blob = BlobBuilder({"a": (8,)}, lambda work: pytest.fail("no chunk is complete"))
+    blob = BlobBuilder({"a": (8,)})
     buffer = blob.tensor("a")
     buffer.finalize(0, buffer.reserve(0, 4))
     with pytest.raises(AssertionError, match="never finalized"):
@@ -147,38 +176,6 @@ def test_an_oversized_block_is_freed_instead_of_reused():
     short = pool.allocate(40)
 
     assert len(short) == 40 and pool.free_bytes == 0
-
-
-def test_a_slow_file_applies_backpressure(in_files):
-    queue = Queue()
-
-    def submit(work):
-        done = Future()
-        queue.put(lambda: done.set_result(work()))
-        return done
-
-    elements = 2_200_000  # two chunks: one alone is written and digested at once
-    blob = BlobBuilder({"a": (elements,)}, submit)
-    buffer, pieces = blob.tensor("a"), PENDING_WRITES_MAX + 2
-    length = elements // pieces + 1
-
-    def make():
-        for start in range(0, elements, length):
-            buffer.finalize(start, buffer.reserve(start, min(start + length, elements)))
-
-    with ThreadPoolExecutor(1) as pool:
-        result = pool.submit(make)
-        begun = [queue.get(timeout=10) for _ in range(PENDING_WRITES_MAX)]
-        with pytest.raises(TimeoutError):
-            result.result(timeout=0.1)
-        assert queue.empty()
-        for work in begun:
-            work()
-        result.result(timeout=10)
-    while not queue.empty():
-        queue.get()()
-
-    assert blob.build().manifest.bytes > 4 * elements
 
 
 class TrackedParts:
@@ -275,6 +272,43 @@ def test_a_full_disk_raises_instead_of_blaming_a_delta(in_files, tensors):
         pytest.raises(StoreUnreachable, match=f"{in_files}: File too large; free .* TMPDIR"),
     ):
         merge_fragment(order, bench.store)
+
+
+def order_in_a_folder(folder):
+    bench = FragmentBench("folder", LONG)
+    bench.store = LocalStore(folder)
+    deltas = {name: filled(index, tensors=LONG) for index, name in enumerate("ab")}
+    delta = encode_tensors(filled(9, tensors=LONG), "bf16", squares=True)
+    squares = parse_header(bytes(delta.parts[0]), "delta").squares
+    liar = with_header(delta, squares=(*squares[:-1], 0.5))  # costs a second pass
+    return bench, bench.order({**deltas, "liar": liar}, fragment_codec="q4")
+
+
+def test_a_version_is_built_in_the_folder_of_its_store(tmp_path, monkeypatch):
+    bench, order = order_in_a_folder(tmp_path)
+    expected, copied, write = bench.merge(order), [], local._write
+    monkeypatch.setattr(local, "_write", lambda to, *rest: copied.append(to) or write(to, *rest))
+
+    results = [merge_and_store(order, bench.store, threads) for threads in (2, 1)]
+
+    assert results == [expected.to_stored()] * 2
+    blobs = {tmp_path / key: b"".join(parts) for key, parts in expected.blobs(order)}
+    assert all(path.read_bytes() == whole for path, whole in blobs.items())
+    assert copied == [path for path, whole in blobs.items() if len(whole) < CHUNK_BYTES]
+    assert len(copied) == 3 and not [*tmp_path.rglob(f"{TEMPORARY_PREFIX}*")]
+
+
+def test_a_merge_that_fails_leaves_no_file_in_the_folder(tmp_path):
+    bench, order = order_in_a_folder(tmp_path)
+    files = {path for path in tmp_path.rglob("*") if path.is_file()}
+
+    abandoned = merge_and_store(replace(order, quorum=3), bench.store)
+    with files_of_at_most(10**6), pytest.raises(StoreUnreachable) as raised:
+        merge_and_store(order, bench.store)
+
+    assert len(abandoned.left_out) == 1
+    assert raised.match(f"store {bench.store.url} cannot write .* free some space")
+    assert {path for path in tmp_path.rglob("*") if path.is_file()} == files
 
 
 def test_a_missing_temporary_folder_is_reported(in_files):
