@@ -446,13 +446,18 @@ class HereConfig(ConfigTable):
     )
     region: Name = Field("home", description="Region whose inbox this machine sends to.")
     id: Name | None = Field(None, description="Id of this learner or syncer (`--id`).")
-    threads: int = Field(1, ge=1, le=1024, description="Threads of torch, or of a merger's merge.")
-    cache_mb: int = Field(
-        1000,
-        ge=0,
-        le=10**9,
+    threads: int = Field(
+        1,
+        ge=1,
+        le=1024,
+        description="Threads of torch, or of each merge of a syncer or merger. Left out, a merge "
+        "has one for each core that its process may use, up to 16.",
+    )
+    cache_mb: Annotated[int, Field(ge=0, le=10**9)] | Literal["auto"] = Field(
+        "auto",
         description="Memory in which a syncer keeps the newest versions instead of reading them "
-        "back from the store. The whole model takes 10.5 bytes per parameter.",
+        "back from the store; `auto` is a quarter of what is free when it begins to lead. The "
+        "whole model takes 10.5 bytes per parameter.",
     )
     device: str = Field(
         "cpu",

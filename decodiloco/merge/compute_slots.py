@@ -8,10 +8,19 @@ from concurrent.futures import Future
 from threading import Lock
 from types import TracebackType
 
+from decodiloco.config import HereConfig
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.resources import usable_cores
 
 CONCURRENT_MERGES_MAX = 2  # computing in one process, of a syncer or a merger
 WAITING_JOBS_MAX = 64  # jobs waiting for blobs in one process
+DEFAULT_THREADS_MAX = 16
+
+
+def merge_threads(here: HereConfig) -> int:
+    """Each merge may use all cores, since it often is the only one."""
+    is_stated = "threads" in here.model_fields_set
+    return here.threads if is_stated else min(usable_cores(), DEFAULT_THREADS_MAX)
 
 
 class ComputeSlots:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from threading import Lock
 
+from decodiloco.config import HereConfig
+from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.blobs import BlobStore, BufferedParts, JoinedParts, Part, check_range
+
+
+def cache_bytes(here: HereConfig) -> int:
+    """`auto` leaves room for the buffers of merges, and for learners on the same machine."""
+    return free_memory_bytes() // 4 if here.cache_mb == "auto" else here.cache_mb * 10**6
 
 
 class WrittenVersions:

@@ -21,7 +21,12 @@ from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
 from decodiloco.merge import kernel_loading
-from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX, WAITING_JOBS_MAX, ComputeSlots
+from decodiloco.merge.compute_slots import (
+    CONCURRENT_MERGES_MAX,
+    WAITING_JOBS_MAX,
+    ComputeSlots,
+    merge_threads,
+)
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import AbandonedMerge, MergeOrder
 from decodiloco.merge.self_test import self_test
@@ -54,10 +59,11 @@ class Merger:
         self._backends = backends
         self._log = backends.host.logger("merger")
         self._store_wait: dict[str, HeartbeatValue] = {}  # replaced whole by the merge threads
+        self._threads = merge_threads(config.here)
         self._executor = ThreadedMergeExecutor(
             backends.store,
             CONCURRENT_MERGES_MAX,
-            config.here.threads,
+            self._threads,
             self._log_result,
             backends.host,
         )
@@ -73,7 +79,7 @@ class Merger:
         self_test()
         times, calls = self._config.run.times, self._backends.calls
         assert calls is not None
-        self._log.info("merges for the run's syncer", threads=self._config.here.threads)
+        self._log.info("merges for the run's syncer", threads=self._threads)
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [

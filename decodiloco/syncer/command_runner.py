@@ -12,14 +12,15 @@ from functools import partial
 
 import numpy as np
 
+from decodiloco.config import HereConfig
 from decodiloco.config.times import STORE_RETRY_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits
-from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots
+from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots, merge_threads
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
-from decodiloco.merge.written_versions import WrittenVersions
+from decodiloco.merge.written_versions import WrittenVersions, cache_bytes
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import (
@@ -182,14 +183,15 @@ class CommandRunner:
         done: Callable[[str, EventDraft], None],
         mergers: MergerClient | None = None,
         waits: Waits | None = None,
-        cache_bytes: int = 0,
+        here: HereConfig | None = None,
     ) -> None:
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._mergers = mergers
         self._waits = waits or Waits("syncer", backends.host)
         self._on_done = done
-        self._written = WrittenVersions(backends.store, cache_bytes)
+        self._written = WrittenVersions(backends.store, cache_bytes(here) if here else 0)
+        self._threads = merge_threads(here) if here else 1
         self._jobs: dict[str, asyncio.Task[None]] = {}
         self._slots = ComputeSlots(jobs, backends.host)
         self._pool = backends.host.executor(jobs + WAITING_JOBS_MAX, "merge")
@@ -299,7 +301,8 @@ class CommandRunner:
 
     def _run_in_thread(self, state: RunState, command: ComputeCommand) -> EventDraft:
         with self._slots as slots:
-            return execute(self._backends, state, command, slots.sleep_without_slot, self._written)
+            sleep = slots.sleep_without_slot
+            return execute(self._backends, state, command, sleep, self._written, self._threads)
 
 
 def execute(
@@ -308,6 +311,7 @@ def execute(
     command: ComputeCommand,
     sleep: Callable[[float], None],
     written: WrittenVersions | None = None,
+    threads: int = 1,
 ) -> EventDraft:
     """Runs a command in this thread; its blobs are stored when it returns.
 
@@ -316,7 +320,7 @@ def execute(
     match command:
         case MergeFragment():
             began, order = backends.host.monotonic(), merge_order(state, command.round)
-            result = merge_and_store(order, backends.store, sleep=sleep, written=written)
+            result = merge_and_store(order, backends.store, threads, sleep, written)
             return draft_events.from_merge(command, result, backends.host.monotonic() - began)
         case StoreSnapshot():
             payload = encode_state(state)

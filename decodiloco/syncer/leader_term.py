@@ -74,14 +74,13 @@ class LeaderTerm:
         """Leads until a higher fence is on the tape, or the run is over."""
         calls, host, times = self._backends.calls, self._backends.host, self._config.run.times
         mergers = None if calls is None else MergerClient(calls, self._liveness, times, host)
-        cache_bytes = self._config.here.cache_mb * 10**6
         runner = CommandRunner(
             self._backends,
             CONCURRENT_MERGES_MAX,
             self._on_job_done,
             mergers,
             self.waits,
-            cache_bytes,
+            self._config.here,
         )
         tasks = [
             asyncio.create_task(self._read_inbox(inbox), name=f"read inbox {region}")

@@ -12,7 +12,6 @@ from decodiloco.config import (
     AdoptionConfig,
     CodecsConfig,
     GatesConfig,
-    HereConfig,
     OuterConfig,
     RunConfig,
 )
@@ -61,7 +60,7 @@ def draw_scenario(
     run = run.model_copy(update={"gates": GatesConfig(strikes=strikes), "codecs": coded})
     mergers = Random(f"mergers {seed}").choice((0, 0, 1, 2))
     rules, rows = Random(f"rules {seed}").choice((1, 2, 2, 2)), 0
-    cache_mb = HereConfig.model_fields["cache_mb"].default
+    cache_mb = 1000  # `auto` would depend on the machine
     if (newest := Random(f"{seed} few bytes")).random() < RULES_3_SHARE:
         rules, run = 3, _draw_rules_3(newest, run)
         rows = newest.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))

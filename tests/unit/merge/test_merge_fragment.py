@@ -6,13 +6,15 @@ from statistics import median
 
 import numpy as np
 import pytest
+from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
-from decodiloco.merge import merge_tensor, outer_step
+from decodiloco.exact import TILE_ELEMENTS
+from decodiloco.merge import merge_pass, merge_tensor, outer_step
 from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
-from decodiloco.store.formats.codecs import decode, encode
+from decodiloco.store.formats.codecs import decode, encode, encoded_bytes
 from decodiloco.store.formats.header import CHUNK_BYTES, parse_header
-from decodiloco.store.formats.tensors import encode_tensors, read_tensors
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors, read_tensors
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_header
 from tests.support.merge_orders import (
@@ -265,3 +267,28 @@ def test_subnormal_values_are_preserved():
     tiny = {"w": (numbers(5, 1) * np.float32(1e-39)).astype(np.float32)}
     order = bench.order({"a": tiny})
     assert arrays_of(bench.merge(order).momentum)["w"].any()
+
+
+def test_the_delta_that_fails_first_is_the_same_with_any_threads(monkeypatch):
+    tensors = (tensor("long", (9 * TILE_ELEMENTS,)),)
+    bench, good = FragmentBench("fails-first", tensors), filled(1, tensors=tensors)
+    whole = encode_tensors(good, "q4", squares=True)
+
+    def with_invalid_scale(tile):
+        coded = bytearray(whole.parts[1])
+        at = encoded_bytes(tile * TILE_ELEMENTS, "q4")
+        coded[at : at + 2] = b"\xff\xff"
+        chunks = (blake3(coded).digest(),)
+        header = with_header(whole, chunks=chunks)
+        return PreparedBlob((header.parts[0], bytes(coded)), header.manifest)
+
+    deltas = {"a": with_invalid_scale(2), "b": with_invalid_scale(1), "c": whole}
+    order = bench.order(deltas, quorum=3, delta_codec="q4")
+
+    compiled = [merge_fragment(order, bench.store, threads) for threads in (1, 4)]
+    monkeypatch.setattr(merge_pass, "check_this_thread", lambda step: False)
+    defined = merge_fragment(order, bench.store)
+
+    assert compiled == [defined] * 2
+    assert [each.position for each in defined.left_out] == [12]
+    assert ": long: " in defined.left_out[0].reason
