@@ -6,7 +6,6 @@ import asyncio
 from collections import deque
 from concurrent.futures import Future
 from threading import Lock
-from types import TracebackType
 
 from decodiloco.config import HereConfig
 from decodiloco.process.host import REAL_HOST, Host
@@ -37,12 +36,7 @@ class ComputeSlots:
         self._acquire()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._release()
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import cache
 
 from decodiloco.config.times import MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
@@ -45,7 +46,7 @@ __all__ = [
 ]
 
 THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
-STAGED_BYTES_MIN = 8 * 1024 * 1024
+STAGED_BYTES_MIN = 8 * 1024 * 1024  # a larger blob is built in the store, if that is a folder
 
 
 def merge_fragment(
@@ -64,7 +65,7 @@ def merge_fragment(
     the others, as long as these are more than half.
 
     Memory holds a few chunks of each delta (`decodiloco.merge.read_ahead`) and the new version,
-    unless `allocate` (see MergePass) puts that into files.
+    unless that is in files: `allocate(name, bytes)` gives the buffer for each of `VERSION_BLOBS`.
 
     Raises BlobMissing, BlobCorrupt or StoreUnreachable if the previous version cannot be read,
     StoreUnreachable if there is no space for a file, and Disagreement if this thread's arithmetic
@@ -76,6 +77,7 @@ def merge_fragment(
     previous = _open_previous(order, store, retrying)
     deltas, unfit = _open_deltas(order, retrying)
     outliers: dict[int, str] = {}  # left out by comparison with the others
+    allocate = cache(allocate)  # a further pass overwrites the buffers of the last
     with ReadAheadPool(store) as read_pool:
         while len(deltas) - len(outliers) >= order.quorum:
             attempt = MergePass(order, previous, _without(deltas, outliers), read_pool, allocate)
@@ -214,15 +216,15 @@ def merge_and_store(
 ) -> StoredMerge | AbandonedMerge:
     """Merge a fragment and store its new version. Raises what `merge_fragment` raises.
 
-    Where the store is a folder, large blobs are built in it.
     This is idempotent: every call, on any machine, stores the same bytes under the same keys.
     """
     threads = min(threads, 1 + order.elements // THREAD_ELEMENTS_MIN)
     with ExitStack() as staged:
 
-        def allocate(kind: str, nbytes: int) -> ByteBuffer:
+        def allocate(name: str, nbytes: int) -> ByteBuffer:
             if not isinstance(store, LocalStore) or nbytes <= STAGED_BYTES_MIN:
                 return allocate_buffer(nbytes)
+            kind = "global" if name in ("parameters", "patch") else "outer"
             key = f"{prefixes_of(order.run)[kind]}f{order.fragment}/{order.version}"
             staged.callback((file := StagedFile(store, key, nbytes)).release)
             return file

@@ -1,4 +1,4 @@
-"""Compiled kernels: sums over the blocks of several deltas, and the outer step.
+"""Compiled kernels: sums over the blocks of several deltas, the outer step, and coding it.
 
 A block is a table of 16 rows. The first four levels of its tree add up the columns, lane by lane,
 so any vector width gives the same sums. The unit of work is a patch: one cache line from each even
@@ -347,3 +347,28 @@ def step_elements(parameter, momentum, gradient, stepped, factor, rate, decay):
     check = _step_lanes(0, whole, *arrays, factor, rate, decay)
     check += _step_one(whole, count, *arrays, factor, rate, decay)
     return check == 0.0
+
+
+_TILES = output_array(types.float32), FLOAT32_INPUT
+
+
+@compile_cached([types.none(*_TILES, each) for each in (input_array(types.uint16), types.none)])
+def to_step(tile, before, residual):
+    """See `patch.to_step`."""
+    for at in range(len(tile)):
+        step = tile[at] - before[at]
+        if residual is not None:
+            step += np.uint32(np.uint32(residual[at]) << 16).view(np.float32)
+        tile[at] = step
+
+
+@compile_cached([types.boolean(*_TILES, FLOAT32_INPUT, output_array(types.uint16))])
+def to_version(tile, before, decoded, lost):
+    """A residual that is NaN is not rounded as by `to_bf16`, but then V' is not finite either."""
+    is_finite = True
+    for at in range(len(tile)):
+        bits = np.float32(tile[at] - decoded[at]).view(np.uint32)
+        version = before[at] + decoded[at]
+        lost[at], tile[at] = np.uint32(bits + 0x7FFF + (bits >> 16 & 1)) >> 16, version
+        is_finite &= abs(version) < np.float32(np.inf)
+    return is_finite

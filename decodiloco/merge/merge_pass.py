@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.merge import direction, gates, kernel_loading, tensor_numpy
+from decodiloco.merge import direction, gates, kernel_loading, tensor_compiled, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
 from decodiloco.merge.direction_gate import DirectionVerdict, judge_directions
 from decodiloco.merge.geometric import gram_matrix
@@ -57,6 +57,7 @@ from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.byte_buffer import ByteBuffer
+from decodiloco.store.formats.bf16 import from_bf16
 from decodiloco.store.formats.blob_builder import BlobBuilder
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encoded_bytes, tensor_codec
 from decodiloco.store.formats.tensors import Part, PreparedBlob, TensorBlob
@@ -65,7 +66,7 @@ from streams.event_parts import LeftOut
 if TYPE_CHECKING:
     from decodiloco.merge.compiled import EncodedElements
 
-T = TypeVar("T")
+    UndecodedTile = Callable[[], EncodedElements]
 
 
 class UnfitDeltas(Exception):
@@ -110,10 +111,7 @@ class PassInputs:
 
 
 class MergePass:
-    """One attempt to merge a fragment from `deltas`, which are keyed by position.
-
-    `allocate(kind, size)` gives the buffer of a new blob; the kinds are those of `prefixes_of`.
-    """
+    """One attempt to merge a fragment from `deltas`, which are keyed by position."""
 
     def __init__(
         self,
@@ -152,14 +150,14 @@ class MergePass:
         )
         self._verdict = DirectionVerdict()
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
-        in_global, in_outer = partial(allocate, "global"), partial(allocate, "outer")
-        self._parameters = BlobBuilder(shapes, LOSSLESS, in_global)
+        self._parameters = BlobBuilder(shapes, LOSSLESS, partial(allocate, "parameters"))
         self._step = outer_step_named(order.settings.step)
-        self._state = BlobBuilder(self._step.state_shapes(order.tensors), LOSSLESS, in_outer)
-        self._coded = None
+        state = self._step.state_shapes(order.tensors)
+        self._state = BlobBuilder(state, LOSSLESS, partial(allocate, "momentum"))
+        self._coded: PatchBlobs | None = None
         if (codec := order.settings.fragment_codec) != LOSSLESS:
-            patch = BlobBuilder(shapes, codec, in_global)
-            self._coded = PatchBlobs(patch, BlobBuilder(shapes, RESIDUAL_CODEC, in_outer))
+            patch = BlobBuilder(shapes, codec, partial(allocate, "patch"))
+            self._coded = patch, BlobBuilder(shapes, RESIDUAL_CODEC, partial(allocate, "residual"))
 
     def find_extreme_norms(self) -> dict[int, str]:
         """Deltas whose norm per inner step is extreme, by position, as their headers have it."""
@@ -201,13 +199,10 @@ class MergePass:
 
     def _merge_tensors(self, threads: int) -> list[TensorResult]:
         inputs = self._open_inputs()
-        if threads == 1:
-            executor = TileExecutor()
-            return [self._merge_tensor(tensor, inputs, executor) for tensor in self._order.tensors]
         # Each thread has its own floating-point mode, so each runs the self-test.
         pool = ThreadPoolExecutor(threads, "merge", check_this_thread, (self._step,))
         try:
-            executor = TileExecutor(pool, threads)
+            executor = TileExecutor(pool if threads > 1 else None, threads)
             return [self._merge_tensor(tensor, inputs, executor) for tensor in self._order.tensors]
         finally:
             pool.shutdown(cancel_futures=True)
@@ -222,6 +217,7 @@ class MergePass:
         contributors, reports = self._contributors(agreements), tuple(t.report for t in tensors)
         report = Report(order.round, order.fragment, order.version, contributors, reports)
         payload, manifest = encode_report(self._limits.with_history(report))
+        patch, residual = [each.build() for each in self._coded] if self._coded else (None, None)
         return MergedFragment(
             tuple(offer.position for offer in self._offers),
             left_out,
@@ -230,8 +226,8 @@ class MergePass:
             PreparedBlob((payload,), manifest),
             _total_norm([tensor.report.outer_gradient_norm for tensor in tensors]),
             tuple(self._offers[index].position for index in doubted),
-            self._coded.patch.build() if self._coded else None,
-            self._coded.residual.build() if self._coded else None,
+            patch,
+            residual,
             clipping_remark(report),
         )
 
@@ -313,10 +309,7 @@ class MergePass:
             parameter=parameter,
             state={state: _tiles_of(inputs.state[state], name) for state, name in names.items()},
             new_parameter=new_parameter,
-            new_state={
-                state: self._state.tensor(name, is_rewritten=state == MOMENTUM)
-                for state, name in names.items()
-            },
+            new_state={key: self._state.tensor(at, key == MOMENTUM) for key, at in names.items()},
             factor=factor,
             mean_share=mean_share,
             has_kernels=check_this_thread(self._step),
@@ -348,20 +341,16 @@ class MergePass:
         if plan.is_trimmed or not check_this_thread(self._step):
             deltas = self._tile_streams(name, inputs.deltas)
             return tensor_numpy.sum_deltas(deltas, plan, out, unit_scales, momentum)
-        from decodiloco.merge import tensor_compiled  # loads the kernels
-
-        encoded = [
-            _undecoded_tiles(offer.position, delta, name)
-            for offer, delta in zip(self._offers, inputs.deltas, strict=True)
-        ]
+        encoded = self._undecoded(name, inputs.deltas)
         return tensor_compiled.sum_deltas(encoded, plan, out, executor, unit_scales, momentum)
 
     def _tile_streams(self, name: str, deltas: Sequence[TensorBlob]) -> list[Iterator[Floats]]:
         """The elements of a tensor, one iterator per delta."""
-        return [
-            _attribute_failures(offer.position, delta.iter_elements(name, TILE_ELEMENTS))
-            for offer, delta in zip(self._offers, deltas, strict=True)
-        ]
+        return [(_to_floats(tile()) for tile in tiles) for tiles in self._undecoded(name, deltas)]
+
+    def _undecoded(self, name: str, deltas: Sequence[TensorBlob]) -> list[Iterator[UndecodedTile]]:
+        pairs = zip(self._offers, deltas, strict=True)
+        return [_undecoded_tiles(offer.position, delta, name) for offer, delta in pairs]
 
     def _check_squares(
         self, name: str, in_headers: Sequence[float], computed: Sequence[float]
@@ -396,18 +385,12 @@ def _tiles_of(blob: TensorBlob | None, name: str) -> Iterator[Floats] | None:
     return None if blob is None else blob.iter_elements(name, TILE_ELEMENTS)
 
 
-def _attribute_failures(position: int, tiles: Iterator[T]) -> Iterator[T]:
-    """Raise UnfitDeltas for this position if a tile cannot be read."""
-    try:
-        yield from tiles
-    except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
-        raise UnfitDeltas({position: gates.read_failure_reason(error)}) from None
+def _to_floats(tile: Any) -> Floats:
+    return from_bf16(tile) if tile.dtype == np.uint16 else np.asarray(tile)
 
 
-def _undecoded_tiles(
-    position: int, delta: TensorBlob, name: str
-) -> Iterator[Callable[[], EncodedElements]]:
-    """Tiles for the kernels: read now, and decoded by the thread that calls them.
+def _undecoded_tiles(position: int, delta: TensorBlob, name: str) -> Iterator[UndecodedTile]:
+    """Tiles that are read now, and decoded by the thread that calls them.
 
     Only that call raises UnfitDeltas, so which delta fails first does not depend on the threads.
     """

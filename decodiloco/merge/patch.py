@@ -11,7 +11,6 @@ with the next one, so V stays within one coding error of the exact outer steps.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -25,13 +24,7 @@ from decodiloco.store.formats.codecs import decode, encoded_view
 RESIDUAL_CODEC = "bf16"  # loses 0.2 % of a residual, which is itself a fraction of one step
 
 Bits = npt.NDArray[np.uint16]
-
-
-class PatchBlobs(NamedTuple):
-    """The patch and the residual of one version, under construction."""
-
-    patch: BlobBuilder
-    residual: BlobBuilder
+PatchBlobs = tuple[BlobBuilder, BlobBuilder]  # the patch and the residual of one version
 
 
 class PatchedTensor:
@@ -47,9 +40,9 @@ class PatchedTensor:
         self._before: dict[int, tuple[Floats, Bits | None]] = {}  # V and r of tiles under way
         self._to_step, self._to_version = to_step, to_version
         if has_kernels:
-            from decodiloco.merge import patch_kernels
+            from decodiloco.merge import kernels
 
-            self._to_step, self._to_version = patch_kernels.to_step, patch_kernels.to_version
+            self._to_step, self._to_version = kernels.to_step, kernels.to_version
 
     def stepping_from(
         self, parameter: Iterator[Floats], residual: Iterator[Bits] | None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
-from types import TracebackType
 
 from decodiloco.store.formats.tensors import RangeReader, TensorBlob
 from streams.errors import Failure
@@ -38,12 +37,7 @@ class ReadAheadPool:
     def __enter__(self) -> ReadAheadPool:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def read_ahead(self, blob: TensorBlob, chunks: int = 1) -> TensorBlob:

@@ -7,7 +7,7 @@ from threading import Lock
 
 from decodiloco.config import HereConfig
 from decodiloco.process.resources import free_memory_bytes
-from decodiloco.store.blobs import BlobStore, BufferedParts, JoinedParts, Part, check_range
+from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part, check_range
 
 
 def cache_bytes(here: HereConfig) -> int:
@@ -35,7 +35,7 @@ class WrittenVersions:
 
         A blob that was built in a file is not kept: a folder has the operating system's cache.
         """
-        new = {key: JoinedParts(each) for key, each in blobs if not isinstance(each, BufferedParts)}
+        new = {key: JoinedParts(each) for key, each in blobs if not isinstance(each, LazyParts)}
         with self._lock:
             for key in self._keys.pop(fragment, ()):
                 del self._blobs[key]

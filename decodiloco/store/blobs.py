@@ -158,8 +158,9 @@ def is_key(name: str) -> bool:
 class LazyParts(Sequence[Part]):
     """Parts that are loaded on access and not cached, since they may not all fit in memory."""
 
-    def __init__(self, parts: Sequence[LazyPart]) -> None:
+    def __init__(self, parts: Sequence[LazyPart], buffer: object = None) -> None:
         self._lazy = parts
+        self.buffer = buffer  # one that holds them all, which a store may take in their place
 
     @property
     def sizes(self) -> list[int]:
@@ -184,14 +185,6 @@ class BackgroundParts(LazyParts):
 
     A store loads them in the calling thread only, and sends little between two loads.
     """
-
-
-class BufferedParts(LazyParts):
-    """The parts of a blob that is complete in `buffer`. A store may take that in their place."""
-
-    def __init__(self, parts: Sequence[LazyPart], buffer: object) -> None:
-        super().__init__(parts)
-        self.buffer = buffer
 
 
 def sizes_of(parts: Sequence[Part]) -> list[int]:

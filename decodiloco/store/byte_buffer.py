@@ -6,7 +6,6 @@ name, so the kernel frees it when the process closes it or dies.
 
 from __future__ import annotations
 
-import errno
 import math
 import mmap
 import os
@@ -14,9 +13,8 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -36,25 +34,6 @@ POOL_BYTES_MAX = 2 * MEMORY_BYTES_MAX
 MAPPED_BYTES_MIN = 1024 * 1024
 
 Bytes = npt.NDArray[np.uint8]
-
-
-class ByteBuffer(Protocol):
-    """A fixed-size buffer. Several threads may use disjoint ranges at the same time."""
-
-    is_in_memory: bool
-    nbytes: int
-
-    def reserve(self, start: int, stop: int) -> Bytes:
-        """An array to write this range into. Call `commit` afterwards."""
-
-    def commit(self, start: int, piece: Bytes) -> None:
-        """Save an array at offset `start`: any, or the one from `reserve` or `read` for it."""
-
-    def read(self, start: int, stop: int) -> Bytes:
-        """The committed bytes of this range. They may be modified and committed again."""
-
-    def view(self, start: int, stop: int) -> memoryview:
-        """A read-only view of a range that will not be committed again."""
 
 
 class MemoryPool:
@@ -98,7 +77,7 @@ class _Allocation:
 
 
 class MemoryBuffer:
-    """A buffer in memory. `reserve` and `read` return views, which `commit` need not copy."""
+    """A fixed-size buffer. Several threads may use disjoint ranges at the same time."""
 
     is_in_memory = True
 
@@ -107,21 +86,23 @@ class MemoryBuffer:
         self._bytes = _pool.allocate(nbytes)
 
     def reserve(self, start: int, stop: int) -> Bytes:
+        """An array to write this range into. Call `commit` afterwards."""
         return self._bytes[start:stop]
 
     def commit(self, start: int, piece: Bytes) -> None:
+        """Saves an array at offset `start`: any, or the one from `reserve` or `read` for it."""
         if not np.may_share_memory(piece, self._bytes):
             self._bytes[start : start + piece.nbytes] = piece
 
-    def read(self, start: int, stop: int) -> Bytes:
-        return self._bytes[start:stop]
+    read = reserve  # the committed bytes, which may be modified and committed again
 
     def view(self, start: int, stop: int) -> memoryview:
+        """A read-only view of a range that will not be committed again."""
         return self._bytes[start:stop].data.toreadonly()
 
 
 class FileBuffer:
-    """A buffer in an unnamed file, which is closed when the buffer is garbage-collected."""
+    """The same in an unnamed file, which is closed when the buffer is garbage-collected."""
 
     is_in_memory = False
 
@@ -146,40 +127,33 @@ class FileBuffer:
                 remaining, start = remaining[written:], start + written
 
     def read(self, start: int, stop: int) -> Bytes:
-        piece = np.empty(stop - start, np.uint8)
-        remaining = piece.data
-        with self._translate_errors():
-            while remaining.nbytes:
-                count = os.preadv(self._descriptor, [remaining], start)
-                if not count:
-                    raise OSError(errno.EIO, "the file is shorter than what was written to it")
-                remaining, start = remaining[count:], start + count
-        return piece
+        return np.array(self.view(start, stop))
 
     def view(self, start: int, stop: int) -> memoryview:
-        padding = start % mmap.ALLOCATIONGRANULARITY
         with self._translate_errors():
-            mapping = mmap.mmap(
-                self._descriptor,
-                padding + stop - start,
-                access=mmap.ACCESS_READ,
-                offset=start - padding,
-            )
-        return memoryview(mapping)[padding:]
+            return map_range(self._descriptor, start, stop) if start < stop else memoryview(b"")
 
-    def _translate_errors(self) -> AbstractContextManager[None]:
-        return _blame_temporary_folder(self.nbytes)
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise StoreUnreachable(
+                f"cannot buffer {self.nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
+                f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
+            ) from error
 
 
-@contextmanager
-def _blame_temporary_folder(nbytes: int) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StoreUnreachable(
-            f"cannot buffer {nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
-            f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
-        ) from error
+ByteBuffer = MemoryBuffer | FileBuffer
+
+
+def map_range(descriptor: int, start: int, stop: int) -> memoryview:
+    """Memory-map a range. It is unmapped when the last view is garbage-collected."""
+    padding = start % mmap.ALLOCATIONGRANULARITY
+    mapping = mmap.mmap(
+        descriptor, padding + stop - start, access=mmap.ACCESS_READ, offset=start - padding
+    )
+    return memoryview(mapping)[padding:]
 
 
 def allocate_bytes(nbytes: int) -> Bytes:

@@ -9,22 +9,20 @@ from __future__ import annotations
 import ctypes
 import errno
 import heapq
-import mmap
 import os
 import secrets
 import time
-import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from stat import S_ISREG
 
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import (
     BackgroundParts,
-    BufferedParts,
     CallProgress,
     JoinedParts,
+    LazyParts,
     Part,
     check_range,
     check_same_size,
@@ -32,7 +30,7 @@ from decodiloco.store.blobs import (
     checked_prefix,
     is_key,
 )
-from decodiloco.store.byte_buffer import Bytes, FileBuffer
+from decodiloco.store.byte_buffer import Bytes, FileBuffer, map_range
 
 MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
@@ -67,7 +65,7 @@ class LocalStore:
         with self._translate_errors(f"cannot write blob {key}"), progress.track() as on_progress:
             self._make_durable_folder(path.parent)
             stored_bytes = _file_size(path)
-            staged = parts.buffer if isinstance(parts, BufferedParts) else None
+            staged = parts.buffer if isinstance(parts, LazyParts) else None
             if stored_bytes is None and isinstance(staged, StagedFile) and staged.store is self:
                 stored_bytes = staged.link(path)
             elif stored_bytes is None:
@@ -106,7 +104,7 @@ class LocalStore:
                     raise BlobMissing(f"blob {key} is not in {self.url}")
                 check_range(key, start, stop, status.st_size)
                 if self.maps_files and stop - start >= MAPPED_BYTES_MIN:
-                    return _map_range(descriptor, start, stop)
+                    return map_range(descriptor, start, stop)
                 return _read_range(descriptor, start, stop)
             finally:
                 os.close(descriptor)
@@ -186,14 +184,10 @@ class LocalStore:
 
 
 class StagedFile(FileBuffer):
-    """A blob that is built in the folder of `key`, so that `put` need not copy it.
-
-    Its temporary name is removed by `release`, or when it is garbage-collected.
-    """
+    """A blob that is built in the folder of `key`, so that `put` need not copy it."""
 
     def __init__(self, store: LocalStore, key: str, nbytes: int) -> None:
         self.store, self._key, self._path = store, key, store.stage(key)
-        self.release = weakref.finalize(self, _remove, self._path)
         super().__init__(nbytes)
 
     def commit(self, start: int, piece: Bytes) -> None:
@@ -208,16 +202,18 @@ class StagedFile(FileBuffer):
         os.fsync(self._descriptor)
         return _link(self._path, path, self.nbytes)
 
+    def release(self) -> None:
+        """Removes the temporary name. `abort_uploads` does that for a process that was killed."""
+        with suppress(OSError):
+            self._path.unlink()
+
     def _open(self) -> int:
         return os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
 
-    def _translate_errors(self) -> AbstractContextManager[None]:
-        return self.store._translate_errors(f"cannot write blob {self._key}")
-
-
-def _remove(temporary: Path) -> None:
-    with suppress(OSError):  # `abort_uploads` tries again
-        temporary.unlink()
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        with self.store._translate_errors(f"cannot write blob {self._key}"):
+            yield
 
 
 def _file_size(path: Path) -> int | None:
@@ -272,15 +268,6 @@ def sync_folder(folder: Path) -> None:
             raise
     finally:
         os.close(descriptor)
-
-
-def _map_range(descriptor: int, start: int, stop: int) -> memoryview:
-    """Memory-map a range. It is unmapped when the last view is garbage-collected."""
-    padding = start % mmap.ALLOCATIONGRANULARITY
-    mapping = mmap.mmap(
-        descriptor, padding + stop - start, access=mmap.ACCESS_READ, offset=start - padding
-    )
-    return memoryview(mapping)[padding:]
 
 
 def _read_range(descriptor: int, start: int, stop: int) -> bytes:

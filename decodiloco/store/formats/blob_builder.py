@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import cached_property, partial
 from threading import Lock
 
 import numpy as np
 from blake3 import blake3
 
-from decodiloco.store.blobs import BufferedParts, LazyPart
+from decodiloco.store.blobs import LazyPart, LazyParts
 from decodiloco.store.byte_buffer import ByteBuffer, Bytes, allocate_buffer, allocate_in_memory
 from decodiloco.store.formats.codecs import (
     LOSSLESS,
@@ -23,7 +24,7 @@ from decodiloco.store.formats.codecs import (
     tensor_bytes,
     tensor_codec,
 )
-from decodiloco.store.formats.header import CHUNK_BYTES, ITEM_BYTES, TensorEntry, lay_out
+from decodiloco.store.formats.header import CHUNK_BYTES, ITEM_BYTES, lay_out
 from decodiloco.store.formats.tensors import Floats, PreparedBlob, build_header
 from streams.manifest import Manifest
 
@@ -62,11 +63,10 @@ class BlobBuilder:
         in a file. Finalize each before the next one is begun.
         """
         assert self._codec == LOSSLESS
-        entry = self._entries[name]
-        start = self._origin + entry.start
+        start, elements = self._origin + self._entries[name].start, math.prod(self._shapes[name])
         drafts = self._drafts if is_rewritten and not self._buffer.is_in_memory else None
         place = (drafts, 0) if drafts else (self._buffer, start)
-        return TensorWriter(*place, entry, lambda at, piece: self._finalize(start + at, piece))
+        return TensorWriter(elements, *place, lambda at, piece: self._finalize(start + at, piece))
 
     def codec_of(self, name: str) -> str:
         return tensor_codec(self._codec, self._shapes[name])
@@ -87,7 +87,7 @@ class BlobBuilder:
         buffer.commit(0, np.frombuffer(header, np.uint8))
         parts: list[LazyPart] = [(len(header), lambda: header)]
         parts += [(c.stop - c.start, partial(buffer.view, c.start, c.stop)) for c in self._chunks]
-        return PreparedBlob(BufferedParts(parts, buffer), manifest)
+        return PreparedBlob(LazyParts(parts, buffer), manifest)
 
     @cached_property
     def _drafts(self) -> ByteBuffer | None:
@@ -102,7 +102,7 @@ class BlobBuilder:
         while piece.nbytes:
             chunk = self._chunks[(start - self._origin) // CHUNK_BYTES]
             inside, piece = piece[: chunk.stop - start], piece[chunk.stop - start :]
-            chunk.add(start, inside, self._buffer)
+            chunk.add(start, inside.data, self._buffer)
             start = chunk.stop
 
 
@@ -117,7 +117,7 @@ class _Chunk:
         self._early: dict[int, int] = {}  # start and stop of pieces that came before their turn
         self._lock = Lock()
 
-    def add(self, start: int, piece: Bytes, buffer: ByteBuffer) -> None:
+    def add(self, start: int, piece: memoryview, buffer: ByteBuffer) -> None:
         """Hashes the piece if it is the next one, and then reads those after it from `buffer`."""
         with self._lock:
             self._missing_bytes -= piece.nbytes
@@ -126,32 +126,26 @@ class _Chunk:
                 self._early[start] = start + piece.nbytes
                 return
         while True:
-            self._hasher.update(piece.data)
+            self._hasher.update(piece)
             with self._lock:
                 start = self._hashed_to = start + piece.nbytes
                 if (stop := self._early.pop(start, None)) is None:
                     return
-            piece = buffer.read(start, stop)
+            piece = buffer.view(start, stop)
 
     def digest(self) -> bytes:
         assert self._hashed_to == self.stop, "some elements were never finalized"
         return self._hasher.digest()
 
 
+@dataclass(frozen=True, slots=True)
 class TensorWriter:
     """One tensor of a BlobBuilder, as a `decodiloco.merge.tensor_buffer.TensorBuffer`."""
 
-    def __init__(
-        self,
-        buffer: ByteBuffer,
-        start_byte: int,
-        entry: TensorEntry,
-        finalize: Callable[[int, Bytes], None],
-    ) -> None:
-        self.elements = math.prod(entry.shape)
-        self._buffer = buffer
-        self._start_byte = start_byte
-        self._finalize = finalize
+    elements: int
+    _buffer: ByteBuffer
+    _start_byte: int
+    _finalize: Callable[[int, Bytes], None]
 
     def reserve(self, start: int, stop: int) -> Floats:
         return self._buffer.reserve(self._offset(start), self._offset(stop)).view(np.float32)

@@ -7,7 +7,7 @@ import pytest
 
 from decodiloco.errors import BlobMissing
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.merge import patch, patch_kernels
+from decodiloco.merge import kernels, patch
 from decodiloco.merge.fragment import merge_and_store, merge_fragment
 from decodiloco.merge.written_versions import WrittenVersions
 from decodiloco.merger.messages import MergeDone, decode_answer, encode_answer, result_error
@@ -92,10 +92,10 @@ def test_the_compiled_loops_of_a_patch_have_the_bits_of_their_definition(has_res
         step, is_finite = tile.tobytes(), loops.to_version(tile, before, decoded, lost)
         return step, is_finite, tile.tobytes(), lost.tobytes()
 
-    assert results(patch_kernels) == results(patch)
+    assert results(kernels) == results(patch)
     for wrong in (np.inf, -np.inf, np.nan):
         decoded[77] = wrong
-        assert not results(patch_kernels)[1]
+        assert not results(kernels)[1]
 
 
 def test_a_mergers_answer_needs_the_patch_that_its_order_asks_for():
