@@ -68,6 +68,8 @@ if TYPE_CHECKING:
 
     UndecodedTile = Callable[[], EncodedElements]
 
+ReadError = BlobMissing | BlobCorrupt | StoreUnreachable
+
 
 class UnfitDeltas(Exception):
     """Deltas that a pass found to be unfit; `reasons` are keyed by their positions."""
@@ -320,10 +322,10 @@ class MergePass:
     def _parameter_of(self, name: str, inputs: PassInputs) -> tuple[Iterator[Floats], TensorSink]:
         """What the outer step reads, and where it writes."""
         before = inputs.parameters.iter_elements(name, TILE_ELEMENTS)
+        version = self._parameters.tensor(name)
         if self._coded is None:
-            return before, self._parameters.tensor(name)
-        has_kernels = check_this_thread(self._step)
-        patched = PatchedTensor(name, self._parameters.tensor(name), self._coded, has_kernels)
+            return before, version
+        patched = PatchedTensor(name, version, self._coded, check_this_thread(self._step))
         residual = inputs.residual.iter_bf16_bits(name, TILE_ELEMENTS) if inputs.residual else None
         return patched.stepping_from(before, residual), patched
 
@@ -396,8 +398,8 @@ def _undecoded_tiles(position: int, delta: TensorBlob, name: str) -> Iterator[Un
     """
     codec, elements = tensor_codec(delta.codec, delta.shape(name)), math.prod(delta.shape(name))
 
-    def decoded(coded: Part | Exception, count: int) -> EncodedElements:
-        if not isinstance(coded, Exception):
+    def decoded(coded: Part | ReadError, count: int) -> EncodedElements:
+        if not isinstance(coded, ReadError):
             if delta.codec == "bf16":  # the kernels decode it themselves
                 return np.frombuffer(coded, np.uint16)
             try:
@@ -406,11 +408,11 @@ def _undecoded_tiles(position: int, delta: TensorBlob, name: str) -> Iterator[Un
                 coded = BlobCorrupt(f"blob {delta.key}: {name}: {error}")
         raise UnfitDeltas({position: gates.read_failure_reason(coded)})
 
-    coded: Part | Exception = b""
+    coded: Part | ReadError = b""
     for first in range(0, elements, TILE_ELEMENTS):
         last = min(first + TILE_ELEMENTS, elements)
         try:
-            if not isinstance(coded, Exception):
+            if not isinstance(coded, ReadError):
                 coded = delta.view_bytes(name, *(encoded_bytes(at, codec) for at in (first, last)))
         except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
             coded = error.with_traceback(None)  # a cycle would keep the pass's buffers

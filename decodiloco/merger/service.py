@@ -11,7 +11,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import aclosing
 from threading import Lock
-from typing import Protocol
 
 from blake3 import blake3
 
@@ -179,7 +178,7 @@ class ThreadedMergeExecutor:
         self._pool = host.executor(jobs + WAITING_JOBS_MAX, "merge")
 
     def submit(self, order: MergeOrder) -> Future[MergeResult]:
-        """Starts a merge, or queues it until a slot is free."""
+        """Starts a merge, or queues it until a slot is free. It is done once its blobs are stored."""
         return self._pool.submit(self._merge, order)
 
     def close(self) -> None:
@@ -202,14 +201,6 @@ class ThreadedMergeExecutor:
         return result
 
 
-class MergeExecutor(Protocol):
-    """Runs merges in the background."""
-
-    def submit(self, order: MergeOrder) -> Future[MergeResult]:
-        """The future completes once the result's blobs are stored."""
-        ...
-
-
 class MergeJobs:
     """Answers merge requests idempotently: one job per order, however often it is polled.
 
@@ -217,7 +208,7 @@ class MergeJobs:
     A failed job is dropped once its failure is reported, so the next request retries it.
     """
 
-    def __init__(self, run: str, executor: MergeExecutor) -> None:
+    def __init__(self, run: str, executor: ThreadedMergeExecutor) -> None:
         self._run = run
         self._executor = executor
         self._jobs: dict[bytes, Future[MergeResult]] = {}

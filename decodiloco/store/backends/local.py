@@ -36,7 +36,7 @@ MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
 
 WRITE_BYTES_MAX = 64 * 1024 * 1024
-WRITE_BACK_BYTES = 32 * 1024 * 1024
+WRITE_BACK_BYTES = 8 * 1024 * 1024
 TEMPORARY_PREFIX = ".tmp-"
 
 FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)

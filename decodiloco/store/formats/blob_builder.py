@@ -138,7 +138,7 @@ class _Chunk:
         return self._hasher.digest()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TensorWriter:
     """One tensor of a BlobBuilder, as a `decodiloco.merge.tensor_buffer.TensorBuffer`."""
 
