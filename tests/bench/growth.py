@@ -20,7 +20,8 @@ from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
 
-from decodiloco.merge.fragment import MergedFragment, merge_fragment
+from decodiloco.merge.fragment import merge_and_store
+from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
@@ -113,10 +114,7 @@ def _stored(folder: Path, megabytes: int, learners: int) -> GrowthCase:
     order = order_of(put_all(store, learners, megabytes, "q4"))
 
     def merge() -> None:
-        made = merge_fragment(order, store)
-        assert isinstance(made, MergedFragment)
-        for key, parts in made.blobs(order):
-            store.put(key, parts)
+        assert isinstance(merge_and_store(order, store), StoredMerge)
 
     parameters = sum(tensor.elements for tensor in order.tensors)
     return GrowthCase({"parameters": parameters, "learners": learners}, {"seconds": (merge, 1)})

@@ -1,0 +1,209 @@
+"""Merges and stores four q4 deltas of one fragment of a 7 B model, against release 6a5e653.
+
+python -m tests.bench.bench_large_merge [--quick]
+
+Each release has its own defaults and its own process; they take turns. The merge makes a second
+version, so it reads momentum and residual, and its store is a folder in TMPDIR. It needs 14 GB
+there, and the repository's history. The figure for two threads needs two idle cores, and a disk
+that keeps up: two further figures show what the machine allows.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from math import prod
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import numpy as np
+from blake3 import blake3
+
+from decodiloco.config import RunConfig
+from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.protocol.commands import merge_settings
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.formats import rotated_loading
+from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
+from decodiloco.store.keys import delta_key, global_key
+from tests.bench.figures import Figure, Timings, at_least, at_most, interleaved, seconds_of
+
+ROOT = Path(__file__).parents[2]
+OLD_RELEASE, OLD_RULES = "6a5e653", 3
+OLD_SETTINGS = {
+    "lr": 0.7, "mu": 0.9, "norm_clip": 2.0, "direction": 0.5, "norm_extreme": 100.0,
+    "delta_codec": "q4", "fragment_codec": "q4", "fetch_seconds_max": 0.0,
+}  # fmt: skip
+RUN, LEARNERS, TURNS = "large", 4, 3
+VERSION_BYTES = 10.5  # a parameter: itself, momentum, residual and patch
+
+SHAPES = {
+    **{f"attention.{index}": (4096, 4096) for index in range(4)},
+    "down.0": (4096, 11008),
+    **{f"norm.{index}": (4096,) for index in range(3)},
+    **{f"up.{index}": (11008, 4096) for index in range(4)},
+}
+"""A 24th of a model of 7 B parameters, in the matrices of Llama 2."""
+
+QUICK_SHAPES = {name: SHAPES[name] for name in ("attention.0", "down.0", "norm.0")}
+
+Shapes = Mapping[str, tuple[int, ...]]
+
+
+def figures(quick: bool) -> Iterator[Figure]:
+    shapes = QUICK_SHAPES if quick else SHAPES
+    elements = sum(map(prod, shapes.values()))
+    turns = _take_turns(shapes, TURNS)
+    results = {each["result"] for name in turns.keys() - {"old"} for each in turns[name]}
+    assert len(results) == 1, "the result depends on the threads"
+
+    def times(name: str, clock: str) -> Timings:
+        return Timings(tuple(each[f"{clock}_seconds"] for each in turns[name]))
+
+    def shown(name: str, clock: str) -> str:
+        seconds = times(name, clock).seconds
+        return f"{median(seconds):.2f} s ({min(seconds):.2f} to {max(seconds):.2f})"
+
+    title, ours = f"large merge: {LEARNERS} x {elements / 1e6:.0f} M", times("one", "cpu")
+    yield Figure(
+        f"{title}, CPU", ours.over(times("old", "cpu")), f"of {OLD_RELEASE}", at_most(1.0),
+        f"{shown('one', 'cpu')}, {OLD_RELEASE} {shown('old', 'cpu')}",
+    )  # fmt: skip
+    seconds, copy_seconds = median(ours.seconds), _copy_seconds(elements)
+    yield Figure(
+        f"{title}, CPU", seconds / copy_seconds, "copies",
+        detail=f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {copy_seconds:.3f} s",
+    )  # fmt: skip
+    for name, against, target in (("one", "1 core", at_least(1.6)), ("free", "2 cores", None)):
+        yield Figure(
+            f"{title}, 2 threads against 1 on {against}",
+            times(name, "wall").over(times("two", "wall")), "times as fast", target,
+            f"{shown('two', 'wall')} and {shown(name, 'wall')}; CPU {shown('two', 'cpu')}",
+        )  # fmt: skip
+    yield Figure("large merge: 2 threads that only hash", _second_core_gain(), "times as fast")
+    yield Figure(f"{title}, only writing and syncing", _write_seconds(elements), "s")
+    peak, old_peak = (turns[name][-1]["peak_bytes"] / 1e6 for name in ("two", "old"))
+    yield Figure(f"{title}, peak memory", peak, "MB", detail=f"{OLD_RELEASE} {old_peak:.0f} MB")
+
+
+def _take_turns(shapes: Shapes, repeats: int) -> dict[str, list[dict[str, Any]]]:
+    """Reading and hashing have threads of their own, so one thread may use more than one core."""
+    cores = sorted(os.sched_getaffinity(0))[:2] if hasattr(os, "sched_getaffinity") else []
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        folder = Path(name)
+        given = store_inputs(LocalStore(folder / "store"), shapes)
+        was = {"settings": OLD_SETTINGS, "rules": OLD_RULES}
+        old = stack.enter_context(_merger(_old_release(folder / "old"), given | was))
+        new = stack.enter_context(_merger(ROOT, given))
+        cases = {
+            "old": (old, 1, cores[:1]),
+            "one": (new, 1, cores[:1]),
+            "two": (new, 2, cores),
+            "free": (new, 1, cores),
+        }
+        turns: dict[str, list[dict[str, Any]]] = {each: [] for each in cases}
+        for _ in range(repeats):
+            for each, (process, *request) in cases.items():
+                turns[each].append(_ask(process, request))
+        return turns
+
+
+def store_inputs(store: LocalStore, shapes: Shapes) -> dict[str, Any]:
+    """Stores version 0 and deltas that agree in part. Returns the input of `large_merger`."""
+    rotated_loading.load()
+    draws = np.random.default_rng(0)
+    common = {name: draws.standard_normal(shape, np.float32) for name, shape in shapes.items()}
+
+    def put(key: str, blob: PreparedBlob) -> dict[str, Any]:
+        store.put(key, blob.parts)
+        return blob.manifest.model_dump(mode="python") | {"digest": blob.manifest.digest.hex()}
+
+    deltas = []
+    for index in range(LEARNERS):
+        own = {
+            name: np.float32(1e-3) * (each + 2 * np.roll(each, 1 + index))
+            for name, each in common.items()
+        }
+        blob = encode_tensors(own, "q4", squares=True)
+        key = delta_key(RUN, f"l{index}", 3, 0, 24, blob.manifest)
+        deltas.append((key, put(key, blob)))
+        del own
+    blob = encode_tensors(common, "fp32")
+    settings = merge_settings(with_chosen_outer(RunConfig(name=RUN)))
+    assert (settings.step, settings.delta_codec) == ("isotropic", "q4"), settings
+    return {
+        "run": RUN, "store": store.url, "shapes": shapes, "deltas": deltas,
+        "parameters": put(global_key(RUN, 0, 0, blob.manifest), blob),
+        "settings": asdict(settings), "rules": RULES_VERSION,
+    }  # fmt: skip
+
+
+def _old_release(folder: Path) -> Path:
+    folder.mkdir()
+    command = ["git", "-C", ROOT, "archive", OLD_RELEASE, "decodiloco", "streams"]
+    archive = subprocess.run(command, capture_output=True, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    return folder
+
+
+@contextmanager
+def _merger(release: Path, given: dict[str, Any]) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-P", Path(__file__).with_name("large_merger.py")]
+    environment = os.environ | {"PYTHONPATH": str(release)}
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, text=True) as process:
+        _ask(process, given)
+        yield process
+
+
+def _ask(process: subprocess.Popen[str], request: object) -> dict[str, Any]:
+    assert process.stdin and process.stdout
+    print(json.dumps(request), file=process.stdin, flush=True)
+    return dict(json.loads(process.stdout.readline()))
+
+
+def _copy_seconds(elements: int) -> float:
+    """One copy of the fragment in float32, between arrays that are in memory already."""
+    source, target = np.ones(elements, np.float32), np.ones(elements, np.float32)
+    return min(seconds_of(lambda: np.copyto(target, source), time.process_time) for _ in range(5))
+
+
+def _write_seconds(elements: int) -> float:
+    """What the disk allows: the wall time to store as many bytes as one version has."""
+    block = os.urandom(2**23)
+    with tempfile.TemporaryFile(buffering=0) as file:
+        begun = time.perf_counter()
+        for _ in range(round(VERSION_BYTES * elements / len(block))):
+            file.write(block)
+        os.fsync(file.fileno())
+        return time.perf_counter() - begun
+
+
+def _second_core_gain() -> float:
+    """What the machine allows: two virtual cores may be one real core, or be busy."""
+    block = bytes(2**18)
+
+    def work(_: int) -> None:
+        for _ in range(4000):
+            blake3(block)
+
+    with ThreadPoolExecutor(2) as pool:
+        results = interleaved(
+            {"one": lambda: [*map(work, (0, 1))], "two": lambda: [*pool.map(work, (0, 1))]}
+        )
+    return results["one"].over(results["two"])
+
+
+if __name__ == "__main__":
+    for figure in figures("--quick" in sys.argv):
+        print(figure, flush=True)
