@@ -178,7 +178,7 @@ class ThreadedMergeExecutor:
         self._pool = host.executor(jobs + WAITING_JOBS_MAX, "merge")
 
     def submit(self, order: MergeOrder) -> Future[MergeResult]:
-        """Starts a merge, or queues it until a slot is free. It is done once its blobs are stored."""
+        """Starts a merge, or queues it until a slot is free. Done means that it is stored."""
         return self._pool.submit(self._merge, order)
 
     def close(self) -> None:
