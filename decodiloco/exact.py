@@ -129,6 +129,12 @@ def square_sum(array: Floats) -> float:
     return squares.total()
 
 
+def checksum(parts: Iterable[Floats | int]) -> int:
+    """The sum of all bit patterns, modulo 2^32. A part may be given by its own checksum."""
+    sums = (x if isinstance(x, int) else x.view(np.uint32).sum(dtype=np.uint32) for x in parts)
+    return sum(map(int, sums)) % 2**32
+
+
 class WeightedSum:
     """Σ s_m x_m over contributions, tile by tile.
 

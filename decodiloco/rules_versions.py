@@ -84,6 +84,9 @@ class RuleSet:
     """Learners report the latency of their line apart from its rate. Otherwise the rate includes
     it, and a long round trip lowers the codec."""
 
+    checksums_patches: bool
+    """A patch has the checksum of the version that it gives, which ranks can add up from shares."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -105,6 +108,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             compares_like_work=False,
             keeps_buffers=False,
             measures_latency=False,
+            checksums_patches=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -124,6 +128,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             compares_like_work=False,
             keeps_buffers=False,
             measures_latency=False,
+            checksums_patches=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -143,6 +148,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             compares_like_work=False,
             keeps_buffers=False,
             measures_latency=False,
+            checksums_patches=False,
         ),
         # Its opening names the outer step, which a build of rules 3 would not take.
         4: RuleSet(
@@ -163,6 +169,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             compares_like_work=True,
             keeps_buffers=True,
             measures_latency=True,
+            checksums_patches=True,
         ),
     }
 )

@@ -34,6 +34,7 @@ class HostTensors(dict[str, torch.Tensor]):
     copied: Any = None  # the accelerator's event at the end of the copy that fills them
     wait: Callable[[], None] = staticmethod(lambda: None)
     version_key = ""  # of the merged version that they hold, if they do
+    checksum: int | None = None  # of its float32 values, if they are shares that were patched
 
 
 def is_gpu(device: torch.device) -> bool:

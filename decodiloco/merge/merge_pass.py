@@ -158,7 +158,8 @@ class MergePass:
         self._state = BlobBuilder(state, LOSSLESS, partial(allocate, "momentum"))
         self._coded: PatchBlobs | None = None
         if (codec := order.settings.fragment_codec) != LOSSLESS:
-            patch = BlobBuilder(shapes, codec, partial(allocate, "patch"))
+            has_checksum = rules_of(order.rules).checksums_patches
+            patch = BlobBuilder(shapes, codec, partial(allocate, "patch"), has_checksum)
             self._coded = patch, BlobBuilder(shapes, RESIDUAL_CODEC, partial(allocate, "residual"))
 
     def find_extreme_norms(self) -> dict[int, str]:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import numpy as np
 import numpy.typing as npt
 
-from decodiloco.exact import TILE_ELEMENTS, Floats
+from decodiloco.exact import TILE_ELEMENTS, Floats, checksum
 from decodiloco.merge.tensor_buffer import TensorSink
 from decodiloco.store.formats.bf16 import from_bf16, to_bf16
 from decodiloco.store.formats.blob_builder import BlobBuilder
@@ -65,6 +65,8 @@ class PatchedTensor:
             patches.write(name, start, coded := encoded_view(tile, codec))
             is_finite = self._to_version(tile, before, decode(coded, codec, len(tile)), lost)
         assert is_finite, "parameters are not finite after the outer step"
+        if patches.checksums is not None:
+            patches.checksums.append(checksum([tile]))
         self._version.finalize(start, tile)
         residuals.write(name, start, lost.data)
 

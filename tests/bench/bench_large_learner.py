@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import sys
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from math import prod
@@ -26,7 +25,6 @@ from torch.nn.parallel import DistributedDataParallel
 from decodiloco.learner.ranks.peer_tensors import PeerTensors
 from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.root_tensors import RootTensors
-from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.process.host import REAL_HOST
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats import rotated_loading
@@ -43,7 +41,7 @@ from tests.bench.large_fragment import (
     old_release,
     worker,
 )
-from tests.support.ranks import started_ranks
+from tests.support.ranks import CountingWire, started_ranks
 
 TURNS = 5
 TARGETS = {"up": 0.5, "down": 0.35}
@@ -112,17 +110,6 @@ def _rank_figures(
             f"{title}: {FRAGMENTS} fragments on one core of the busiest rank",
             FRAGMENTS * max(seconds) / CYCLE_SECONDS, f"of {CYCLE_SECONDS} s", at_most(0.25),
         )  # fmt: skip
-
-
-class CountingWire(Wire):
-    """Counts the bytes of deltas and versions, with the frames of their requests."""
-
-    moved: Counter[str] = Counter()
-
-    def _transfer(self, channel, verb, tensors):
-        if channel in (Channel.DELTAS, Channel.VERSIONS):
-            self.moved[verb] += sum(each.nbytes for each in tensors.values())
-        super()._transfer(channel, verb, tensors)
 
 
 def _measure_rank(folder: Path, shapes: Shapes, kind: str) -> list[dict[str, Any]]:

@@ -10,15 +10,13 @@ that keeps up: two further figures show what the machine allows.
 
 from __future__ import annotations
 
-import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import asdict
 from math import prod
 from pathlib import Path
@@ -36,28 +34,26 @@ from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
-from tests.bench.figures import Figure, Timings, at_least, at_most, interleaved, seconds_of
+from tests.bench.figures import Figure, Timings, at_least, at_most, interleaved
+from tests.bench.large_fragment import (
+    OLD_RELEASE,
+    QUICK_SHAPES,
+    ROOT,
+    SHAPES,
+    Shapes,
+    ask,
+    copy_seconds,
+    old_release,
+    worker,
+)
 
-ROOT = Path(__file__).parents[2]
-OLD_RELEASE, OLD_RULES = "6a5e653", 3
+OLD_RULES = 3
 OLD_SETTINGS = {
     "lr": 0.7, "mu": 0.9, "norm_clip": 2.0, "direction": 0.5, "norm_extreme": 100.0,
     "delta_codec": "q4", "fragment_codec": "q4", "fetch_seconds_max": 0.0,
 }  # fmt: skip
 RUN, LEARNERS, TURNS = "large", 4, 3
 VERSION_BYTES = 10.5  # a parameter: itself, momentum, residual and patch
-
-SHAPES = {
-    **{f"attention.{index}": (4096, 4096) for index in range(4)},
-    "down.0": (4096, 11008),
-    **{f"norm.{index}": (4096,) for index in range(3)},
-    **{f"up.{index}": (11008, 4096) for index in range(4)},
-}
-"""A 24th of a model of 7 B parameters, in the matrices of Llama 2."""
-
-QUICK_SHAPES = {name: SHAPES[name] for name in ("attention.0", "down.0", "norm.0")}
-
-Shapes = Mapping[str, tuple[int, ...]]
 
 
 def figures(quick: bool) -> Iterator[Figure]:
@@ -79,10 +75,10 @@ def figures(quick: bool) -> Iterator[Figure]:
         f"{title}, CPU", ours.over(times("old", "cpu")), f"of {OLD_RELEASE}", at_most(1.0),
         f"{shown('one', 'cpu')}, {OLD_RELEASE} {shown('old', 'cpu')}",
     )  # fmt: skip
-    seconds, copy_seconds = median(ours.seconds), _copy_seconds(elements)
+    seconds, one_copy = median(ours.seconds), copy_seconds(elements)
     yield Figure(
-        f"{title}, CPU", seconds / copy_seconds, "copies",
-        detail=f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {copy_seconds:.3f} s",
+        f"{title}, CPU", seconds / one_copy, "copies",
+        detail=f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {one_copy:.3f} s",
     )  # fmt: skip
     for name, against, target in (("one", "1 core", at_least(1.6)), ("free", "2 cores", None)):
         yield Figure(
@@ -103,8 +99,10 @@ def _take_turns(shapes: Shapes, repeats: int) -> dict[str, list[dict[str, Any]]]
         folder = Path(name)
         given = store_inputs(LocalStore(folder / "store"), shapes)
         was = {"settings": OLD_SETTINGS, "rules": OLD_RULES}
-        old = stack.enter_context(_merger(_old_release(folder / "old"), given | was))
-        new = stack.enter_context(_merger(ROOT, given))
+        old = stack.enter_context(
+            worker(old_release(folder / "old"), "large_merger.py", given | was)
+        )
+        new = stack.enter_context(worker(ROOT, "large_merger.py", given))
         cases = {
             "old": (old, 1, cores[:1]),
             "one": (new, 1, cores[:1]),
@@ -114,7 +112,7 @@ def _take_turns(shapes: Shapes, repeats: int) -> dict[str, list[dict[str, Any]]]
         turns: dict[str, list[dict[str, Any]]] = {each: [] for each in cases}
         for _ in range(repeats):
             for each, (process, *request) in cases.items():
-                turns[each].append(_ask(process, request))
+                turns[each].append(ask(process, request))
         return turns
 
 
@@ -146,36 +144,6 @@ def store_inputs(store: LocalStore, shapes: Shapes) -> dict[str, Any]:
         "parameters": put(global_key(RUN, 0, 0, blob.manifest), blob),
         "settings": asdict(settings), "rules": RULES_VERSION,
     }  # fmt: skip
-
-
-def _old_release(folder: Path) -> Path:
-    folder.mkdir()
-    command = ["git", "-C", ROOT, "archive", OLD_RELEASE, "decodiloco", "streams"]
-    archive = subprocess.run(command, capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    return folder
-
-
-@contextmanager
-def _merger(release: Path, given: dict[str, Any]) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-P", Path(__file__).with_name("large_merger.py")]
-    environment = os.environ | {"PYTHONPATH": str(release)}
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, text=True) as process:
-        _ask(process, given)
-        yield process
-
-
-def _ask(process: subprocess.Popen[str], request: object) -> dict[str, Any]:
-    assert process.stdin and process.stdout
-    print(json.dumps(request), file=process.stdin, flush=True)
-    return dict(json.loads(process.stdout.readline()))
-
-
-def _copy_seconds(elements: int) -> float:
-    """One copy of the fragment in float32, between arrays that are in memory already."""
-    source, target = np.ones(elements, np.float32), np.ones(elements, np.float32)
-    return min(seconds_of(lambda: np.copyto(target, source), time.process_time) for _ in range(5))
 
 
 def _write_seconds(elements: int) -> float:

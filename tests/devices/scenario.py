@@ -56,8 +56,8 @@ class ThreadedRun(SteppedRun):
             pool.submit(super().work, core).result()
 
 
-def new_model(device, dtype, kind="plain", seed=1):
-    model = Uneven(seed).to(device, dtype)
+def new_model(device, dtype, kind="plain", seed=1, scale=1):
+    model = Uneven(seed, scale).to(device, dtype)
     model.head.weight = model.embedding.weight
     if kind == "fsdp":
         mesh = init_device_mesh(device.type, (dist.get_world_size(),))
@@ -77,13 +77,13 @@ def train(user, seed, scale=1.0):
     user.optimizers[0].step()
 
 
-def play(device, name, dtype, folder, kind="plain"):
+def play(device, name, dtype, folder, kind="plain", scale=1):
     """The outcome; None on ranks other than 0."""
     settings = plain_run(fragments=3, training={"checkpoint_steps": 7}, **SETTINGS[name])
     store = LocalStore(folder / f"{device.type}-{kind}")
-    script = _Script(ThreadedRun(settings, Uneven().to(dtype), store), dtype)
+    script = _Script(ThreadedRun(settings, Uneven(0, scale).to(dtype), store), dtype, scale)
     for steps in (range(RESTART_STEP), range(RESTART_STEP, 2 * STEPS)):
-        user = new_model(device, dtype, kind)
+        user = new_model(device, dtype, kind, scale=scale)
         assert any(map(is_dtensor, user.module.parameters())) == (kind == "fsdp")
         if kind == "plain":
             script.live(LearnerTensors(script.run.opening, user), steps, lambda _: None)
@@ -103,9 +103,9 @@ def play(device, name, dtype, folder, kind="plain"):
 
 
 class _Script:
-    def __init__(self, run, dtype):
+    def __init__(self, run, dtype, scale):
         self.run, self.outcome, self._draw = run, Outcome(), random.Random(0)
-        self._other = new_model(torch.device("cpu"), dtype, seed=2)
+        self._other = new_model(torch.device("cpu"), dtype, seed=2, scale=scale)
         self._other_core = self._join("b", LearnerTensors(run.opening, self._other))
 
     def live(self, tensors, steps, resume_peers):

@@ -40,19 +40,21 @@ def test_one_device_gives_the_bits_of_the_cpu_without_a_stall(on_devices, tmp_pa
     sampled(
         [
             ("ddp", "carry", torch.float32),
+            ("ddp", "patches", torch.float32),
             ("ddp", "overwrite", torch.bfloat16),
             ("fsdp", "patches", torch.bfloat16),
             ("fsdp", "alpha", torch.float32),
         ],
-        ("ddp", "overwrite", torch.bfloat16),
+        ("ddp", "patches", torch.float32),
         ("fsdp", "patches", torch.bfloat16),
     ),
     ids=str,
 )
 def test_two_ranks_give_the_bits_of_one_cpu(on_devices, tmp_path, kind, name, dtype):
-    found, _ = on_devices(play, name, dtype, tmp_path, kind, ranks=2)
+    scale = 47 if name == "patches" else 1  # replicas divide tensors, and ranks keep residuals
+    found, _ = on_devices(play, name, dtype, tmp_path, kind, scale, ranks=2)
 
-    assert found == play(CPU, name, dtype, tmp_path)
+    assert found == play(CPU, name, dtype, tmp_path, scale=scale)
     # Replicas are compared at the 1st and the 16th copy of an incarnation.
     assert {key.partition(":")[0].rpartition(".")[2] for key in found.stalls} <= {"sample_of"}
     assert found.stalls.total() <= (4 if kind == "ddp" else 0)

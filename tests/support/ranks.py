@@ -4,15 +4,29 @@ import os
 import tempfile
 import threading
 import traceback
+from collections import Counter
 from contextlib import contextmanager
 from multiprocessing.connection import wait
+from typing import ClassVar
 
 import torch
 import torch.distributed as dist
 
+from decodiloco.learner.ranks.wire import Channel, Wire
 from tests.support.forked import CONTEXT
 
 SECONDS_MAX = 120
+
+
+class CountingWire(Wire):
+    """Counts the bytes of deltas and versions, with the frames of their requests."""
+
+    moved: ClassVar[Counter[str]] = Counter()
+
+    def _transfer(self, channel, verb, tensors):
+        if channel in (Channel.DELTAS, Channel.VERSIONS):
+            self.moved[verb] += sum(each.nbytes for each in tensors.values())
+        super()._transfer(channel, verb, tensors)
 
 
 class Ranks:

@@ -13,7 +13,7 @@ from typing import assert_never
 import numpy as np
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.exact import Floats
+from decodiloco.exact import Floats, checksum
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.ranks import requests
@@ -27,6 +27,8 @@ from decodiloco.learner.tensors.version_part import Version, read_slabs, whole_b
 from decodiloco.store.byte_buffer import Bytes
 from decodiloco.store.formats.codecs import byte_range, decode, encoded_bytes, tensor_codec
 from decodiloco.store.formats.tensors import RangeReader
+
+UNSOUND = -1  # a peer's reply in place of a checksum
 
 
 class RootVersions:
@@ -64,10 +66,16 @@ class RootVersions:
                         coded = patch.read_bytes(name, at.start, at.stop)
                         wire.send_array(Channel.VERSIONS, rank, coded)
             base, patches = bases[0]
-            with requests.awaiting_replies(wire, Channel.VERSIONS) as are_sound:
+            with requests.awaiting_replies(wire, Channel.VERSIONS) as checksums:
                 steps = [patch.read_elements for patch in patches]
                 own = tensors.patch_own(disk, fragment, base, steps, version)
-        if own is None or not all(are_sound):
+        if own is None or UNSOUND in checksums:
+            return None
+        checksums.append(own.checksum if own else 0)
+        # A rank that had the version already has no checksum, nor has a patch before rules 4.
+        wanted = next((since[-1].checksum for _, since in bases if since), None)
+        if None not in (wanted, *checksums) and checksum(checksums) != wanted:
+            disk.report_bad_patch(BlobCorrupt(f"the patches to {version.key} give another sum"))
             return None
         staged.value = own
         return staged
@@ -144,7 +152,8 @@ class PeerVersions:
             case _:
                 assert_never(request)
 
-    def _patch(self, request: requests.ApplyPatches) -> bool:
+    def _patch(self, request: requests.ApplyPatches) -> int | None:
+        """The checksum of this rank's shares."""
         shapes, patches = self._tensors.shapes[request.fragment], []
         for codec in request.codecs:
             places = _places(self._sharding, self._sharding.rank, sorted(shapes), codec)
@@ -158,7 +167,7 @@ class PeerVersions:
             disk, request.fragment, request.base, patches, request.version
         )
         self._handles.put(request.number, own)
-        return own is not None
+        return UNSOUND if own is None else own.checksum if own else 0
 
     def _disk(self, name: str | None) -> Disk | None:
         return None if name is None else self._disk_named(name)

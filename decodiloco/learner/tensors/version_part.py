@@ -1,7 +1,8 @@
 """One rank's part of a merged version: staged for adoption, and kept on the learner's disk.
 
 On the disk it is a float32 blob of the rank's shares. If these are the whole fragment, it is the
-version's own blob under its own key. Patches are added as the merge has done, in one pass:
+version's own blob under its own key, and is checked against the tape. Otherwise the ranks add up
+their checksums. Patches are added as the merge has done, in one pass:
 
     ((base + patch 1) + patch 2) ...     in float32
 """
@@ -18,7 +19,7 @@ import torch
 from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
-from decodiloco.exact import TILE_ELEMENTS, Floats
+from decodiloco.exact import TILE_ELEMENTS, Floats, checksum
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, Share, split_range
@@ -112,6 +113,7 @@ class VersionPart:
         self.shares = layout.shares
         self._layout, self._version, self._staged = layout, version, staged
         self._threads = min(threads, layout.elements // THREAD_ELEMENTS_MIN)
+        self._checksums: list[int] = []
         self._arrays = {
             name: each.view(-1).numpy()
             if each.dtype == torch.float32
@@ -168,6 +170,7 @@ class VersionPart:
         ]
         SharedWork(tasks, self._threads).results()
         self._staged.version_key = self._version.key
+        self._staged.checksum = checksum(self._checksums) if self._checksums else None
         return self._staged
 
     def _write(self, disk: Disk, make_chunk: Callable[[int], bytes]) -> None:
@@ -213,6 +216,8 @@ class VersionPart:
                 with np.errstate(all="ignore"):  # a wrong patch shows in the digest
                     total = np.add(total, step[first : first + len(tile)], out=out)
             hasher.update(out.data.cast("B"))
+            if not self._layout.is_whole:
+                self._checksums.append(checksum([out]))
         return hasher.digest()
 
     def _hash(self, index: int) -> bytes:

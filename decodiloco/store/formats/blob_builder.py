@@ -15,6 +15,7 @@ from threading import Lock
 import numpy as np
 from blake3 import blake3
 
+from decodiloco.exact import checksum
 from decodiloco.store.blobs import LazyPart, LazyParts
 from decodiloco.store.byte_buffer import ByteBuffer, Bytes, allocate_buffer, allocate_in_memory
 from decodiloco.store.formats.codecs import (
@@ -42,7 +43,9 @@ class BlobBuilder:
         shapes: Mapping[str, tuple[int, ...]],
         codec: str = LOSSLESS,
         allocate: Allocate = allocate_buffer,
+        has_checksum: bool = False,
     ) -> None:
+        self.checksums: list[int] | None = [] if has_checksum else None  # for the header, by tile
         self._shapes = {name: shapes[name] for name in sorted(shapes)}
         self._codec = codec
         self._specs = [_spec(name, shape, codec) for name, shape in self._shapes.items()]
@@ -95,7 +98,8 @@ class BlobBuilder:
 
     def _header(self, digests: tuple[bytes, ...]) -> tuple[bytes, Manifest]:
         shapes = tuple(self._shapes.values()) if self._codec in QUANTIZERS else None
-        return build_header(self._specs, digests, self._codec, None, shapes)
+        total = None if self.checksums is None else checksum(self.checksums)
+        return build_header(self._specs, digests, self._codec, None, shapes, checksum=total)
 
     def _finalize(self, start: int, piece: Bytes) -> None:
         self._buffer.commit(start, piece)

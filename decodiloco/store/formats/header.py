@@ -56,7 +56,8 @@ class BlobHeader:
 
     `squares` is in tensor order and only set for deltas. `shapes` is only set for quantized blobs,
     whose entries describe encoded bytes; it has the shapes of the decoded tensors. `active` counts
-    the elements of each tensor of a delta that had a gradient; it is empty if all had.
+    the elements of each tensor of a delta that had a gradient; it is empty if all had. `checksum`
+    is only set for patches: the `exact.checksum` of the version that they give.
     """
 
     entries: tuple[TensorEntry, ...]
@@ -64,6 +65,7 @@ class BlobHeader:
     squares: tuple[float, ...] | None
     shapes: tuple[tuple[int, ...], ...] | None = None
     active: tuple[int, ...] = ()
+    checksum: int | None = None
 
     @property
     def payload_bytes(self) -> int:
@@ -91,6 +93,8 @@ def render_header(header: BlobHeader) -> bytes:
         metadata["shapes"] = header.shapes
     if header.active:
         metadata["active"] = header.active
+    if header.checksum is not None:
+        metadata["checksum"] = header.checksum.to_bytes(4).hex()
     table: dict[str, Any] = {"__metadata__": {METADATA_KEY: _compact_json(metadata)}}
     for entry in header.entries:
         assert entry.name not in table, entry.name
@@ -142,6 +146,7 @@ def _header_from_json(table: Any) -> BlobHeader:
         None if squares is None else tuple(float.fromhex(value) for value in squares),
         None if shapes is None else tuple(map(_checked_shape, table, shapes)),
         tuple(metadata.get("active", ())),
+        int(metadata["checksum"], 16) if "checksum" in metadata else None,
     )
     if len(header.chunks) != -(-header.payload_bytes // CHUNK_BYTES):
         raise ValueError("one digest for each chunk of payload")

@@ -113,10 +113,11 @@ def build_header(
     sums: Sequence[float] | None = None,
     shapes: tuple[tuple[int, ...], ...] | None = None,
     active: Sequence[int] = (),
+    checksum: int | None = None,
 ) -> tuple[bytes, Manifest]:
     """Header and manifest for (name, dtype, shape) in payload order and the chunks' digests."""
     squares = None if sums is None else tuple(sums)
-    header = BlobHeader(lay_out(specs), chunks, squares, shapes, tuple(active))
+    header = BlobHeader(lay_out(specs), chunks, squares, shapes, tuple(active), checksum)
     start = render_header(header)
     assert len(start) <= HEADER_BYTES_MAX, f"a header of {len(start)} bytes"
     size_bytes, digest = len(start) + header.payload_bytes, blake3(start).digest()
@@ -198,6 +199,7 @@ class TensorBlob:
     ) -> None:
         self.key = key
         self.codec = manifest.codec
+        self.checksum = header.checksum
         self._store = store
         self._manifest = manifest
         self._header = header
