@@ -26,6 +26,7 @@ import torch.distributed as dist
 
 from decodiloco.config.times import (
     RANK_CLOSE_SECONDS,
+    RANK_LOAD_SECONDS_MAX,
     RANK_WAIT_LOG_SECONDS,
     RANK_WATCH_SECONDS,
     RANKS_JOIN_SECONDS_MAX,
@@ -225,7 +226,10 @@ class Wire:
                 self.fail(RankFailed(text))
             elif seconds > RANK_WAIT_LOG_SECONDS and not wait.is_logged:
                 wait.is_logged = True
-                self.log.warning(text, seconds_max=self._seconds_max)
+                if self.group.rank and self._seconds_max == RANK_LOAD_SECONDS_MAX:
+                    self.log.info("waits while rank 0 moves the model", call=self._call)
+                else:
+                    self.log.warning(text, seconds_max=self._seconds_max)
 
     def _has_cause(self) -> bool:
         with suppress(RuntimeError):  # the store may have died with its rank

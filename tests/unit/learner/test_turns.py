@@ -90,15 +90,23 @@ def test_a_learner_reports_the_median_rates_of_its_last_transfers():
     assert line_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
 
 
-def test_under_carry_a_learner_holds_little_more_than_twice_the_model():
+@pytest.mark.parametrize(
+    ("count", "inner_steps", "is_large", "held_max"),
+    [(16, 1, False, 34), (16, 1, True, 34), (32, 32, False, 68), (32, 32, True, 49)],
+)
+def test_under_carry_a_learner_holds_little_more_than_twice_the_model_and_less_of_a_large_one(
+    monkeypatch, count, inner_steps, is_large, held_max
+):
     """The worst case: every round opens, and is merged, within one step of the learner."""
-    model = torch.nn.ModuleList(torch.nn.Linear(4, 4, bias=False) for _ in range(16))
-    settings = {"fragments": 16, "inner_steps": 1, "window": {"overlap": 16}}
+    if is_large:
+        monkeypatch.setattr("decodiloco.learner.machine.commands.HELD_ELEMENTS_MIN", 1)
+    model = torch.nn.ModuleList(torch.nn.Linear(4, 4, bias=False) for _ in range(count))
+    settings = {"fragments": count, "inner_steps": inner_steps, "window": {"overlap": count}}
     run = SteppedRun(plain_run(adoption={"carry": True}, **settings), model)
     core, held = run.join("a", model), []
     anchors = core.tensors._anchors
     for _ in range(8):
-        for _ in range(16 - len(run.state.rounds)):
+        for _ in range(count - len(run.state.rounds)):
             run.open_round()
         core.step(tokens=1, loss=1.0)
         run.exchange()
@@ -106,7 +114,7 @@ def test_under_carry_a_learner_holds_little_more_than_twice_the_model():
             run.merge()
         run.exchange()
         held.append(sum(map(len, (anchors._anchors, core._fetched, *anchors._copies.values()))))
-    assert max(held) == 2 * 16 + 2 and min(run.state.versions) >= 2
+    assert max(held) == held_max and min(run.state.versions) >= 2
 
 
 def test_an_upload_holds_no_tensors_and_a_retry_stores_the_same_bytes():
