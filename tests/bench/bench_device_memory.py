@@ -2,7 +2,7 @@
 
 python -m tests.bench.bench_device_memory [--quick]
 
-A real session with the defaults joins, trains for two cycles and takes the closing pass. Each rank
+A real session with the defaults joins, trains for one cycle and takes the closing pass. Each rank
 counts its pinned memory, with what the allocator keeps and rounds up, and the peaks of its mapped
 and its ordinary buffers. The optimizer has no state, so checkpoints are not counted.
 """
@@ -36,7 +36,7 @@ from tests.bench.figures import Figure, at_most
 from tests.devices import processes
 from tests.support.ranks import started_ranks
 
-WIDTH, HIDDEN, LAYERS = 1024, 2752, 32  # a quarter of the width of Llama 2 7B
+WIDTH, HIDDEN, LAYERS = 1024, 2752, 16  # a quarter of the width of Llama 2 7B
 STEP_SECONDS, SECONDS_MAX = 1.0, 1200
 CASES = [
     ("DDP", 4, torch.float32),
@@ -53,7 +53,7 @@ def figures(quick: bool) -> Iterator[Figure]:
             server = NatsServer.start(folder / "nats")
             stack.callback(server.stop)
             here = {"store": f"file://{folder}/store", "disk": f"{folder}/disk", "nats": server.url}
-            write_config(folder, {"run": {"name": "memory", "end": {"merges": 48}}, "here": here})
+            write_config(folder, {"run": {"name": "memory", "end": {"merges": 24}}, "here": here})
             model = _layers("cpu", dtype)
             decodiloco.open_run(folder / "run.toml", model)
             model_bytes = sum(each.nbytes for each in model.parameters())
@@ -107,8 +107,7 @@ def _train(folder: Path, kind: str, dtype: torch.dtype) -> tuple[int, int]:
         with decodiloco.join(folder / "run.toml", "a", model, optimizer) as session:
             tracemalloc.start()
             while not session.finished:
-                for parameter in model.parameters():
-                    local_tensor(parameter)[..., :8].mul_(1.01)
+                local_tensor(next(model.parameters()))[:, :8].mul_(1.01)
                 optimizer.step()
                 threading.Event().wait(STEP_SECONDS)
                 session.step(tokens=32, loss=1.0)

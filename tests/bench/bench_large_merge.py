@@ -4,17 +4,18 @@ python -m tests.bench.bench_large_merge [--quick]
 
 Each release has its own defaults and its own process; they take turns. The merge makes a second
 version, so it reads momentum and residual, and its store is a folder in TMPDIR. It needs 14 GB
-there, and the repository's history. The figure for two threads needs two idle cores, and a disk
-that keeps up: two further figures show what the machine allows.
+there, and the repository's history. The figures for two threads need two idle cores. A slow disk
+limits them too, so they are taken again with the store in a tmpfs, which takes 8 GB of memory.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict
@@ -34,7 +35,7 @@ from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
-from tests.bench.figures import Figure, Timings, at_least, at_most, interleaved
+from tests.bench.figures import Figure, Target, Timings, at_least, at_most, interleaved
 from tests.bench.large_fragment import (
     OLD_RELEASE,
     QUICK_SHAPES,
@@ -47,6 +48,7 @@ from tests.bench.large_fragment import (
     worker,
 )
 
+MEMORY_FOLDER = Path("/dev/shm")
 OLD_RULES = 3
 OLD_SETTINGS = {
     "lr": 0.7, "mu": 0.9, "norm_clip": 2.0, "direction": 0.5, "norm_extreme": 100.0,
@@ -55,72 +57,69 @@ OLD_SETTINGS = {
 RUN, LEARNERS, TURNS = "large", 4, 3
 VERSION_BYTES = 10.5  # a parameter: itself, momentum, residual and patch
 
+Turns = list[dict[str, Any]]
+
 
 def figures(quick: bool) -> Iterator[Figure]:
     shapes = QUICK_SHAPES if quick else SHAPES
     elements = sum(map(prod, shapes.values()))
-    turns = _take_turns(shapes, TURNS)
-    results = {each["result"] for name in turns.keys() - {"old"} for each in turns[name]}
-    assert len(results) == 1, "the result depends on the threads"
-
-    def times(name: str, clock: str) -> Timings:
-        return Timings(tuple(each[f"{clock}_seconds"] for each in turns[name]))
-
-    def shown(name: str, clock: str) -> str:
-        seconds = times(name, clock).seconds
-        return f"{median(seconds):.2f} s ({min(seconds):.2f} to {max(seconds):.2f})"
-
-    title, ours = f"large merge: {LEARNERS} x {elements / 1e6:.0f} M", times("one", "cpu")
-    yield Figure(
-        f"{title}, CPU", ours.over(times("old", "cpu")), f"of {OLD_RELEASE}", at_most(1.0),
-        f"{shown('one', 'cpu')}, {OLD_RELEASE} {shown('old', 'cpu')}",
-    )  # fmt: skip
-    seconds, one_copy = median(ours.seconds), copy_seconds(elements)
-    yield Figure(
-        f"{title}, CPU", seconds / one_copy, "copies",
-        detail=f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {one_copy:.3f} s",
-    )  # fmt: skip
-    for name, against, target in (("one", "1 core", at_least(1.6)), ("free", "2 cores", None)):
-        yield Figure(
-            f"{title}, 2 threads against 1 on {against}",
-            times(name, "wall").over(times("two", "wall")), "times as fast", target,
-            f"{shown('two', 'wall')} and {shown(name, 'wall')}; CPU {shown('two', 'cpu')}",
-        )  # fmt: skip
-    yield Figure("large merge: 2 threads that only hash", _second_core_gain(), "times as fast")
-    yield Figure(f"{title}, only writing and syncing", _write_seconds(elements), "s")
+    title = f"large merge: {LEARNERS} x {elements / 1e6:.0f} M"
+    turns = _take_turns(shapes, ("old", "one", "two"), None)
+    old, one = (_times(turns[name], "cpu") for name in ("old", "one"))
+    detail = f"{_shown(one)}, {OLD_RELEASE} {_shown(old)}"
+    yield Figure(f"{title}, CPU", one.over(old), f"of {OLD_RELEASE}", at_most(1.0), detail)
+    seconds, one_copy = median(one.seconds), copy_seconds(elements)
+    detail = f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {one_copy:.3f} s"
+    yield Figure(f"{title}, CPU", seconds / one_copy, "copies", detail=detail)
     peak, old_peak = (turns[name][-1]["peak_bytes"] / 1e6 for name in ("two", "old"))
     yield Figure(f"{title}, peak memory", peak, "MB", detail=f"{OLD_RELEASE} {old_peak:.0f} MB")
+    yield _gain(f"{title}, 2 threads, disk", turns, "one", at_least(1.6))
+    yield Figure(f"{title}, only writing and syncing", _write_seconds(elements), "s")
+    needed_bytes = 3 * VERSION_BYTES * elements
+    if MEMORY_FOLDER.is_dir() and shutil.disk_usage(MEMORY_FOLDER).free > needed_bytes:
+        turns = _take_turns(shapes, ("one", "two", "free"), MEMORY_FOLDER)
+        yield _gain(f"{title}, 2 threads, tmpfs", turns, "one", at_least(1.6))
+        yield _gain(f"{title}, the same, both on 2 cores", turns, "free", None)
+    yield Figure("large merge: 2 threads that only hash", _second_core_gain(), "times as fast")
 
 
-def _take_turns(shapes: Shapes, repeats: int) -> dict[str, list[dict[str, Any]]]:
-    """Reading and hashing have threads of their own, so one thread may use more than one core."""
+def _gain(name: str, turns: Mapping[str, Turns], against: str, target: Target | None) -> Figure:
+    one, two = _times(turns[against], "wall"), _times(turns["two"], "wall")
+    detail = f"{_shown(two)} against {_shown(one)}; CPU {_shown(_times(turns['two'], 'cpu'))}"
+    return Figure(name, one.over(two), "times as fast", target, detail)
+
+
+def _times(turns: Turns, clock: str) -> Timings:
+    return Timings(tuple(each[f"{clock}_seconds"] for each in turns))
+
+
+def _shown(times: Timings) -> str:
+    return f"{median(times.seconds):.2f} s ({times.least:.2f} to {max(times.seconds):.2f})"
+
+
+def _take_turns(shapes: Shapes, cases: Sequence[str], parent: Path | None) -> dict[str, Turns]:
+    """One thread gets one core, except in the case `free`: reading has threads of its own."""
     cores = sorted(os.sched_getaffinity(0))[:2] if hasattr(os, "sched_getaffinity") else []
-    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
-        folder = Path(name)
-        given = store_inputs(LocalStore(folder / "store"), shapes)
-        was = {"settings": OLD_SETTINGS, "rules": OLD_RULES}
-        old = stack.enter_context(
-            worker(old_release(folder / "old"), "large_merger.py", given | was)
-        )
-        new = stack.enter_context(worker(ROOT, "large_merger.py", given))
-        cases = {
-            "old": (old, 1, cores[:1]),
-            "one": (new, 1, cores[:1]),
-            "two": (new, 2, cores),
-            "free": (new, 1, cores),
-        }
-        turns: dict[str, list[dict[str, Any]]] = {each: [] for each in cases}
-        for _ in range(repeats):
-            for each, (process, *request) in cases.items():
-                turns[each].append(ask(process, request))
-        return turns
+    requests = {"old": (1, cores[:1]), "one": (1, cores[:1]), "two": (2, cores), "free": (1, cores)}
+    with tempfile.TemporaryDirectory(dir=parent) as name, ExitStack() as stack:
+        given = store_inputs(LocalStore(Path(name, "store")), shapes)
+        mergers = dict.fromkeys(cases, stack.enter_context(worker(ROOT, "large_merger.py", given)))
+        if "old" in cases:
+            was = given | {"settings": OLD_SETTINGS, "rules": OLD_RULES}
+            mergers["old"] = stack.enter_context(_merger(old_release(Path(name, "old")), was))
+        turns: dict[str, Turns] = {case: [] for case in cases}
+        for case in [*cases] * TURNS:
+            turns[case].append(ask(mergers[case], requests[case]))
+    results = {each["result"] for case in cases if case != "old" for each in turns[case]}
+    assert len(results) == 1, "the result depends on the threads"
+    return turns
 
 
 def store_inputs(store: LocalStore, shapes: Shapes) -> dict[str, Any]:
     """Stores version 0 and deltas that agree in part. Returns the input of `large_merger`."""
     rotated_loading.load()
     draws = np.random.default_rng(0)
-    common = {name: draws.standard_normal(shape, np.float32) for name, shape in shapes.items()}
+    shared = {name: draws.standard_normal(shape, np.float32) for name, shape in shapes.items()}
 
     def put(key: str, blob: PreparedBlob) -> dict[str, Any]:
         store.put(key, blob.parts)
@@ -130,13 +129,13 @@ def store_inputs(store: LocalStore, shapes: Shapes) -> dict[str, Any]:
     for index in range(LEARNERS):
         own = {
             name: np.float32(1e-3) * (each + 2 * np.roll(each, 1 + index))
-            for name, each in common.items()
+            for name, each in shared.items()
         }
         blob = encode_tensors(own, "q4", squares=True)
         key = delta_key(RUN, f"l{index}", 3, 0, 24, blob.manifest)
         deltas.append((key, put(key, blob)))
         del own
-    blob = encode_tensors(common, "fp32")
+    blob = encode_tensors(shared, "fp32")
     settings = merge_settings(with_chosen_outer(RunConfig(name=RUN)))
     assert (settings.step, settings.delta_codec) == ("isotropic", "q4"), settings
     return {
