@@ -106,7 +106,9 @@ def _take_turns(shapes: Shapes, cases: Sequence[str], parent: Path | None) -> di
         mergers = dict.fromkeys(cases, stack.enter_context(worker(ROOT, "large_merger.py", given)))
         if "old" in cases:
             was = given | {"settings": OLD_SETTINGS, "rules": OLD_RULES}
-            mergers["old"] = stack.enter_context(_merger(old_release(Path(name, "old")), was))
+            mergers["old"] = stack.enter_context(
+                worker(old_release(Path(name, "old")), "large_merger.py", was)
+            )
         turns: dict[str, Turns] = {case: [] for case in cases}
         for case in [*cases] * TURNS:
             turns[case].append(ask(mergers[case], requests[case]))
