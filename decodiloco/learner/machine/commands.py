@@ -198,7 +198,7 @@ def _fragments_held_max(state: LearnerState) -> int:
     """Of copies and waiting versions together, beside the anchors."""
     count = len(state.fragments)
     shares = (
-        HELD_SHARE,
+        HELD_SHARE_MAX if state.refresh else HELD_SHARE,  # a refresh needs all versions at once
         HELD_ELEMENTS_MIN / max(1, state.opening.layout.total_elements),
         HELD_FRAGMENTS_MIN / count,
         HELD_STEPS_MIN / state.settings.inner_steps,

@@ -115,6 +115,12 @@ def test_under_carry_a_learner_holds_little_more_than_twice_the_model_and_less_o
         run.exchange()
         held.append(sum(map(len, (anchors._anchors, core._fetched, *anchors._copies.values()))))
     assert max(held) == held_max and min(run.state.versions) >= 2
+    run.close()
+    for _ in range(3):
+        run.exchange()
+        if not core.state.final:
+            core.step(tokens=1, loss=1.0)
+    assert core.state.final
 
 
 def test_an_upload_holds_no_tensors_and_a_retry_stores_the_same_bytes():
