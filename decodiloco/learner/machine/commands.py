@@ -29,12 +29,12 @@ from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
 
-# Copies and waiting versions, beside the anchors.
-HELD_SHARE = 1 / 2  # of a large model: with anchors and residuals, under 2.2 times its size
-HELD_SHARE_MAX = 9 / 8
-HELD_ELEMENTS_MIN = 2**26  # less memory is not worth a later offer
-HELD_FRAGMENTS_MIN = 12  # about so many are under way on a line that just keeps up
-HELD_STEPS_MIN = 4  # from a copy to the adoption of its merge
+# Copies and waiting versions, beside the anchors. With residuals, a large model takes under 2.2
+# times its size, and a small one 2.5.
+COPIES_SHARE, SPARE_FRAGMENTS_SHARE = 3 / 8, 1 / 8
+COPIED_ELEMENTS_MIN = 2**26  # less memory is not worth a later offer
+COPIES_MIN = 10  # about so many are under way on a line that just keeps up
+COPY_STEPS_MIN = 4  # from a copy to the adoption of its merge
 
 
 def boundary_commands(
@@ -73,6 +73,8 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
     if ready and _is_memory_limited(state):
         kept = sum(map(len, copies_in_use(state, with_boundary=False)))
         count = min(count, max(1, _fragments_held_max(state) - kept - _versions_held(state)))
+        if _copies_max(state) < len(state.fragments):  # the spare room is for versions
+            count = min(count, max(1, _copies_max(state) - kept))
     return tuple(sorted(ready[:count]))
 
 
@@ -194,16 +196,21 @@ def _is_memory_limited(state: LearnerState) -> bool:
     return state.opening.run.adoption.carry and rules_of(state.rules).fits_the_lines
 
 
-def _fragments_held_max(state: LearnerState) -> int:
-    """Of copies and waiting versions together, beside the anchors."""
+def _copies_max(state: LearnerState) -> int:
     count = len(state.fragments)
     shares = (
-        HELD_SHARE_MAX if state.refresh else HELD_SHARE,  # a refresh needs all versions at once
-        HELD_ELEMENTS_MIN / max(1, state.opening.layout.total_elements),
-        HELD_FRAGMENTS_MIN / count,
-        HELD_STEPS_MIN / state.settings.inner_steps,
+        COPIES_SHARE,
+        COPIED_ELEMENTS_MIN / max(1, state.opening.layout.total_elements),
+        COPY_STEPS_MIN / state.settings.inner_steps,
     )
-    return math.ceil(count * min(HELD_SHARE_MAX, max(shares)))
+    return min(count, max(COPIES_MIN, math.ceil(count * max(shares))))
+
+
+def _fragments_held_max(state: LearnerState) -> int:
+    """Of copies and waiting versions together. A refresh needs all versions at once."""
+    count = len(state.fragments)
+    spare = math.ceil(count * SPARE_FRAGMENTS_SHARE)
+    return (count if state.refresh else _copies_max(state)) + spare
 
 
 def _versions_held(state: LearnerState) -> int:

@@ -92,20 +92,20 @@ def test_a_learner_reports_the_median_rates_of_its_last_transfers():
 
 @pytest.mark.parametrize(
     ("count", "inner_steps", "is_large", "held_max"),
-    [(16, 1, False, 34), (16, 1, True, 34), (32, 32, False, 68), (32, 32, True, 49)],
+    [(16, 1, False, 34), (16, 1, True, 34), (32, 32, False, 68), (32, 32, True, 48)],
 )
 def test_under_carry_a_learner_holds_little_more_than_twice_the_model_and_less_of_a_large_one(
     monkeypatch, count, inner_steps, is_large, held_max
 ):
     """The worst case: every round opens, and is merged, within one step of the learner."""
     if is_large:
-        monkeypatch.setattr("decodiloco.learner.machine.commands.HELD_ELEMENTS_MIN", 1)
+        monkeypatch.setattr("decodiloco.learner.machine.commands.COPIED_ELEMENTS_MIN", 1)
     model = torch.nn.ModuleList(torch.nn.Linear(4, 4, bias=False) for _ in range(count))
     settings = {"fragments": count, "inner_steps": inner_steps, "window": {"overlap": count}}
     run = SteppedRun(plain_run(adoption={"carry": True}, **settings), model)
     core, held = run.join("a", model), []
     anchors = core.tensors._anchors
-    for _ in range(8):
+    for _ in range(16 if held_max < 2 * count else 8):  # half the room, half the pace
         for _ in range(count - len(run.state.rounds)):
             run.open_round()
         core.step(tokens=1, loss=1.0)
