@@ -87,7 +87,7 @@ class GrowthMeter:
     def _count(self, event: events.Event) -> int:
         """The bytes that an event adds to the store."""
         match event:
-            case events.DeltaOffered() | events.SnapshotStored():
+            case events.DeltaOffered() | events.SnapshotStored() | events.BuffersStored():
                 return event.manifest.bytes
             case events.FragmentMerged():
                 self._merges += 1

@@ -112,7 +112,6 @@ def find_fork_point(
     """
     state, kept = initial_state(opening), KeptStates(opening.step)
     point, found = ForkPoint(state, state, buffers=opening.buffers), {}
-    buffers: list[tuple[int, BuffersStored]] = []
     point.losses = {each[0]: each for each in opening.parent.losses} if opening.parent else {}
     for name, each in opening.inherited.items():
         if each.stored and each.stored.step <= opening.step:  # 0.3 also took later ones
@@ -122,8 +121,6 @@ def find_fork_point(
         state = fold(state, envelope)
         kept.add(envelope)
         _note(point, envelope)
-        if isinstance(envelope.event, BuffersStored):
-            buffers.append((envelope.position, envelope.event))
         if state.step in (step, data_step) and state.step not in found:
             found[state.step] = state
     found[NEWEST] = found[state.step] = state
@@ -139,7 +136,7 @@ def find_fork_point(
         )
     point.state, point.data_state = found[step], found[data_step]
     point.is_rollback = step != NEWEST and not point.state.closed
-    past = [each for position, each in buffers if position <= point.state.position]
+    past = [each for position, each in kept.statistics.items() if position <= point.state.position]
     point.buffers = max(past, key=lambda each: each.step, default=point.buffers)
     return point
 

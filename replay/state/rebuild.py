@@ -177,17 +177,17 @@ class StateAt:
         Of several, those with the lowest held-out loss; for the final model, the first.
         """
         inherited = self._state.opening.buffers
-        stored, losses, is_closed = [inherited] if inherited else [], {}, False
+        kept, losses, is_closed = KeptStates(), {}, False
         for envelope in self._source.envelopes():
             is_closed |= isinstance(event := envelope.event, RunClosed)
-            if isinstance(event, BuffersStored):
-                stored.append(event)
-            elif isinstance(event, EvaluationReported) and not is_closed:
+            kept.add(envelope)
+            if isinstance(event, EvaluationReported) and not is_closed:
                 losses[event.speaker, event.step] = event.loss
 
         def rank(each: BuffersStored) -> tuple[int, float]:
             return abs(each.step - self.step), losses.get((each.speaker, each.step), math.inf)
 
+        stored = [*([inherited] if inherited else []), *kept.statistics.values()]
         nearest = min(stored, key=rank, default=None)
         if nearest is None:
             return self.step, {}

@@ -10,9 +10,9 @@ import pytest
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.older_states import OlderStates, thinned
-from decodiloco.store.run.retention import PositionedBlobEvent
+from decodiloco.store.run.retention import PositionedBlobEvent, deletable_blobs
 from streams.event_parts import KEPT_MAX
-from tests.support.builders import horizon_raised, manifest, merged, sealed
+from tests.support.builders import buffers_stored, horizon_raised, manifest, merged, sealed
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -46,6 +46,22 @@ def test_horizons_keep_pins_and_the_best_and_no_more_than_the_room_holds(seed):
         assert tape.has(best) or best > step or retention.states_mb == 0
         optional = kept.difference(made_of[step], *(made_of.get(pin, ()) for pin in pins))
         assert len(optional) * 308_192 <= older.room_bytes(retention)
+
+
+def test_running_statistics_go_with_their_states():
+    events, tape = [], KeptStates()
+    for step in range(10):
+        events += [buffers_stored(step), merged(step, 0, step + 1)]
+    events = [PositionedBlobEvent(position, each) for position, each in enumerate(events, 2)]
+    horizon, retention = events[-1].position, RetentionConfig(states_mb=0, pins=(4,))
+
+    kept = OlderStates(events, horizon, [0]).added_to([horizon], retention, None, 10)
+
+    for position, event in (*events, (horizon + 1, horizon_raised(horizon, *kept))):
+        tape.add(sealed(event, position))
+    # The opening's; for the pin, those of a fork and of an export; the newest.
+    assert [each.step for each in tape.statistics.values()] == [0, 3, 4, 9]
+    assert sum("/buffers/" in key for key, _ in deletable_blobs("r", events, horizon, kept)) == 6
 
 
 def test_the_ages_of_a_long_run_stay_roughly_geometric():

@@ -11,7 +11,7 @@ from array import array
 from bisect import bisect_right
 
 from streams.envelope import Envelope
-from streams.events import FragmentMerged, HorizonRaised
+from streams.events import BuffersStored, FragmentMerged, HorizonRaised
 
 RANGES_SHOWN_MAX = 40
 
@@ -31,6 +31,7 @@ class KeptStates:
         self._newest: dict[int, int] = {}  # by fragment
         self._kept: list[int] = []  # the merges that the newest horizon keeps
         self._above = 1  # the first merge above the newest horizon
+        self.statistics: dict[int, BuffersStored] = {}  # those that are still stored, by position
 
     def add(self, envelope: Envelope) -> None:
         """Takes the next record of the tape."""
@@ -43,9 +44,13 @@ class KeptStates:
             self._positions.append(envelope.position)
             self._replaced_by.append(0)
             self._is_whole.append(1)
+        elif type(event) is BuffersStored:
+            self.statistics[envelope.position] = event
         elif type(event) is HorizonRaised:
             above, kept = bisect_right(self._positions, event.position), frozenset(event.kept)
             below, self._kept, self._above = (*self._kept, *range(self._above, above)), [], above
+            stored = self.statistics.items()
+            self.statistics = {at: x for at, x in stored if at > event.position or at in kept}
             for index in below:
                 if self._positions[index] in kept:
                     self._kept.append(index)

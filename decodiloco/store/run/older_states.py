@@ -12,7 +12,7 @@ from decodiloco.config.settings import RetentionConfig
 from decodiloco.store.keys import manifests_of
 from decodiloco.store.run.retention import PositionedBlobEvent
 from streams.event_parts import KEPT_MAX
-from streams.events import FragmentMerged
+from streams.events import BuffersStored, FragmentMerged
 
 STATES_BY_DEFAULT = 8
 
@@ -31,10 +31,17 @@ class OlderStates:
         self._merges: list[list[tuple[int, int]]] = [[] for _ in versions]  # step and position
         self._first_step = self._horizon_step = sum(versions)
         self.steps: list[int] = []
+        self._statistics: dict[int, list[int]] = {}  # by step, the positions
+        self._known_at: dict[int, int] = {}  # by step, the newest that had statistics by then
+        newest = -1
         for position, event in events:
+            if position <= horizon and isinstance(event, BuffersStored):
+                self._statistics.setdefault(event.step, []).append(position)
+                newest = max(newest, event.step)
             if position <= horizon and isinstance(event, FragmentMerged):
                 self._merges[event.fragment].append((event.step, position))
                 versions[event.fragment], self._horizon_step = event.version, event.step
+                self._known_at[event.step] = newest
                 size_bytes = sum(each.bytes for each in manifests_of(event) if each)
                 sizes[event.fragment] = max(sizes[event.fragment], size_bytes)
                 if sum(versions) == event.step:  # it is less if a version is deleted
@@ -67,6 +74,8 @@ class OlderStates:
         fragments = len(self._merges)
         pinned = [each for each in self.steps if each in retention.pins]
         kept = {*needed, *self.positions_of(pinned)}
+        # A fork's learner may store the opening's statistics again, under the same key.
+        self._add_statistics(kept, [self._horizon_step, self._first_step, *pinned])
         count = self.room_bytes(retention) // max(1, self.state_bytes)
         count = max(0, min(count, (KEPT_MAX - len(kept)) // fragments))
         others = [each for each in self.steps if each not in pinned]
@@ -75,7 +84,16 @@ class OlderStates:
         chosen += thinned(
             [self._first_step, *cycles, self._horizon_step], count - len(chosen), step
         )
-        return tuple(sorted(kept | self.positions_of(chosen)))
+        kept |= self.positions_of(chosen)
+        self._add_statistics(kept, chosen)
+        return tuple(sorted(kept))
+
+    def _add_statistics(self, kept: set[int], steps: Iterable[int]) -> None:
+        """The running statistics for an export and a fork of each merge, while there is room."""
+        for step in steps:
+            last = max((each for each in self._statistics if each <= step), default=-1)
+            for each in (last, self._known_at.get(step, -1)):
+                kept.update(self._statistics.get(each, [])[: max(0, KEPT_MAX - len(kept))])
 
 
 def thinned(steps: Sequence[int], count: int, now: int) -> list[int]:

@@ -17,7 +17,7 @@ LIST_UPLOADS = ["s3:List*"]  # SeaweedFS rejects AWS's names for listing uploads
 ABORT = ["s3:AbortMultipartUpload", *LIST_UPLOADS]
 WRITE = ["s3:PutObject", "s3:AbortMultipartUpload"]
 DELETE = ["s3:DeleteObject"]
-DELETABLE_KINDS = ("delta", "global", "outer", "report", "checkpoint", "snapshot")
+DELETABLE_KINDS = ("delta", "global", "outer", "report", "checkpoint", "buffers", "snapshot")
 
 
 def policy_of(identity: Identity, bucket: str, folder: str = "") -> dict[str, Any]:

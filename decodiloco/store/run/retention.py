@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeGuard
 
 from decodiloco.store.keys import blobs_named_by, key_of_offer, origin_of_delta
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
     DeltaOffered,
     DeltaRefused,
@@ -22,7 +23,9 @@ from streams.events import (
 )
 from streams.manifest import Manifest
 
-BlobEvent = DeltaOffered | DeltaRefused | FragmentMerged | CheckpointStored | SnapshotStored
+BlobEvent = (
+    DeltaOffered | DeltaRefused | FragmentMerged | CheckpointStored | SnapshotStored | BuffersStored
+)
 
 _WRONG_STEP_REASONS = ("counters", "unknown incarnation")  # such a refusal proves no step
 
