@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import warnings
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -18,11 +19,11 @@ from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_preset
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS
-from decodiloco.connect.backends import Backends
+from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.exact import Floats
-from decodiloco.fragments.layout import LayoutTensor
+from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.fragments.model_identity import model_name, transformers_config
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
@@ -34,6 +35,7 @@ from decodiloco.fragments.untrained import (
     add_shards,
     untrained_shards,
 )
+from decodiloco.health.budget import MB, StoreBudget
 from decodiloco.learner.joining import as_config, read_opening
 from decodiloco.learner.ranks.rendezvous import find_group, prefixed
 from decodiloco.learner.ranks.sharding import open_on_root
@@ -74,8 +76,9 @@ def open_run(
 
     Raises StreamExists when the run is open already, unless `exist_ok`; ConfigDiffers when it is
     open under another config; TapeLost or TapeBehind when the store proves that its tape is lost or
-    an old copy; ConfigInvalid when the model has too few tensors for `run.fragments`; ModelUnfit
-    for a model that cannot be trained here. A refused call creates no stream.
+    an old copy; ConfigInvalid when the model has too few tensors for `run.fragments` or is too
+    large for `run.retention.budget_mb`; ModelUnfit for a model that cannot be trained here. A
+    refused call creates no stream.
     If `places` is given, its connections replace the config's addresses and are left open.
 
     For a sharded model, call it on every rank, or on those of `group`: rank 0 gathers the model.
@@ -165,7 +168,9 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
         if opening is None:
             if trained is None:
                 return False
-            opening = await asyncio.to_thread(store_opening, run, trained, store)
+            opening = await asyncio.to_thread(
+                store_opening, run, trained, store, disk_folder(config)
+            )
         await provision(connection, run.name, run.regions, opening.run.tape_replicas)
         await _append_first_event(config, opening, tape, store, REAL_HOST)
         return True
@@ -183,7 +188,8 @@ async def append_opening(
         raise _exists_error(config)
     opening = await asyncio.to_thread(_stored_fork, config, store)
     if opening is None:
-        opening = await asyncio.to_thread(store_opening, config.run, trained, store)
+        disks = disk_folder(config)
+        opening = await asyncio.to_thread(store_opening, config.run, trained, store, disks)
     await _append_first_event(config, opening, tape, store, host)
 
 
@@ -228,16 +234,19 @@ def _exists_error(config: Config) -> StreamExists:
     return StreamExists(f"run {config.run.name} is open already; learners may join it")
 
 
-def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> Opening:
+def store_opening(
+    run: RunConfig, trained: TrainedTensors, store: BlobStore, disks: Path | None = None
+) -> Opening:
     """Store version 0 of every fragment, then the opening that refers to them.
 
     The opening's settings have a value for every "auto" of `run.outer`, all limits of
-    `run.adapt`, and fragments that fit.
+    `run.adapt`, and fragments and retention that fit. `disks` is the folder of the learners' disks.
     """
     adapter = adapter_config(trained.module)
     run = with_chosen_limits(with_fitted_fragments(with_preset(run), trained.specs))
     run = with_chosen_outer(run)
     layout = trained.layout(run)
+    run = _with_fitted_retention(run, layout, store, disks)
     manifests: list[Manifest] = []
     has_warned = False
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces
@@ -268,6 +277,20 @@ def store_opening(run: RunConfig, trained: TrainedTensors, store: BlobStore) -> 
     payload, manifest = encode_opening(opening)
     store.put(opening_key(run.name, manifest), [payload])
     return opening
+
+
+def _with_fitted_retention(
+    run: RunConfig, layout: Layout, store: BlobStore, disks: Path | None
+) -> RunConfig:
+    budget = StoreBudget.of(run, layout)
+    room_bytes = budget.room_bytes(store, disks)
+    # An opener that died before its first event has left an opening, and a run must have only one.
+    if room_bytes < math.inf and (earlier := find_opening(store, run.name)):
+        room_bytes = MB * (earlier.run.retention.budget_mb or room_bytes / MB)
+    run = run.model_copy(update={"retention": budget.fitted(run.retention, room_bytes)})
+    if shortage := StoreBudget.of(run, layout).shortage(store, disks):
+        warnings.warn(f"decodiloco: {shortage}", RuntimeWarning, stacklevel=1)
+    return run
 
 
 def _warn_if_zeros_fill(run: RunConfig, tensor: LayoutTensor, array: Floats) -> bool:

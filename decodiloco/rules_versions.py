@@ -87,6 +87,9 @@ class RuleSet:
     checksums_patches: bool
     """A patch has the checksum of the version that it gives, which ranks can add up from shares."""
 
+    records_a_budget: bool
+    """The settings have `retention.budget_mb`. Otherwise only what follows from it is recorded."""
+
 
 RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
     {
@@ -109,6 +112,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             keeps_buffers=False,
             measures_latency=False,
             checksums_patches=False,
+            records_a_budget=False,
         ),
         2: RuleSet(
             refuses_non_finite_loss=False,
@@ -129,6 +133,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             keeps_buffers=False,
             measures_latency=False,
             checksums_patches=False,
+            records_a_budget=False,
         ),
         3: RuleSet(
             refuses_non_finite_loss=False,
@@ -149,6 +154,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             keeps_buffers=False,
             measures_latency=False,
             checksums_patches=False,
+            records_a_budget=False,
         ),
         # Its opening names the outer step, which a build of rules 3 would not take.
         4: RuleSet(
@@ -170,6 +176,7 @@ RULE_SETS: Mapping[int, RuleSet] = MappingProxyType(
             keeps_buffers=True,
             measures_latency=True,
             checksums_patches=True,
+            records_a_budget=True,
         ),
     }
 )

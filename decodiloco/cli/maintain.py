@@ -114,12 +114,15 @@ def close(run: RunArgument = DEFAULT_RUN, store_endpoint: StoreEndpoint = None) 
 def retain(
     run: RunArgument = DEFAULT_RUN,
     *,
+    budget_mb: Annotated[
+        int | None, typer.Option(min=1, help="Keep as many merges and states as fit into this.")
+    ] = None,
     keep_merges: Annotated[
         int | None,
         typer.Option(min=0, help="Keep the blobs of at least this many merges; 0 keeps all."),
     ] = None,
     apply: Annotated[
-        bool, typer.Option("--apply", help="Send --keep-merges to the syncer.")
+        bool, typer.Option("--apply", help="Send either option to the syncer.")
     ] = False,
     pin: Annotated[
         list[int] | None,
@@ -131,20 +134,22 @@ def retain(
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
 ) -> None:
-    """Show which states a run keeps, pin one, or change how many merges are kept.
+    """Show which states a run keeps, pin one, or change how much is kept.
 
-    Pins take effect at once. --keep-merges shows what would be deleted; --apply sets it.
+    Pins take effect at once. --budget-mb and --keep-merges show what would be deleted; --apply
+    sets them.
     """
     import asyncio
 
     from decodiloco.connect.run_connection import resolve_run
     from decodiloco.operate.retain import retain as retain_run
 
-    if apply and keep_merges is None and not (pin or unpin):
-        raise AskedWrongly("--apply needs --keep-merges")
+    is_unchanged = keep_merges is None and budget_mb is None
+    if apply and is_unchanged and not (pin or unpin):
+        raise AskedWrongly("--apply needs --keep-merges or --budget-mb")
     address = resolve_run(run, store_endpoint)
-    plan = asyncio.run(retain_run(address, keep_merges, apply, pin or (), unpin or ()))
-    lines = plan.summary() if keep_merges is None else plan.lines()
+    plan = asyncio.run(retain_run(address, keep_merges, apply, pin or (), unpin or (), budget_mb))
+    lines = plan.summary() if is_unchanged else plan.lines()
     typer.echo(to_json(plan.as_plain()) if as_json else "\n".join(lines))
 
 

@@ -183,7 +183,7 @@ _add(
     "Maintain", "retain", maintain.retain, "Show what is kept, pin a state, or keep less.",
     "retain runs/demo",
     "retain runs/demo --pin 120",
-    "retain nats://127.0.0.1:4222/demo --keep-merges 500 --apply",
+    "retain nats://127.0.0.1:4222/demo --budget-mb 50000 --apply",
 )  # fmt: skip
 _add(
     "Maintain", "archive", maintain.archive, "Copy the tape to the object store.",

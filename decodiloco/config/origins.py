@@ -92,7 +92,8 @@ def _defaults() -> dict[str, Any]:
 
 
 def _fitted_keys(run: RunConfig) -> tuple[str, ...]:
-    always = ("fragments", *(f"adapt.{key}" for key in type(run.adapt).model_fields))
+    adapted = (f"adapt.{key}" for key in type(run.adapt).model_fields)
+    always = ("fragments", "retention.budget_mb", "retention.keep_merges", *adapted)
     return (*always, *FITTED_KEYS) if run.model.source else always
 
 

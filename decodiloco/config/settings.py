@@ -168,12 +168,20 @@ class AdoptionConfig(ConfigTable):
 class RetentionConfig(ConfigTable):
     """How long blobs are kept in the store. The tape itself is never truncated."""
 
+    budget_mb: int | None = Field(
+        None,
+        ge=1,
+        le=10**12,
+        description="The most that the store may take; it chooses those of the next three settings "
+        "that are left out. Default: fitted to the model and to the store's free space.",
+    )
     keep_merges: int = Field(
         500,
         ge=0,
         le=2**53,
         description="Keep the blobs of at least this many newest merges, and of at most about "
-        "twice as many; older blobs are deleted. 0 keeps everything.",
+        "twice as many; older blobs are deleted. 0 keeps everything. Default: as many as "
+        "the budget holds.",
     )
     keep_checkpoints: int | None = Field(
         None,
@@ -181,14 +189,15 @@ class RetentionConfig(ConfigTable):
         le=100,
         description="A checkpoint is deleted when its learner has this many newer ones. 0 keeps it "
         "as long as the merges of its time, and stores checkpoints even while nothing is merged. "
-        "Default: 2; all if `keep_merges` is 0.",
+        "Default: 2, or 1 in a tight budget; all if `keep_merges` is 0.",
     )
     states_mb: int | None = Field(
         None,
         ge=0,
         le=10**12,
         description="Room for older states to fork from or export: the best by held-out loss, and "
-        "a series that thins out with age. Default: what 8 states take.",
+        "a series that thins out with age. Default: what 8 states take, or less in a "
+        "tight budget.",
     )
     pins: tuple[Annotated[int, Field(ge=0, le=2**53)], ...] = Field(
         (),

@@ -23,11 +23,9 @@ FITTED_KEYS = (
     "training.lr",
     "training.held_out_share",
     "training.evaluate_tokens",
-    "retention.keep_merges",
 )
 """The settings whose defaults depend on the model of `model.from`."""
 
-LARGE_PARAMETERS = 10**7  # from here on, a run keeps only a few versions by default
 HF_CPU_SEQUENCES = 4  # the default batch of such a model on the CPU
 
 _Beta = Annotated[float, Field(ge=0, lt=1)]

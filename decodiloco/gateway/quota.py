@@ -6,13 +6,13 @@ import asyncio
 import math
 import os
 import re
-import shutil
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from decodiloco.health.budget import free_bytes
 from decodiloco.health.problems import format_size
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.local import LocalStore
@@ -28,42 +28,36 @@ ENTRY_BYTES = 4096  # what a file or a folder takes besides its content
 HEADER_BYTES = 64 * 1024
 CHECKPOINT_MODELS = 4  # a checkpoint's size in float32 models; Adam takes 2, and a residual 1
 SPARE_CHECKPOINTS = 6  # under way, waiting to be deleted, or of a larger optimizer
-STATISTICS_BYTES_MAX = 2**20  # of each cycle, for BatchNorm statistics, which are never deleted
+STATISTICS_BYTES_MAX = 2**20  # of each cycle, for BatchNorm statistics
 MERGED_MODELS = 3  # what a merge of each fragment writes: parameters, momentum and residual
-_VERSION = re.compile(r"/(\d+)-[0-9a-f]+$")  # in the key of merged parameters, not of a patch
+_VERSION = re.compile(r"/\d+-[0-9a-f]+$")  # in the key of merged parameters, not of a patch
 
 
 class NoRoom(Trouble):
     """A guest's quota is used up, or the disk is down to its reserve."""
 
 
-def quota_bytes(opening: Opening | None, versions: int, cycles: int = 0) -> float:
-    """For a store with this many versions after so many cycles, so it follows retention.
+def quota_bytes(opening: Opening | None, versions: int) -> float:
+    """For a store with this many versions, so it follows retention.
 
-    Each version allows two deltas in float32, and the checkpoints that may be kept beside it.
+    Each version allows two deltas in float32, statistics, and the checkpoints kept beside it.
     """
     if opening is None:
         return BASE_BYTES
     run, model = opening.run, _model_bytes(opening)
     checkpoint, kept = CHECKPOINT_MODELS * model, run.retention.checkpoints_kept
-    cycle = 2 * model + (0 if kept else checkpoint)
+    cycle = 2 * model + min(model, STATISTICS_BYTES_MAX) + (0 if kept else checkpoint)
     if run.training.checkpoint_steps is not None:  # each goes to the store, at most one a merge
         if run.retention.keep_checkpoints == 0:  # or any number
             return math.inf
         cycle += run.fragments * checkpoint
     fixed = BASE_BYTES + (kept + SPARE_CHECKPOINTS) * checkpoint
-    return fixed + cycle * versions / run.fragments + cycles * min(model, STATISTICS_BYTES_MAX)
+    return fixed + cycle * versions / run.fragments
 
 
 def reserve_bytes(opening: Opening | None) -> int:
     """The free space that only merges may take."""
     return BASE_BYTES + (MERGED_MODELS * _model_bytes(opening) if opening else 0)
-
-
-def free_bytes(store: LocalStore) -> float:
-    """Infinite on a file system that tells no size."""
-    disk = shutil.disk_usage(store.folder if store.folder.exists() else store.folder.parent)
-    return disk.free if disk.total else math.inf
 
 
 @dataclass(slots=True)
@@ -110,15 +104,16 @@ class Quotas:
             used = account.writing_bytes  # first: a write that ends meanwhile must not be missed
             used += sum(_bytes_in(store.folder / each) for each in writable_prefixes(guest))
             merged = map(_VERSION.search, store.keys(prefixes_of(guest.run)["global"]))
-            versions = [int(each[1]) for each in merged if each]
-            quota = quota_bytes(opening, len(versions), max(versions, default=0))
+            quota = quota_bytes(opening, sum(map(bool, merged)))
             account.free_bytes = quota - used
             if size_bytes > account.free_bytes:
                 return (
                     f"the quota of {guest.id} is full: it has {format_size(used)} of "
                     f"{format_size(quota)} on the host's disk, more than training needs"
                 )
-        if free_bytes(store) - writing_bytes - size_bytes < (reserve := reserve_bytes(opening)):
+        if free_bytes(store.folder) - writing_bytes - size_bytes < (
+            reserve := reserve_bytes(opening)
+        ):
             return (
                 f"the host's disk is full: it keeps its last {format_size(reserve)} for merges, "
                 f"and takes nothing from {guest.id} until space is freed there"

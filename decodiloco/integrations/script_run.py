@@ -14,7 +14,6 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import changed_settings
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.settings import EndConfig
-from decodiloco.config.training import LARGE_PARAMETERS
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.close import random_incarnation
 from decodiloco.connect.guest import await_host
@@ -102,10 +101,7 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     if run.partition == "balanced" and run.preset == "none":
         wanted = max(FRAGMENTS_MIN, parameters // FRAGMENT_PARAMETERS_MIN)
         values["fragments"] = min(wanted, run.fragments, len(specs))
-    run = with_defaults(run, values)
-    if parameters < LARGE_PARAMETERS:
-        return run
-    return with_defaults(run, {"retention.keep_merges": 4 * run.fragments})
+    return with_defaults(run, values)
 
 
 def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:

@@ -32,7 +32,6 @@ def demo_tables(
             "learners_min": learners,
             "window": {"gamma": 0.8, "step_seconds": 0.2, "upload_seconds": 0.05},
             "times": {"lost_seconds": 5.0},
-            "retention": {"keep_merges": 0},  # so that `replay verify` can check every merge
             "end": {"merges": steps},
             "model": {"layers": 4, "width": 128, "heads": 4, "context": 64},
             "training": training,
@@ -43,7 +42,7 @@ def demo_tables(
 
 def without_decoder_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
     """A demo's tables for a model with `from`, whose size decides these settings at opening."""
-    dropped = ("model", "window", "times", "retention")
+    dropped = ("model", "window", "times")
     run = {key: value for key, value in tables["run"].items() if key not in dropped}
     kept = ("data", "evaluate_merges")
     run["training"] = {key: value for key, value in run["training"].items() if key in kept}

@@ -5,12 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from decodiloco.config import RunConfig
+from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.config.changes import as_text, with_checked_values
 from decodiloco.config.resolving import OUTER_KEYS, flatten
 from decodiloco.config.table import setting_name
+from decodiloco.health.budget import StoreBudget
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
-from decodiloco.protocol.steering import CHANGEABLE_KEYS, RAMP_PREFIX, check_forkable
+from decodiloco.protocol.state import RunState
+from decodiloco.protocol.steering import (
+    BUDGET,
+    CHANGEABLE_KEYS,
+    KEEP_MERGES,
+    RAMP_PREFIX,
+    STATES_MB,
+    check_forkable,
+)
 
 ChangedValues = dict[str, tuple[Any, Any]]
 
@@ -27,6 +36,19 @@ def asked_values(run: RunConfig, values: Mapping[str, Any]) -> dict[str, Any]:
     outer = {key: asked[key] for key in OUTER_KEYS if key in asked}
     chosen = flatten(with_chosen_outer(with_checked_values(run, outer)).model_dump())
     return asked | {key: as_text(chosen[key]) for key in outer if outer[key] == "auto"}
+
+
+def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, Any]:
+    """With the `keep_merges` and `states_mb` that a budget leaves, unless `values` have them."""
+    if BUDGET not in values:
+        return dict(values)
+    run = with_checked_values(state.config, values)
+    names = [key.removeprefix("retention.") for key in values if key.startswith("retention.")]
+    given = run.retention.model_dump(include={*names, "pins"})
+    given.setdefault("keep_checkpoints", state.config.retention.checkpoints_kept)  # it stays
+    fitted = StoreBudget.of(run, state.layout, len(state.learners)).fitted(RetentionConfig(**given))
+    chosen = {KEEP_MERGES: fitted.keep_merges, STATES_MB: fitted.states_mb}
+    return {key: as_text(each) for key, each in chosen.items()} | dict(values)
 
 
 def changed_values(before: RunConfig, after: RunConfig, keys: Iterable[str]) -> ChangedValues:

@@ -20,7 +20,12 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.learner.blob_copies import checked_parts
 from decodiloco.learner.disk import disk_name
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
-from decodiloco.operate.asked_settings import ChangedValues, asked_values, changed_values
+from decodiloco.operate.asked_settings import (
+    ChangedValues,
+    asked_values,
+    changed_values,
+    with_budget_values,
+)
 from decodiloco.protocol.fork_point import ForkPoint
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
@@ -61,7 +66,8 @@ def fork_settings(
     old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
     old = with_checked_values(old, {"name": name, "retention.pins": ()})
     check_forkable(values, STORED_TEXT_KEYS if old.model.source else ())
-    values = with_implied_values(old, asked_values(old, values), state.step, state.tokens)
+    values = with_budget_values(state, asked_values(old, values))
+    values = with_implied_values(old, values, state.step, state.tokens)
     run = with_chosen_limits(with_chosen_outer(with_checked_values(old, values)))
     check_pins(old, run)
     check_end(run, state.step, state.tokens, "give a later end with --set, or `none` for no end")

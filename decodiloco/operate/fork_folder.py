@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import shutil
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from decodiloco.config import Config, RunConfig, parse_config
+from decodiloco.config import Config, RetentionConfig, RunConfig, parse_config
 from decodiloco.config.changes import parse_assignments
 from decodiloco.config.overrides import apply_override
 from decodiloco.connect.backends import disk_folder
 from decodiloco.gateway.access import AccessFolder
+from decodiloco.health.budget import MB, StoreBudget
 from decodiloco.health.problems import format_size, format_some
 from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.local.run_folder import (
@@ -31,6 +33,8 @@ from decodiloco.local.run_folder import (
 from decodiloco.operate.asked_settings import ChangedValues, change_lines
 from decodiloco.operate.fork import ForkStores, fork_settings, has_other_text, store_fork
 from decodiloco.protocol.fork_point import NEWEST, find_fork_point
+from decodiloco.protocol.state import RunState
+from decodiloco.protocol.steering import BUDGET
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import initial_blobs
@@ -122,7 +126,7 @@ def fork_run(
         raise AskedWrongly(f"--name {name} is the parent's name; choose another")
     data_step = request.step if request.data_step is None else request.data_step
     point = find_fork_point(parent.opening, parent.envelopes, request.step, data_step)
-    run, changed = fork_settings(point.state, name, values)
+    run, _ = fork_settings(point.state, name, values)
     folder = request.folder or _default_folder(parent, name)
     if (folder / "run.toml").exists():
         raise AskedWrongly(f"folder {folder} holds a run; choose another --name or --dir")
@@ -130,6 +134,8 @@ def fork_run(
     for each in local:
         apply_override(tables, each)
     config = parse_config(tables, "fork")
+    run, changed = _fitted_to_disk(point.state, config, values)
+    config = parse_config(tables := {**tables, "run": _stated(run)}, "fork")
     disks = disk_folder(parse_config({"run": {"name": name}, "here": parent.here}, parent.place))
     here, is_same_text = config.here, not has_other_text(point.state.config, run)
     if not is_same_text:
@@ -159,6 +165,27 @@ def fork_run(
         next=commands,
         guests=tuple(key.identity.id for key in AccessFolder(folder).guests()),
     )
+
+
+def _fitted_to_disk(
+    state: RunState, config: Config, values: Mapping[str, Any]
+) -> tuple[RunConfig, ChangedValues]:
+    """Lowers an inherited budget to the room in the fork's store, unless retention was stated."""
+    run, changed = fork_settings(state, config.run.name, values)
+    budget, disks = StoreBudget.of(run, state.layout, len(state.learners)), disk_folder(config)
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        room_mb, inherited_mb = budget.room_bytes(store, disks) / MB, run.retention.budget_mb or 0
+        # A budget that the parent's own learners exceed has been overruled by a larger number.
+        is_followed = (
+            StoreBudget.of(run, state.layout).peak_bytes(run.retention) <= MB * inherited_mb
+        )
+        if is_followed and room_mb < inherited_mb and not any("retention." in x for x in values):
+            least = RetentionConfig(keep_checkpoints=run.retention.checkpoints_kept)
+            lowered = {**values, BUDGET: max(int(room_mb), budget.least_mb(least))}
+            run, changed = fork_settings(state, run.name, lowered)
+        if shortage := replace(budget, run=run).shortage(store, disks):
+            warnings.warn(f"decodiloco: {shortage}", RuntimeWarning, stacklevel=1)
+    return run, changed
 
 
 def _default_folder(parent: ParentRun, name: str) -> Path:

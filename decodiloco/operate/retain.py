@@ -12,10 +12,13 @@ from typing import Any, TypedDict
 
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
+from decodiloco.health.budget import StoreBudget
+from decodiloco.operate.asked_settings import with_budget_values
 from decodiloco.operate.set_settings import change_settings
 from decodiloco.protocol.horizon import horizon_position
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
+from decodiloco.protocol.steering import BUDGET, KEEP_MERGES, STATES_MB
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.kept_states import KeptStates, describe_ranges
 from decodiloco.store.run.older_states import OlderStates
@@ -46,8 +49,9 @@ class RetentionPlan:
     """What would be deleted if the last event became the horizon. The fields are `--json` keys.
 
     `blobs` and `bytes` count what is still retained, `going_blobs` and `going_bytes` the part that
-    would be deleted. `states` are the stretches of whole states, as first and last merge. `asked`
-    and `pinned` confirm `--apply` and a change of pins.
+    would be deleted. `states` are the stretches of whole states, as first and last merge.
+    `bytes_max` is the store's peak under `keep_merges`, None if there is none. `asked` and `pinned`
+    confirm `--apply` and a change of pins.
     """
 
     run: str
@@ -66,6 +70,7 @@ class RetentionPlan:
     state_bytes: int
     states_bytes_max: int
     finished: bool
+    bytes_max: int | None = None
     asked: str = ""
     pinned: str = ""
 
@@ -90,6 +95,11 @@ class RetentionPlan:
             f"a state takes {_format_size(self.state_bytes)}; older ones without a pin take at "
             f"most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
         )
+        if self.bytes_max and not self.finished:
+            yield (
+                f"with {_format_merges(self.keep_merges)} and the learners so far, the store takes "
+                f"up to {_format_size(self.bytes_max)}"
+            )
         if self.finished:
             yield "the run is finished: it deletes nothing more, so these states need no pin"
         elif self.pinned:
@@ -131,8 +141,9 @@ async def retain(
     apply: bool,
     pin: Collection[int] = (),
     unpin: Collection[int] = (),
+    budget_mb: int | None = None,
 ) -> RetentionPlan:
-    """Change the pins and compute what would be deleted; if `apply`, set `keep_merges`.
+    """Change the pins and compute what would be deleted; if `apply`, set `keep_merges` or a budget.
 
     Raises AskedWrongly for a refused pin and for applying to a run that is closing or closed, and
     Trouble if no syncer records a change.
@@ -141,13 +152,25 @@ async def retain(
         run, pinned = await _read_run(connection), ""
         if pin or unpin:
             run, pinned = await _change_pins(address, connection, run, pin, unpin)
-        state, plan = run.state, replace(plan_retention(run, keep_merges), pinned=pinned)
+        state, stated = run.state, {} if keep_merges is None else {KEEP_MERGES: keep_merges}
+        if budget_mb is not None:
+            stated = with_budget_values(state, {**stated, BUDGET: budget_mb})
+            keep_merges = int(stated[KEEP_MERGES])
+            steered = {**dict(state.steered), STATES_MB: str(stated[STATES_MB])}
+            run = replace(run, state=replace(state, steered=tuple(steered.items())))
+        plan = replace(plan_retention(run, keep_merges), pinned=pinned)
         if keep_merges is None or not apply:
             return plan
         if state.closing is not None:
             raise AskedWrongly(
                 f"run {state.run} is {'closed' if state.closed else 'closing'}, so its retention "
                 "cannot change. Delete its whole prefix in the store when you no longer need it"
+            )
+        if budget_mb is not None:
+            assignments = [f"{key}={value}" for key, value in stated.items()]
+            report = await change_settings(address, assignments, "decodiloco retain")
+            return replace(
+                plan, asked=f"applied: recorded on the tape at position {report.position}"
             )
         message = RetentionAsked(
             speaker=SENDER, life=random_incarnation(), said=1, keep_merges=keep_merges
@@ -168,10 +191,13 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
     retained = deletable_blobs(state.run, events, at, ())
     older, best = OlderStates(events, at, state.opening.versions), state.retention.best
     keeps_states = rules_of(state.rules).can_be_steered
+    keep = state.keep_merges if keep_merges is None else keep_merges
+    budget = StoreBudget.of(state.config, state.layout, len(state.learners))
+    peak_bytes = budget.peak_bytes(state.config.retention.model_copy(update={"keep_merges": keep}))
     return RetentionPlan(
         run=state.run,
         keep_merges_before=state.keep_merges,
-        keep_merges=state.keep_merges if keep_merges is None else keep_merges,
+        keep_merges=keep,
         horizon=horizon_position(state),
         position=at,
         step=state.step,
@@ -185,6 +211,7 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
         state_bytes=older.state_bytes,
         states_bytes_max=older.room_bytes(state.config.retention) if keeps_states else 0,
         finished=state.closing is not None,
+        bytes_max=round(peak_bytes) if keep else None,
     )
 
 

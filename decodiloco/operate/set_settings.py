@@ -20,16 +20,19 @@ from decodiloco.operate.asked_settings import (
     asked_values,
     change_lines,
     changed_values,
+    with_budget_values,
 )
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
+    BUDGET,
     KEEP_MERGES,
     USE_A_FORK,
     admitted_change,
     check_changeable,
     with_implied_values,
 )
+from decodiloco.rules_versions import rules_of
 from streams.errors import AskedWrongly
 from streams.event_parts import ChangedSetting
 from streams.events import MessageRefused, RunClosing, SettingsChanged
@@ -98,7 +101,9 @@ def checked_message(
 ) -> SettingsChanged:
     """Admission checks the same, but the tape has room only for the beginning of its answer."""
     try:
-        values = asked_values(state.config, values)
+        values = with_budget_values(state, asked_values(state.config, values))
+        if not rules_of(state.rules).records_a_budget:
+            values.pop(BUDGET, None)
         check_changeable(values)
         with_checked_values(state.config, with_implied_values(state.config, values, 0, 0))
         texts = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))

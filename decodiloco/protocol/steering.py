@@ -26,13 +26,14 @@ from streams.fast_dataclass import replace
 from streams.sanitize import describe_first_error
 
 KEEP_MERGES = "retention.keep_merges"
+BUDGET, STATES_MB = "retention.budget_mb", "retention.states_mb"
 CODEC_KEYS = ("codecs.delta", "codecs.fragment")
 CHANGEABLE_KEYS = (
     *SCHEDULE_KEYS,
     *("training.lr", "outer.lr", "outer.momentum", "inner_steps", "quorum", *CODEC_KEYS),
     *("adapt.codecs", "adapt.inner_steps_max", "merge.norm_clip"),
     *("gates.direction", "gates.norm_extreme", "gates.strikes"),
-    *(KEEP_MERGES, "retention.states_mb", "retention.pins"),
+    *(BUDGET, KEEP_MERGES, STATES_MB, "retention.pins"),
 )
 MODEL_KEYS = ("fragments", "partition", "unchecked_tensors", "model.", "outer.method", "preset")
 TEXT_KEYS = tuple(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.config.training import HF_CPU_SEQUENCES, LARGE_PARAMETERS
+from decodiloco.config.training import HF_CPU_SEQUENCES
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.devices import device_name
 
@@ -56,8 +56,6 @@ def fitted_defaults(
     }
     if lengths and context > usual:  # long chats must not multiply the memory of a step
         values["training.micro_batch_sequences"] = max(1, sequences * usual // context)
-    if parameters >= LARGE_PARAMETERS:
-        values["retention.keep_merges"] = 4 * run.fragments
     return {path: value for path, value in values.items() if not _is_given(run, path)}
 
 

@@ -227,10 +227,11 @@ def test_the_quota_holds_what_retention_keeps_of_an_honest_guest(parameters, ver
     assert quota(training={"checkpoint_steps": 1}, retention={"keep_checkpoints": 0}) == math.inf
 
 
-def test_the_quota_holds_the_statistics_of_every_cycle():
-    statistics = 220_000  # those of ResNet-50
+def test_the_quota_holds_the_statistics_of_every_kept_cycle():
+    statistics, opening = 220_000, sized_opening(25 * 10**6)  # those of ResNet-50
+    deltas, versions = 2 * 4 * 25 * 10**6, 10**6 * opening.run.fragments
 
-    assert quota_bytes(sized_opening(25 * 10**6), 4, cycles=10**6) > 10**6 * statistics
+    assert quota_bytes(opening, versions) > 10**6 * (deltas + statistics)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,8 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import TOKENS_POLL_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
-from decodiloco.gateway.quota import free_bytes, reserve_bytes
+from decodiloco.gateway.quota import reserve_bytes
+from decodiloco.health.budget import free_bytes
 from decodiloco.health.problems import format_size
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
@@ -166,14 +167,14 @@ async def _store_needed(
 
 async def await_room(store: BlobStore, reserve: int, needs: Needs) -> bool:
     """Tokens leave the reserve of a local store to merges. False if the run closes meanwhile."""
-    if not isinstance(store, LocalStore) or free_bytes(store) > reserve:
+    if not isinstance(store, LocalStore) or free_bytes(store.folder) > reserve:
         return True
     log = get_logger("trainer")
     log.warning(
         "the training text cannot be stored for guests; free space on the disk of the store",
         reason=f"its last {format_size(reserve)} are kept for merges",
     )
-    while free_bytes(store) <= reserve:
+    while free_bytes(store.folder) <= reserve:
         if needs.is_closed:
             return False
         await asyncio.sleep(TOKENS_POLL_SECONDS)

@@ -96,7 +96,6 @@ def test_defaults_fit_the_model_and_leave_given_settings_alone(tmp_path):
         "training.lr": 5e-5,
         "training.held_out_share": 0.01,
         "training.evaluate_tokens": 2432,
-        "retention.keep_merges": 96,
     }
     with pytest.raises(AskedWrongly, match="has 64 positions"):
         fitted_defaults(config_of(tmp_path, {"context": 65}), 1, 64, 1)

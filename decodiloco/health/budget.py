@@ -1,0 +1,192 @@
+"""The space that a run takes, and the retention that holds its store within a budget in bytes.
+
+The protocol follows `keep_merges`, `states_mb` and `keep_checkpoints`; a budget only chooses them.
+Only a store in a folder is asked for its free space, so a simulation gets the same values anywhere.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+from bisect import bisect_right
+from dataclasses import dataclass
+from pathlib import Path
+
+from decodiloco.config import RetentionConfig, RunConfig
+from decodiloco.errors import ConfigInvalid
+from decodiloco.fragments.layout import Layout
+from decodiloco.health.problems import format_size
+from decodiloco.protocol.pace import model_bytes
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.run.older_states import STATES_BY_DEFAULT
+from streams.event_parts import KEPT_MAX
+
+MB = 10**6
+AMPLE_BYTES, AMPLE_FACTOR = 20 * 10**9, 2  # the default budget: so much, or so many times the least
+FREE_SHARE = 0.5  # the rest is for learners that join later, tokens, logs and other programs
+FILE_BYTES, TENSOR_BYTES = 4096, 512  # what a blob takes besides its elements
+
+
+def checkpoint_bytes(layout: Layout) -> int:
+    """With AdamW in float32 and a residual; an opening does not know the optimizer."""
+    return 2 * model_bytes(layout, LOSSLESS) + model_bytes(layout, "q4")
+
+
+def learner_bytes(layout: Layout) -> tuple[int, int]:
+    """The host memory of a whole learner beside its training loop, and its disk.
+
+    The disk holds the merged model in float32, and two checkpoints while one replaces the other.
+    """
+    weights = sum(each.elements * (4 if each.dtype == "float32" else 2) for each in layout.tensors)
+    return round(2.2 * weights), model_bytes(layout, LOSSLESS) + 2 * checkpoint_bytes(layout)
+
+
+def free_bytes(folder: Path) -> float:
+    """Where the folder is or will be; infinite on a file system that tells no size."""
+    disk = shutil.disk_usage(_existing(folder))
+    return disk.free if disk.total else math.inf
+
+
+@dataclass(frozen=True, slots=True)
+class StoreBudget:
+    """The store of a run with so many learners, without its tokens, model files and archive."""
+
+    run: RunConfig
+    layout: Layout
+    learners: int
+
+    @staticmethod
+    def of(run: RunConfig, layout: Layout, learners: int = 0) -> StoreBudget:
+        return StoreBudget(run, layout, max(learners, run.learners_min, run.quorum))
+
+    @property
+    def state_bytes(self) -> int:
+        """One version of every fragment: parameters, momentum, report, residual and patch."""
+        patch = self.run.codecs.fragment
+        coded = 0 if patch == LOSSLESS else self._blobs_bytes("bf16") + self._blobs_bytes(patch)
+        return 2 * self._blobs_bytes(LOSSLESS) + self._blobs_bytes(None) + coded
+
+    def merges_held(self, keep_merges: float) -> float:
+        """The most merges whose blobs are stored at once, without older states.
+
+        A new horizon leaves `keep_merges` and the state before them, and at least two versions of
+        each fragment. The next one follows a snapshot and `keep_merges` more. It may come late, or
+        not at all during the closing pass, for which one more cycle is counted.
+        """
+        cycle, snapshot = self.layout.fragments, self.run.snapshot_every_merges
+        return cycle + max(cycle, keep_merges) + snapshot + keep_merges + cycle
+
+    def peak_bytes(self, retention: RetentionConfig, merges_max: float = math.inf) -> float:
+        """The most that the store holds, in a run of at most `merges_max` merges."""
+        run, fragments, state = self.run, self.layout.fragments, self.state_bytes
+        states = STATES_BY_DEFAULT if retention.states_mb is None else KEPT_MAX // fragments
+        older = min(states * state, MB * _given(retention.states_mb, math.inf))
+        older += len(retention.pins) * state
+        delta, checkpoint = self._blobs_bytes(run.codecs.delta), checkpoint_bytes(self.layout)
+        if not retention.checkpoints_kept:  # each goes to the store, or a tenth of the deltas
+            steps = run.training.checkpoint_steps
+            delta += -(-checkpoint * run.inner_steps // steps) if steps else delta // 10
+        snapshot = (self.learners + 1) * (FILE_BYTES + 256 * fragments)
+        merge = (state + self.learners * delta) / fragments + snapshot / run.snapshot_every_merges
+        held = self.merges_held(retention.keep_merges or math.inf)
+        growing = min(held * merge + older, (merges_max + fragments) * merge)
+        checkpoints = self.learners * (max(1, retention.checkpoints_kept) + 1) * checkpoint
+        return self._blobs_bytes(LOSSLESS) + checkpoints + growing
+
+    def least_mb(self, given: RetentionConfig) -> int:
+        """The smallest budget that leaves the given settings as they are."""
+        return math.ceil(self.peak_bytes(_least(given)) / MB)
+
+    def fitted(self, given: RetentionConfig, room_bytes: float = math.inf) -> RetentionConfig:
+        """With values for what is left out. Raises ConfigInvalid if a given budget is too small.
+
+        Of what the least leaves, a second checkpoint comes first, and older states get up to half.
+        """
+        budget_mb, has_merges = given.budget_mb, "keep_merges" in given.model_fields_set
+        if not given.keep_merges:
+            if budget_mb is not None:
+                raise ConfigInvalid("retention: keep_merges = 0 keeps all, so leave out budget_mb")
+            return given
+        least_mb, fitted = self.least_mb(given), _least(given)
+        if budget_mb is None:
+            usual_mb = math.ceil(self.peak_bytes(given) / MB)
+            ample_mb = usual_mb if has_merges else max(AMPLE_BYTES // MB, AMPLE_FACTOR * least_mb)
+            budget_mb = max(least_mb, int(min(usual_mb, ample_mb, room_bytes / MB)))
+            # A fork may lower a recorded budget, but must not change a number that was given.
+            recorded = {} if has_merges else {"budget_mb": budget_mb}
+            if budget_mb == usual_mb:
+                return given.model_copy(update=recorded)
+            fitted = fitted.model_copy(update=recorded)
+        elif budget_mb < least_mb:
+            raise ConfigInvalid(
+                f"retention.budget_mb = {budget_mb} is too small: this run needs up to {least_mb} "
+                f"with {self.learners} learner(s) and its other settings; set at least that"
+            )
+
+        def spare_bytes(**values: int | None) -> float:
+            return MB * budget_mb - self.peak_bytes(fitted.model_copy(update=values))
+
+        if given.keep_checkpoints is None and spare_bytes(keep_checkpoints=None) >= 0:
+            fitted = fitted.model_copy(update={"keep_checkpoints": None})
+        if given.states_mb is None:
+            states = spare_bytes() / (1 if has_merges else 2) // self.state_bytes
+            states_mb = None if states >= STATES_BY_DEFAULT else int(states * self.state_bytes / MB)
+            fitted = fitted.model_copy(update={"states_mb": states_mb})
+        if has_merges:
+            return fitted
+        most = 2**53 if given.budget_mb else given.keep_merges
+        keep = bisect_right(range(1, most + 1), False, key=lambda x: spare_bytes(keep_merges=x) < 0)
+        return fitted.model_copy(update={"keep_merges": max(1, keep)})
+
+    def space(self, store: BlobStore, disks: Path | None) -> tuple[float, int]:
+        """The store's free space, and what learners take of it if `disks` is on its file system."""
+        if not isinstance(store, LocalStore):
+            return math.inf, 0
+        devices = [_existing(each).stat().st_dev for each in (store.folder, disks) if each]
+        is_shared = devices[1:] == devices[:1]
+        return free_bytes(store.folder), is_shared * self.learners * learner_bytes(self.layout)[1]
+
+    def room_bytes(self, store: BlobStore, disks: Path | None) -> float:
+        """The most that a default budget takes; rounded, so that two openers mostly agree."""
+        free, taken = self.space(store, disks)
+        return float(f"{FREE_SHARE * max(0, free - taken):.2g}")
+
+    def shortage(self, store: BlobStore, disks: Path | None) -> str | None:
+        """A warning if the run can outgrow the disk of its new store."""
+        run, (free, taken) = self.run, self.space(store, disks)
+        peak = self.peak_bytes(run.retention, _given(run.end.steps, math.inf))
+        if peak + taken <= free or peak == math.inf:  # `status` reports the growth of such a run
+            return None
+        learners = f", and its learners' disks {format_size(taken)}" if taken else ""
+        is_least = peak <= MB * self.least_mb(RetentionConfig())
+        return (
+            f"run {run.name}: the disk of {store.url} has {format_size(free)} free, but the store "
+            f"takes up to {format_size(peak)}{learners}, with checkpoints as large as AdamW's; "
+            f"{'' if is_least else 'keep less with retention.budget_mb, '}free some space, or "
+            "move here.store or here.disk to another disk"
+        )
+
+    def _blobs_bytes(self, codec: str | None) -> int:
+        """One blob of each fragment; None gives only the headers."""
+        headers = FILE_BYTES * self.layout.fragments + TENSOR_BYTES * len(self.layout.tensors)
+        return headers + (model_bytes(self.layout, codec) if codec else 0)
+
+
+def _least(given: RetentionConfig) -> RetentionConfig:
+    values = {
+        "keep_merges": given.keep_merges if "keep_merges" in given.model_fields_set else 1,
+        "states_mb": given.states_mb or 0,
+        "keep_checkpoints": _given(given.keep_checkpoints, 1),
+    }
+    return given.model_copy(update=values)
+
+
+def _given(value: float | None, default: float) -> float:
+    return default if value is None else value
+
+
+def _existing(folder: Path) -> Path:
+    return next(each for each in (folder, *folder.parents) if os.path.exists(each))  # noqa: PTH110
