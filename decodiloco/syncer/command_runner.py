@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator
+from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
@@ -300,7 +301,8 @@ class CommandRunner:
         return await asyncio.get_running_loop().run_in_executor(self._pool, work)
 
     def _run_in_thread(self, state: RunState, command: ComputeCommand) -> EventDraft:
-        with self._slots as slots:
+        # A snapshot that waited behind a cycle of merges would delay the horizon by as much.
+        with nullcontext(self._slots) if type(command) is StoreSnapshot else self._slots as slots:
             sleep = slots.sleep_without_slot
             return execute(self._backends, state, command, sleep, self._written, self._threads)
 
