@@ -23,7 +23,7 @@ from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.exact import Floats
-from decodiloco.fragments.layout import Layout, LayoutTensor
+from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.fragments.model_identity import model_name, transformers_config
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
@@ -246,7 +246,13 @@ def store_opening(
     run = with_chosen_limits(with_fitted_fragments(with_preset(run), trained.specs))
     run = with_chosen_outer(run)
     layout = trained.layout(run)
-    run = _with_fitted_retention(run, layout, store, disks)
+    budget = StoreBudget.of(run, layout)
+    room_bytes = budget.room_bytes(store.url, disks)
+    # An opener that died before its first event has left an opening, and a run must have only one.
+    if room_bytes < math.inf and (earlier := find_opening(store, run.name)):
+        room_bytes = MB * (earlier.run.retention.budget_mb or room_bytes / MB)
+    run = run.model_copy(update={"retention": budget.fitted(run.retention, room_bytes)})
+    budget.warn_of_shortage(run, store.url, disks)
     manifests: list[Manifest] = []
     has_warned = False
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces
@@ -277,20 +283,6 @@ def store_opening(
     payload, manifest = encode_opening(opening)
     store.put(opening_key(run.name, manifest), [payload])
     return opening
-
-
-def _with_fitted_retention(
-    run: RunConfig, layout: Layout, store: BlobStore, disks: Path | None
-) -> RunConfig:
-    budget = StoreBudget.of(run, layout)
-    room_bytes = budget.room_bytes(store, disks)
-    # An opener that died before its first event has left an opening, and a run must have only one.
-    if room_bytes < math.inf and (earlier := find_opening(store, run.name)):
-        room_bytes = MB * (earlier.run.retention.budget_mb or room_bytes / MB)
-    run = run.model_copy(update={"retention": budget.fitted(run.retention, room_bytes)})
-    if shortage := StoreBudget.of(run, layout).shortage(store, disks):
-        warnings.warn(f"decodiloco: {shortage}", RuntimeWarning, stacklevel=1)
-    return run
 
 
 def _warn_if_zeros_fill(run: RunConfig, tensor: LayoutTensor, array: Floats) -> bool:

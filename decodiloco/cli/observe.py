@@ -8,7 +8,7 @@ from enum import StrEnum
 from importlib import import_module
 from math import isnan
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -18,6 +18,7 @@ from decodiloco.cli.options import (
     RunArgument,
     Settings,
     WaitForOpen,
+    find_config,
     find_run_config,
 )
 from decodiloco.config.times import OPEN_WAIT_SECONDS
@@ -150,8 +151,19 @@ def track(
         typer.echo(f"view them with: tensorboard --logdir {shlex.quote(str(folder / to))}")
 
 
+class WeightsDtype(StrEnum):
+    float32 = "float32"
+    bfloat16 = "bfloat16"
+    float16 = "float16"
+
+
+def _count_option(text: str) -> Any:
+    return typer.Option(min=1, max=100_000, help=text)
+
+
 def doctor(
     run: ConfigArgument = None,
+    *,
     config: ConfigOption = None,
     settings: Settings = None,
     step_seconds: Annotated[
@@ -166,6 +178,23 @@ def doctor(
             min=1, max=10**12, help="Steps that a learner will take; default from run.end."
         ),
     ] = None,
+    offline: Annotated[
+        bool, typer.Option("--offline", help="Only size a new run; needs no server or store.")
+    ] = False,
+    model: Annotated[
+        str | None,
+        typer.Option(help="Size this model offline: a name, a folder, or parameters, such as 7e9."),
+    ] = None,
+    dtype: Annotated[
+        WeightsDtype, typer.Option(help="Of a new run's weights.")
+    ] = WeightsDtype.float32,
+    learners: Annotated[
+        int | None, _count_option("Learners to size for; default: the run's.")
+    ] = None,
+    ranks: Annotated[int, _count_option("Ranks of a learner.")] = 1,
+    cores: Annotated[
+        int | None, _count_option("Cores of a host that merges; default: here.")
+    ] = None,
     device: Annotated[
         bool, typer.Option("--device", help="Check this machine's GPUs instead; needs no run.")
     ] = False,
@@ -173,12 +202,14 @@ def doctor(
 ) -> None:
     """Check the installation, time-outs, NATS server, store and permissions from this machine.
 
-    Measures the line to the store, and forecasts the merged share of a learner here.
+    Measures the line to the store, and forecasts the merged share of a learner here. Times one
+    fragment, and computes the line, cores, mergers, memory, disk and store that the run needs.
     """
-    from decodiloco.config import load_config
+    from decodiloco.config.loading import load_config, read_tables
+    from decodiloco.local.local_config import local_config
 
     if device:
-        if run or config or settings or step_seconds or steps:
+        if run or config or settings or step_seconds or steps or offline or model:
             raise typer.BadParameter(
                 "it takes no run and no option but --json", param_hint="--device"
             )
@@ -188,10 +219,22 @@ def doctor(
         raise typer.Exit(print_report(check_devices(), as_json))
     if step_seconds is not None and isnan(step_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--step-seconds")
-    loaded = load_config(find_run_config(run, config, settings), settings or ())
-    from decodiloco.operate.doctor import print_report, run_checks
+    if offline := offline or model is not None:
+        path = None if model is not None and not (run or config) else find_config(run, config)
+        tables = (
+            read_tables(path)
+            if path
+            else {"run": {"name": "new"}, "here": {"store": "memory://new"}}
+        )
+        loaded, _ = local_config(tables, str(path or "--set"), settings or (), None)
+    else:
+        loaded = load_config(find_run_config(run, config, settings), settings or ())
+    from decodiloco.operate.doctor import DoctorOptions, print_report, run_checks
 
-    raise typer.Exit(print_report(run_checks(loaded, step_seconds, steps), as_json))
+    options = DoctorOptions(
+        step_seconds, steps, offline, model, dtype.value, learners, ranks, cores
+    )
+    raise typer.Exit(print_report(run_checks(loaded, options), as_json))
 
 
 def run_replay(context: typer.Context) -> None:

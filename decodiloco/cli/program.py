@@ -143,8 +143,9 @@ _add(
     "verify runs/demo --follow",
 )  # fmt: skip
 _add(
-    "Observe", "doctor", observe.doctor, "Check the installation, NATS server and store.",
+    "Observe", "doctor", observe.doctor, "Check server and store, and size a run.",
     "doctor",
+    "doctor --model 7e9 --learners 4 --ranks 8 --step-seconds 2",
     "doctor run.toml --set here.nats=nats://10.0.0.5:4222 --json",
 )  # fmt: skip
 _add(

@@ -102,7 +102,7 @@ class Quotas:
         opening = self._opening = self._opening or find_opening(store, guest.run)
         if size_bytes > account.free_bytes:
             used = account.writing_bytes  # first: a write that ends meanwhile must not be missed
-            used += sum(_bytes_in(store.folder / each) for each in writable_prefixes(guest))
+            used += sum(bytes_in(store.folder / each) for each in writable_prefixes(guest))
             merged = map(_VERSION.search, store.keys(prefixes_of(guest.run)["global"]))
             quota = quota_bytes(opening, sum(map(bool, merged)))
             account.free_bytes = quota - used
@@ -126,7 +126,7 @@ def _model_bytes(opening: Opening) -> int:
     return sum(4 * layout.elements(each) + HEADER_BYTES for each in range(layout.fragments))
 
 
-def _bytes_in(top: Path) -> int:
+def bytes_in(top: Path) -> int:
     """With unfinished uploads. Retention may delete meanwhile."""
     total = 0
     for folder, folders, files in os.walk(top):

@@ -9,17 +9,17 @@ from __future__ import annotations
 import math
 import os
 import shutil
+import warnings
 from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import unquote
 
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.layout import Layout
 from decodiloco.health.problems import format_size
 from decodiloco.protocol.pace import model_bytes
-from decodiloco.store.backends.local import LocalStore
-from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.run.older_states import STATES_BY_DEFAULT
 from streams.event_parts import KEPT_MAX
@@ -42,6 +42,11 @@ def learner_bytes(layout: Layout) -> tuple[int, int]:
     """
     weights = sum(each.elements * (4 if each.dtype == "float32" else 2) for each in layout.tensors)
     return round(2.2 * weights), model_bytes(layout, LOSSLESS) + 2 * checkpoint_bytes(layout)
+
+
+def folder_of(store_url: str) -> Path | None:
+    """None for a store that is no folder."""
+    return Path(unquote(store_url[7:])) if store_url.startswith("file:///") else None
 
 
 def free_bytes(folder: Path) -> float:
@@ -73,18 +78,19 @@ class StoreBudget:
         """The most merges whose blobs are stored at once, without older states.
 
         A new horizon leaves `keep_merges` and the state before them, and at least two versions of
-        each fragment. The next one follows a snapshot and `keep_merges` more. It may come late, or
-        not at all during the closing pass, for which one more cycle is counted.
+        each fragment. The next one follows a snapshot and `keep_merges` more. None is raised
+        while the run closes: the open rounds and the closing pass are up to two cycles.
         """
         cycle, snapshot = self.layout.fragments, self.run.snapshot_every_merges
-        return cycle + max(cycle, keep_merges) + snapshot + keep_merges + cycle
+        return cycle + max(cycle, keep_merges) + snapshot + keep_merges + 2 * cycle
 
     def peak_bytes(self, retention: RetentionConfig, merges_max: float = math.inf) -> float:
         """The most that the store holds, in a run of at most `merges_max` merges."""
         run, fragments, state = self.run, self.layout.fragments, self.state_bytes
-        states = STATES_BY_DEFAULT if retention.states_mb is None else KEPT_MAX // fragments
-        older = min(states * state, MB * _given(retention.states_mb, math.inf))
-        older += len(retention.pins) * state
+        room = (
+            STATES_BY_DEFAULT * state if retention.states_mb is None else MB * retention.states_mb
+        )
+        older = min(room, KEPT_MAX // fragments * state) + len(retention.pins) * state
         delta, checkpoint = self._blobs_bytes(run.codecs.delta), checkpoint_bytes(self.layout)
         if not retention.checkpoints_kept:  # each goes to the store, or a tenth of the deltas
             steps = run.training.checkpoint_steps
@@ -92,7 +98,7 @@ class StoreBudget:
         snapshot = (self.learners + 1) * (FILE_BYTES + 256 * fragments)
         merge = (state + self.learners * delta) / fragments + snapshot / run.snapshot_every_merges
         held = self.merges_held(retention.keep_merges or math.inf)
-        growing = min(held * merge + older, (merges_max + fragments) * merge)
+        growing = min(held * merge + older, (merges_max + 2 * fragments) * merge)
         checkpoints = self.learners * (max(1, retention.checkpoints_kept) + 1) * checkpoint
         return self._blobs_bytes(LOSSLESS) + checkpoints + growing
 
@@ -141,33 +147,32 @@ class StoreBudget:
         keep = bisect_right(range(1, most + 1), False, key=lambda x: spare_bytes(keep_merges=x) < 0)
         return fitted.model_copy(update={"keep_merges": max(1, keep)})
 
-    def space(self, store: BlobStore, disks: Path | None) -> tuple[float, int]:
-        """The store's free space, and what learners take of it if `disks` is on its file system."""
-        if not isinstance(store, LocalStore):
-            return math.inf, 0
-        devices = [_existing(each).stat().st_dev for each in (store.folder, disks) if each]
-        is_shared = devices[1:] == devices[:1]
-        return free_bytes(store.folder), is_shared * self.learners * learner_bytes(self.layout)[1]
-
-    def room_bytes(self, store: BlobStore, disks: Path | None) -> float:
+    def room_bytes(self, store_url: str, disks: Path | None) -> float:
         """The most that a default budget takes; rounded, so that two openers mostly agree."""
-        free, taken = self.space(store, disks)
+        free, taken = self._space(store_url, disks)
         return float(f"{FREE_SHARE * max(0, free - taken):.2g}")
 
-    def shortage(self, store: BlobStore, disks: Path | None) -> str | None:
-        """A warning if the run can outgrow the disk of its new store."""
-        run, (free, taken) = self.run, self.space(store, disks)
-        peak = self.peak_bytes(run.retention, _given(run.end.steps, math.inf))
-        if peak + taken <= free or peak == math.inf:  # `status` reports the growth of such a run
-            return None
-        learners = f", and its learners' disks {format_size(taken)}" if taken else ""
-        is_least = peak <= MB * self.least_mb(RetentionConfig())
-        return (
-            f"run {run.name}: the disk of {store.url} has {format_size(free)} free, but the store "
-            f"takes up to {format_size(peak)}{learners}, with checkpoints as large as AdamW's; "
-            f"{'' if is_least else 'keep less with retention.budget_mb, '}free some space, or "
-            "move here.store or here.disk to another disk"
-        )
+    def warn_of_shortage(self, run: RunConfig, store_url: str, disks: Path | None) -> None:
+        """If a new run with this retention and end can outgrow the disk of its store."""
+        free, taken = self._space(store_url, disks)
+        peak = self.peak_bytes(run.retention, run.end.steps or math.inf)
+        if free < peak + taken < math.inf:  # `status` reports the growth of a run without a limit
+            learners = f", and its learners' disks {format_size(taken)}" if taken else ""
+            is_least = peak <= MB * self.least_mb(RetentionConfig())
+            message = (
+                f"decodiloco: run {run.name}: the disk of {store_url} has {format_size(free)} "
+                f"free, but the store takes up to {format_size(peak)}{learners}, with checkpoints "
+                f"as large as AdamW's; {'' if is_least else 'keep less with retention.budget_mb, '}"
+                "free some space, or move here.store or here.disk to another disk"
+            )
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    def _space(self, store_url: str, disks: Path | None) -> tuple[float, int]:
+        """The store's free space, and what learners take of it if `disks` is on its file system."""
+        if not (folder := folder_of(store_url)):
+            return math.inf, 0
+        is_shared = disks and _existing(disks).stat().st_dev == _existing(folder).stat().st_dev
+        return free_bytes(folder), self.learners * learner_bytes(self.layout)[1] if is_shared else 0
 
     def _blobs_bytes(self, codec: str | None) -> int:
         """One blob of each fragment; None gives only the headers."""
@@ -176,16 +181,10 @@ class StoreBudget:
 
 
 def _least(given: RetentionConfig) -> RetentionConfig:
-    values = {
-        "keep_merges": given.keep_merges if "keep_merges" in given.model_fields_set else 1,
-        "states_mb": given.states_mb or 0,
-        "keep_checkpoints": _given(given.keep_checkpoints, 1),
-    }
-    return given.model_copy(update=values)
-
-
-def _given(value: float | None, default: float) -> float:
-    return default if value is None else value
+    stated = given.model_dump(exclude_unset=True, exclude_none=True)
+    return given.model_copy(
+        update={"keep_merges": 1, "states_mb": 0, "keep_checkpoints": 1} | stated
+    )
 
 
 def _existing(folder: Path) -> Path:

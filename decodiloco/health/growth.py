@@ -35,6 +35,7 @@ class GrowthMeter:
     checkpoints_kept: int = 0
     keep_merges: int = 0
     end_merges: int = 0
+    snapshot_merges: int = 0  # a horizon waits for a snapshot
     _position: int = 0
     _merges: int = 0
     _swept_bytes: int = 0
@@ -80,7 +81,7 @@ class GrowthMeter:
             return float("inf")
         merge_bytes = (self.blob_bytes + self._swept_bytes) / self._merges
         older_bytes = self._kept_events * self._version_bytes / self._merges
-        plateau_bytes = 2 * self.keep_merges * merge_bytes + older_bytes
+        plateau_bytes = (2 * self.keep_merges + self.snapshot_merges) * merge_bytes + older_bytes
         is_failing = self.blob_bytes > 2 * plateau_bytes  # blobs are not being deleted
         return float("inf") if is_failing else plateau_bytes - self.blob_bytes
 

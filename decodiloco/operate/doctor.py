@@ -1,4 +1,4 @@
-"""`decodiloco doctor`: a forecast, and a line for each check, ok or FAILED with a remedy.
+"""`decodiloco doctor`: a forecast, a sizing, and a line for each check, ok or FAILED with a remedy.
 
 It writes to no existing tape. It creates and deletes a temporary run, and blobs to measure.
 """
@@ -9,14 +9,21 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from decodiloco.config import Config, RunConfig
+import psutil
+
+from decodiloco.config import Config, ModelConfig, RunConfig
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_values
 from decodiloco.config.settings import INNER_STEPS_MAX
 from decodiloco.config.time_constraints import time_warnings
+from decodiloco.connect.backends import disk_folder
+from decodiloco.fragments.layout import Dtype
+from decodiloco.gateway.quota import bytes_in
+from decodiloco.health.budget import StoreBudget, folder_of, free_bytes
+from decodiloco.health.problems import format_size
 from decodiloco.merge.outer_steps.registry import check_outer
 from decodiloco.operate.checks import (
     CheckOutcome,
@@ -29,6 +36,7 @@ from decodiloco.operate.checks import (
 from decodiloco.operate.forecast import Forecast, LearnerSpeeds, forecast, learner_steps
 from decodiloco.operate.line_probe import MeasuredLine
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
+from decodiloco.operate.sizing import Hosts, cores_here, measure_costs, sizing_lines, sizing_of
 from decodiloco.protocol.lines import VERSIONS_MIN, LineLoad, LineSettings, fit_line
 from streams.errors import Failure
 from streams.json_text import to_json
@@ -149,6 +157,7 @@ def outlook_of(
     message_seconds: float,
     step_seconds: float | None,
     steps: int | None,
+    sizing: dict[str, Any] | None = None,
 ) -> Outlook:
     """`step_seconds` and `steps` are the options; a step time on the tape goes first."""
     run = outline.run
@@ -160,8 +169,10 @@ def outlook_of(
         )
     elif step_seconds:
         step, source = step_seconds, "--step-seconds"
-    fixed = message_seconds, outline.merge_seconds or 0.0, line.put_seconds, line.read_seconds
-    speeds = LearnerSpeeds(step, line.up, line.down, *fixed)
+    timed = (sizing[key] if sizing else 0.0 for key in ("merging_seconds", "coding_seconds"))
+    merge, coding = (seconds / outline.layout.fragments for seconds in timed)
+    fixed = message_seconds, outline.merge_seconds or merge, line.put_seconds, line.read_seconds
+    speeds = LearnerSpeeds(step, line.up, line.down, *fixed, coding)
     tokens = outline.step_tokens or run.training.batch_sequences * run.model.context
     if run.model.source and not outline.step_tokens:  # of chats, only the answers count
         run = run.model_copy(update={"end": run.end.model_copy(update={"tokens": None})})
@@ -192,6 +203,7 @@ class DoctorReport:
     checks: list[CheckResult] = field(default_factory=list)
     durations: dict[str, float] = field(default_factory=dict)
     outlook: Outlook | None = None
+    sizing: dict[str, Any] | None = None
     exit_code: int = 0
 
     def add_success(self, name: str, message: str) -> None:
@@ -202,27 +214,41 @@ class DoctorReport:
         self.exit_code = self.exit_code or failure.exit_code
 
 
-def run_checks(
-    config: Config, step_seconds: float | None = None, steps: int | None = None
-) -> DoctorReport:
+@dataclass(frozen=True, slots=True)
+class DoctorOptions:
+    """The options of the command; None is left out. With `offline`, only the sizing is made."""
+
+    step_seconds: float | None = None
+    steps: int | None = None
+    offline: bool = False
+    model: str | None = None
+    dtype: Dtype = "float32"
+    learners: int | None = None
+    ranks: int = 1
+    cores: int | None = None
+
+
+def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
     """Run every check, also after one has failed."""
     check_outer(config.run)
-    report, run = DoctorReport(), with_recipe(config.run)  # until it is opened
+    report = DoctorReport()
+    outline: RunOutline | None = None
+    line: MeasuredLine | None = None
+    if options.offline:
+        _add_sizing(
+            report, config, estimate_outline(config.run, options.model, options.dtype), options
+        )
+        return report
 
     def check_run_store() -> CheckOutcome:
-        nonlocal run
+        nonlocal outline, line
         check_store_folder(config)
-        tape_seconds = report.durations.get("tape_seconds")  # None unless the server answers
-        outline = None if tape_seconds is None else asyncio.run(read_outline(config))
-        outline = outline or estimate_outline(config.run)
-        run = outline.run
+        if "tape_seconds" in report.durations:  # the server answers
+            outline = asyncio.run(read_outline(config))
+        outline = outline or _estimate_any_outline(config.run, options.dtype)
         message, line = check_store(config, outline)
         if line is None:
             return message, {}
-        if tape_seconds is not None:
-            # A message crosses the link on its way to the syncer, an event on its way back.
-            seconds = tape_seconds + report.durations.get("link_seconds", 0.0) / 2
-            report.outlook = outlook_of(outline, line, seconds, step_seconds, steps)
         up_bytes, down_bytes = fragment_bytes(outline)
         return message, {
             "upload_seconds": up_bytes / line.up + line.put_seconds,
@@ -232,9 +258,61 @@ def run_checks(
     _run_check(report, "installation", lambda: ("; ".join(describe_installation()), {}))
     _run_check(report, "server", lambda: asyncio.run(check_server(config)))
     _run_check(report, "store", check_run_store)
+    run = outline.run if outline else with_recipe(config.run)
     _run_check(report, "times", lambda: (_describe_times(run), {}))
     report.checks.insert(0, report.checks.pop())  # shown first, but needs the run's settings
+    if outline and "tape_seconds" in report.durations:
+        try:
+            _add_sizing(report, config, outline, options, line)
+        except Failure as failure:
+            report.add_failure("sizing", failure)
+        # A message crosses the link on its way to the syncer, an event on its way back.
+        seconds = report.durations["tape_seconds"] + report.durations.get("link_seconds", 0.0) / 2
+        asked = options.step_seconds, options.steps, report.sizing
+        report.outlook = outlook_of(outline, line, seconds, *asked) if line else None
     return report
+
+
+def _estimate_any_outline(run: RunConfig, dtype: Dtype) -> RunOutline:
+    """A machine that cannot read the model's config can still measure its line."""
+    try:
+        return estimate_outline(run, None, dtype)
+    except Failure as failure:
+        plain = estimate_outline(run.model_copy(update={"model": ModelConfig()}))
+        source = f"an estimate for the built-in decoder, since {failure}"
+        return replace(plain, run=plain.run.model_copy(update={"model": run.model}), source=source)
+
+
+def _add_sizing(
+    report: DoctorReport,
+    config: Config,
+    outline: RunOutline,
+    options: DoctorOptions,
+    line: MeasuredLine | None = None,
+) -> None:
+    """Compares the needs with this machine; what an open run has taken counts as free."""
+    run, here, disks = outline.run, config.here, disk_folder(config)
+    budget = StoreBudget.of(run, outline.layout, options.learners or outline.learners)
+    folder = folder_of(here.store)
+    if not outline.is_open:
+        room = budget.room_bytes(here.store, disks)
+        run = run.model_copy(update={"retention": budget.fitted(run.retention, room)})
+    step = outline.step_seconds or options.step_seconds or run.window.step_seconds
+    hosts = Hosts(budget.learners, options.ranks, here.threads, options.cores or cores_here(), step)
+    costs = measure_costs(outline, budget.learners)
+    write_rate = line.up if line and folder else math.inf  # other stores see another line here
+    found = report.sizing = sizing_of(replace(outline, run=run), hosts, costs, write_rate)
+    available = found["available"] = {
+        "memory_bytes": psutil.virtual_memory().total,
+        "disk_bytes": free_bytes(disks) + sum(map(bytes_in, disks.glob(f"{run.name}-*"))),
+        "store_bytes": folder and free_bytes(folder) + bytes_in(folder / run.name),
+    }
+    needs = found | {"store_bytes": budget.peak_bytes(run.retention, run.end.steps or math.inf)}
+    found["warnings"] = [
+        f"this machine has {format_size(free)} for {format_size(needs[key])} of {key[:-6]}"
+        for key, free in available.items()
+        if isinstance(free, int) and free < needs[key] < math.inf
+    ]
 
 
 def _describe_times(run: RunConfig) -> str:
@@ -256,8 +334,12 @@ def print_report(report: DoctorReport, as_json: bool) -> int:
         print(f"{'ok    ' if check.ok else 'FAILED'}  {check.name}: {check.message}")
     for name, seconds in report.durations.items():
         print(f"        {name.replace('_', ' ')}: {1000 * seconds:.1f} ms")
-    if report.outlook is not None:
-        print("\n".join(f"        {line}" for line in report.outlook.lines()))
+    lines = report.outlook.lines() if report.outlook else []
+    if report.sizing:  # offline, this is rarely the machine that will train
+        mark = "WARNING: " if report.outlook else "too small: "
+        lines += [*sizing_lines(report.sizing), *(mark + x for x in report.sizing["warnings"])]
+    for line in lines:
+        print(" " * 8 * bool(report.checks) + line)
     return report.exit_code
 
 
@@ -282,4 +364,5 @@ def _as_json(report: DoctorReport) -> dict[str, Any]:
         ],
         **report.durations,
         **(report.outlook.as_json() if report.outlook else {}),
+        **({"sizing": report.sizing} if report.sizing else {}),
     }

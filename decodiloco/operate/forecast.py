@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 
 from decodiloco.config import RunConfig
-from decodiloco.fragments.layout import Layout, LayoutTensor
+from decodiloco.fragments.layout import Layout
 from decodiloco.health.merged_share import UNBOUNDED_SHARE
 from decodiloco.protocol.lines import (
     REVIEW_ROUNDS_MIN,
@@ -35,11 +35,13 @@ class LearnerSpeeds:
     merge_seconds: float = 0.0
     put_seconds: float = 0.0
     read_seconds: float = 0.0
+    coding_seconds: float = 0.0  # of one fragment, up and down
 
     @property
     def fixed_seconds(self) -> float:
         """From a copy to its merged version, without the bytes."""
-        return 2 * self.message_seconds + self.put_seconds + self.merge_seconds + self.read_seconds
+        requests = 2 * self.message_seconds + self.put_seconds + self.read_seconds
+        return requests + self.merge_seconds + self.coding_seconds
 
     def line(self, opened: RunConfig, layout: Layout) -> Line:
         """As the run would see it."""
@@ -119,16 +121,6 @@ def learner_steps(run: RunConfig, step_tokens: float, learners: int) -> float | 
     if run.end.steps is not None:
         ends.append(run.end.steps * run.inner_steps / run.fragments)
     return min(ends, default=None)
-
-
-def even_layout(parameters: int, fragments: int) -> Layout:
-    """Stands in for a model of which only the size is known."""
-    shape = (max(1, parameters // fragments), 1)
-    tensors = tuple(
-        LayoutTensor(name=f"{index:04}", shape=shape, dtype="float32", fragment=index, rule="mean")
-        for index in range(fragments)
-    )
-    return Layout(fragments=fragments, tensors=tensors)
 
 
 def _whole_run(

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import shutil
 import time
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -172,19 +171,16 @@ def _fitted_to_disk(
 ) -> tuple[RunConfig, ChangedValues]:
     """Lowers an inherited budget to the room in the fork's store, unless retention was stated."""
     run, changed = fork_settings(state, config.run.name, values)
-    budget, disks = StoreBudget.of(run, state.layout, len(state.learners)), disk_folder(config)
-    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
-        room_mb, inherited_mb = budget.room_bytes(store, disks) / MB, run.retention.budget_mb or 0
-        # A budget that the parent's own learners exceed has been overruled by a larger number.
-        is_followed = (
-            StoreBudget.of(run, state.layout).peak_bytes(run.retention) <= MB * inherited_mb
+    budget, kept = StoreBudget.of(run, state.layout, len(state.learners)), run.retention
+    room_mb = budget.room_bytes(config.here.store, disk_folder(config)) / MB
+    # A larger `keep_merges` may have overruled the budget since.
+    peak_mb = StoreBudget.of(run, state.layout).peak_bytes(kept) / MB
+    if max(room_mb, peak_mb) < (kept.budget_mb or 0) and not any("retention" in x for x in values):
+        least_mb = budget.least_mb(RetentionConfig(keep_checkpoints=kept.checkpoints_kept))
+        run, changed = fork_settings(
+            state, run.name, {**values, BUDGET: int(max(room_mb, least_mb))}
         )
-        if is_followed and room_mb < inherited_mb and not any("retention." in x for x in values):
-            least = RetentionConfig(keep_checkpoints=run.retention.checkpoints_kept)
-            lowered = {**values, BUDGET: max(int(room_mb), budget.least_mb(least))}
-            run, changed = fork_settings(state, run.name, lowered)
-        if shortage := replace(budget, run=run).shortage(store, disks):
-            warnings.warn(f"decodiloco: {shortage}", RuntimeWarning, stacklevel=1)
+    budget.warn_of_shortage(run, config.here.store, disk_folder(config))
     return run, changed
 
 

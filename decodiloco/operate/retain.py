@@ -168,10 +168,8 @@ async def retain(
             )
         if budget_mb is not None:
             assignments = [f"{key}={value}" for key, value in stated.items()]
-            report = await change_settings(address, assignments, "decodiloco retain")
-            return replace(
-                plan, asked=f"applied: recorded on the tape at position {report.position}"
-            )
+            at = (await change_settings(address, assignments, "decodiloco retain")).position
+            return replace(plan, asked=f"applied: recorded on the tape at position {at}")
         message = RetentionAsked(
             speaker=SENDER, life=random_incarnation(), said=1, keep_merges=keep_merges
         )

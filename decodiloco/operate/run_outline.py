@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,20 +13,21 @@ from statistics import median_low
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import allowed_codecs, with_chosen_limits, with_texts
-from decodiloco.config.recipe import with_recipe
+from decodiloco.config.recipe import with_preset, with_recipe
 from decodiloco.config.times import DOCTOR_READ_SECONDS_MAX
 from decodiloco.connect.backends import open_backends
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.fragments.layout import Layout
-from decodiloco.operate.forecast import even_layout
+from decodiloco.fragments.layout import Dtype, Layout
+from decodiloco.fragments.partition import TensorSpec, partition, with_fitted_fragments
+from decodiloco.merge.outer_steps.registry import with_chosen_outer
 from decodiloco.protocol.lines import LineSettings
 from decodiloco.protocol.pace import moving_average
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams import events
 from streams.envelope import Envelope
-from streams.errors import Failure, StreamMissing
+from streams.errors import AskedWrongly, StreamMissing
 from streams.nats.endpoint import Endpoint
 from streams.sanitize import sanitize
 from streams.tape import Tape
@@ -34,9 +37,9 @@ READ_RECORDS = 128
 
 @dataclass(frozen=True, slots=True)
 class RunOutline:
-    """`run` has the settings of the opening with the present end; `source` names the layout's.
+    """`run` has the opening's settings, but the present end and retention.
 
-    The last four fields are what the tape tells, if anything.
+    `source` names the layout's. The last five fields are what the tape tells, if anything.
     """
 
     run: RunConfig
@@ -47,21 +50,28 @@ class RunOutline:
     step_tokens: float | None = None
     merge_seconds: float | None = None
     learners: int = 0
+    is_open: bool = False
 
 
-def estimate_outline(run: RunConfig) -> RunOutline:
-    """For a run that is not open, or whose tape cannot be read."""
-    run = with_chosen_limits(with_recipe(run))
-    model, source = run.model, "the built-in decoder; open the run to measure with your own model"
-    rows = model.context + 256 * (1 if model.tied else 2)
-    parameters = (12 * model.layers * model.width + rows) * model.width
-    if model.source:
-        try:
-            parameters, source = _count_parameters(run), model.source
-        except Failure as failure:
-            source = f"the built-in decoder, since {failure}"
-    layout = even_layout(parameters, run.fragments)
-    return RunOutline(run, layout, LineSettings.of(run), f"an estimate for {source}")
+def estimate_outline(
+    run: RunConfig, model: str | None = None, dtype: Dtype = "float32"
+) -> RunOutline:
+    """For a run that is not open, or whose tape cannot be read; retention is not fitted yet.
+
+    `model` replaces the config's: a name or folder as in `model.from`, or a count such as `7e9`.
+    """
+    count = re.fullmatch(r"(\d+\.?\d*(?:e\d+)?) ?([kmb]?)", (model or "").lower().replace("_", ""))
+    if model is not None and count is None:
+        run = run.model_copy(update={"model": run.model.model_copy(update={"from": model})})
+    run = with_chosen_outer(with_preset(run) if count else with_recipe(run))
+    if count:
+        parameters = float(count[1]) * 1000 ** " kmb".index(count[2] or " ")
+        specs, source = _square_matrices(parameters, dtype), "matrices like a decoder's"
+    else:
+        specs = _model_specs(run, dtype)
+        source = run.model.source or "the built-in decoder; for your own model, give --model"
+    run = with_chosen_limits(with_fitted_fragments(run, specs))
+    return RunOutline(run, partition(specs, run), LineSettings.of(run), f"an estimate for {source}")
 
 
 async def read_outline(config: Config) -> RunOutline | None:
@@ -104,6 +114,8 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
         match event := record.event:
             case events.SettingsChanged():
                 values |= {each.key: each.value for each in event.values}
+            case events.RetentionAsked():
+                values["retention.keep_merges"] = str(event.keep_merges)
             case events.DeltaOffered() if min(event.tokens, event.inner_steps) > 0:
                 tokens, steps[event.learner] = event.tokens / event.inner_steps, event.step_seconds
                 if event.manifest.codec in allowed_codecs(run, run.codecs.delta) and not is_whole:
@@ -124,10 +136,10 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
         most = run.adapt.inner_steps_max or run.inner_steps
         values["inner_steps"] = str(round(min(most, max(run.inner_steps, cycle_seconds / step))))
     now = with_texts(run, values)
-    run = run.model_copy(update={"end": now.end})
+    run = run.model_copy(update={"end": now.end, "retention": now.retention})
     source = "the open run" + ("" if is_whole else f", from its last {len(records):,} events")
     return RunOutline(
-        run, opening.layout, LineSettings.of(now), source, step, tokens, merge, len(steps)
+        run, opening.layout, LineSettings.of(now), source, step, tokens, merge, len(steps), True
     )
 
 
@@ -144,20 +156,38 @@ async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
     return records, not stop
 
 
-def _count_parameters(run: RunConfig) -> int:
-    """The trained ones, from the model's config.json; no weights are downloaded or allocated."""
+def _square_matrices(parameters: float, dtype: Dtype) -> list[TensorSpec]:
+    """A decoder's width is about twice the cube root of its parameters."""
+    if not 1e3 <= parameters <= 1e13:
+        raise AskedWrongly(f"--model: {parameters:g} parameters; give 1e3 to 1e13, such as 7e9")
+    width = 2 ** round(math.log2(2 * parameters ** (1 / 3)))
+    count = max(1, round(parameters / width**2))
+    shape = (round(parameters / count / width), width)
+    return [TensorSpec(f"layers.{index}.weight", shape, dtype) for index in range(count)]
+
+
+def _model_specs(run: RunConfig, dtype: Dtype) -> list[TensorSpec]:
+    """The trained tensors, from the model's config; no weights are downloaded or allocated."""
     import torch
 
     from decodiloco.training import lora
+    from decodiloco.training.gpt import Gpt
     from decodiloco.training.hf_model import CONFIG_FILE, fresh_model
     from decodiloco.training.text.hf_source import fetch_folder, read_files
 
-    folder = fetch_folder("run.model.from", str(run.model.source), with_weights=False)
-    adapter = lora.new_adapter(run.model.lora) if run.model.lora else None
-    if (folder / lora.ADAPTER_CONFIG).exists():
-        adapter = lora.read_adapter(run, folder)[1]
-        folder = fetch_folder("the adapter's base", adapter["base_model_name_or_path"], False)
+    config, adapter = None, lora.new_adapter(run.model.lora) if run.model.lora else None
+    if run.model.source:
+        folder = fetch_folder("run.model.from", run.model.source, with_weights=False)
+        if (folder / lora.ADAPTER_CONFIG).exists():
+            adapter = lora.read_adapter(run, folder)[1]
+            folder = fetch_folder("the adapter's base", adapter["base_model_name_or_path"], False)
+        config = read_files(folder, [CONFIG_FILE]).get(CONFIG_FILE, b"")
     with torch.device("meta"):
-        model = fresh_model(read_files(folder, [CONFIG_FILE]).get(CONFIG_FILE, b""), 0)
+        model = Gpt(run.model) if config is None else fresh_model(config, 0)
         model = lora.wrapped(model, adapter) if adapter else model
-    return sum(each.numel() for each in model.parameters() if each.requires_grad)
+    tables = {id(each.weight) for each in model.modules() if isinstance(each, torch.nn.Embedding)}
+    return [
+        TensorSpec(name, tuple(each.shape), dtype, id(each) in tables, is_head="head." in name)
+        for name, each in model.named_parameters()
+        if each.requires_grad
+    ]

@@ -14,7 +14,6 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
 from decodiloco.open_run import store_opening
-from decodiloco.operate.forecast import even_layout
 from decodiloco.operate.fork_folder import ForkRequest, ParentRun, fork_run
 from decodiloco.operate.set_settings import checked_message
 from decodiloco.protocol.machine import initial_state
@@ -29,6 +28,7 @@ from replay.world.world import World
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.errors import AskedWrongly
+from tests.support.line_runs import even_layout
 
 GB = 10**9
 
@@ -77,7 +77,7 @@ def test_a_default_takes_the_room_or_the_least_that_the_run_needs(parameters, le
     assert 1 <= fitted.keep_merges <= 500 and fitted.checkpoints_kept in (1, 2)
 
 
-@pytest.mark.parametrize("budget_mb", [70_000, 200_000, 10**7])
+@pytest.mark.parametrize("budget_mb", [80_000, 200_000, 10**7])
 def test_a_given_budget_is_used_up(budget_mb):
     budget = budget_of(GB)
 
@@ -99,13 +99,13 @@ def test_given_settings_keep_their_meaning():
 
 def test_a_budget_that_is_too_small_is_refused_with_the_least_before_anything_is_stored():
     store = MemoryStore("budget")
-    with pytest.raises(ConfigInvalid, match=r"budget_mb = 9 is too small.* up to 71 "):
+    with pytest.raises(ConfigInvalid, match=r"budget_mb = 9 is too small.* up to 82 "):
         opened(store, budget_mb=9)
     with pytest.raises(ConfigInvalid, match="keeps all"):
         opened(store, budget_mb=10**6, keep_merges=0)
 
     assert store.keys("trial/") == []
-    assert opened(store, budget_mb=71).run.retention.keep_merges in (1, 2)
+    assert opened(store, budget_mb=82).run.retention.keep_merges in (1, 2)
 
 
 def test_an_opening_fits_the_free_space_beside_the_learners_disks(tmp_path, disk):
@@ -129,7 +129,7 @@ def test_a_repeated_opening_is_the_same_whatever_is_free(tmp_path, disk):
 
 def test_a_disk_that_is_too_small_is_named_at_the_opening(tmp_path, disk):
     disk.free = 50 * MB
-    with pytest.warns(RuntimeWarning, match=r"50.0 MB free, but the store takes up to 70.\d MB"):
+    with pytest.warns(RuntimeWarning, match=r"50.0 MB free, but the store takes up to 8\d.\d MB"):
         opened(LocalStore(tmp_path / "least"))
     with pytest.warns(RuntimeWarning, match="keep less with retention.budget_mb"):
         opened(LocalStore(tmp_path / "given"), keep_merges=100)
@@ -167,9 +167,8 @@ def test_a_fork_lowers_an_inherited_budget_to_its_disk_but_no_given_number(tmp_p
         assert peak_of(fork) <= MB * fork.run.retention.budget_mb <= 200 * MB < peak_of(opening)
 
 
-def most_merges_stored(seed, keep_merges):
-    """In a simulated run, and the bound."""
-    scenario = draw_scenario(seed, faults=(), merges=40)
+def test_a_simulated_run_holds_no_more_merges_than_the_budget_counts():
+    scenario, keep_merges = draw_scenario(3, faults=(), merges=40), 7
     retention = RetentionConfig(keep_merges=keep_merges, states_mb=0)
     run = scenario.run.model_copy(update={"retention": retention})
     world, counts = World(replace(scenario, run=run, fork=None)), []
@@ -182,4 +181,4 @@ def most_merges_stored(seed, keep_merges):
 
     blobs.put = counting_put
     assert world.play().broken is None
-    return max(counts), StoreBudget(run, world.opening.layout, 1).merges_held(keep_merges)
+    assert max(counts) <= StoreBudget(run, world.opening.layout, 1).merges_held(keep_merges) < 40

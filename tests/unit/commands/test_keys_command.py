@@ -199,7 +199,7 @@ def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path):
     assert may("merger-m1", "DeleteObject") == []
     deleters = ["operator", "syncer-s1", "syncer-s2"]
     assert [name for name in who if may(name, "DeleteObject")] == deleters
-    deletable = ("delta", "global", "outer", "report", "checkpoint", "snapshot")
+    deletable = ("delta", "global", "outer", "report", "checkpoint", "buffers", "snapshot")
     assert may("syncer-s1", "DeleteObject") == [f"{root}/{kind}/*" for kind in deletable]
     with pytest.raises(ConfigInvalid, match="is not on S3"):
         store_policies(config_of(), tmp_path)

@@ -19,7 +19,6 @@ from decodiloco.local.cluster import logged_warnings
 from decodiloco.local.local_config import local_config
 from decodiloco.operate.checks import MeasuredLine
 from decodiloco.operate.doctor import outlook_of
-from decodiloco.operate.forecast import even_layout
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.protocol.lines import LineSettings
 from decodiloco.store.backends.open_store import open_store
@@ -29,6 +28,7 @@ from decodiloco.training.text.survey import survey_data
 from streams.errors import AskedWrongly
 from tests.support.hub import hub_with
 from tests.support.invoke import invoke
+from tests.support.line_runs import even_layout
 from tests.support.tiny_chats import chat_run, numbered_chats, turns, write_records
 from tests.support.tiny_hf import (
     END,

@@ -1,0 +1,197 @@
+"""What a run needs of lines, cores, memory and disks: computed from one timed fragment."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections import Counter
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from decodiloco.config import RetentionConfig
+from decodiloco.errors import StoreUnreachable
+from decodiloco.fragments.layout import Layout, LayoutTensor
+from decodiloco.health.budget import MB, StoreBudget, learner_bytes
+from decodiloco.health.problems import format_size
+from decodiloco.merge.fragment import merge_and_store
+from decodiloco.merge.order import Contribution, MergeOrder, StoredMerge
+from decodiloco.merge.outer_steps.isotropic import STRIP_ROWS
+from decodiloco.operate.coding_time import time_down, time_up
+from decodiloco.operate.run_outline import RunOutline
+from decodiloco.protocol.commands import merge_settings
+from decodiloco.protocol.pace import model_bytes
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.tensors import encode_tensors, open_tensors
+from decodiloco.store.keys import global_key, patch_key
+from streams.errors import Trouble
+
+SAMPLE_ELEMENTS_MAX = 36 * 10**6  # above 128 MiB, where merges change to files
+TIMED_DELTAS_MAX = 64  # beyond them, the time of a merge is scaled
+
+TEXT = """\
+sizing: {parameters:,} parameters ({model})
+for {learners} learner(s) of {ranks} rank(s) with {threads} thread(s), steps of {step_seconds:.3g} s
+measured here, in CPU ns a parameter: {up_ns:.1f} up, {down_ns:.1f} down, {merge_ns:.1f} to merge
+line of a learner: {up_mbit:,.1f} Mbit/s up, {down_mbit:,.1f} down
+line of the merges: {store_write_mbit:,.1f} Mbit/s to the store, {store_read_mbit:,.1f} from it
+coding: {coding_cores:.2f} cores of a learner, {coding_seconds:,.1f} s a cycle
+merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s a cycle on {cores}; mergers: {mergers}
+cycle: {cycle_seconds:,.1f} s without mergers, bound by {cycle_bound}
+cycle if the syncer and all learners share one host: {shared_cycle_seconds:,.1f} s
+a learner adds {memory_bytes} of host memory, and takes {disk_bytes} of disk with AdamW
+store: up to {store_bytes} with keep_merges = {keep_merges}; the least budget: {least_budget_bytes}
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Hosts:
+    """`cores` are those of a host that merges; `threads` code on each of a learner's `ranks`."""
+
+    learners: int
+    ranks: int
+    threads: int
+    cores: int
+    step_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class FragmentCosts:
+    """CPU nanoseconds per parameter, measured on so many elements."""
+
+    elements: int
+    up_ns: float
+    down_ns: float
+    merge_ns: float
+
+
+def sizing_of(
+    outline: RunOutline, hosts: Hosts, costs: FragmentCosts, write_rate: float = math.inf
+) -> dict[str, Any]:
+    """What `--json` prints. Cores and rates are those that keep the pace of H steps.
+
+    Each rank codes its share of every fragment, and a host merges on all its cores. The cycle is
+    that without mergers and on fast lines; the shared one has syncer and learners on one host.
+    `write_rate` is the store's in bytes per second, if known.
+    """
+    layout, now, retention = outline.layout, outline.settings, outline.run.retention
+    count, steps = (
+        sum(each.elements for each in layout.tensors),
+        now.inner_steps * hosts.step_seconds,
+    )
+    coding, merging = count * (costs.up_ns + costs.down_ns) / 1e9, count * costs.merge_ns / 1e9
+    budget, (memory, disk) = StoreBudget(outline.run, layout, hosts.learners), learner_bytes(layout)
+    up, down = model_bytes(layout, now.delta), model_bytes(layout, now.fragment)
+    seconds = {
+        "steps": steps,
+        "coding": coding / (hosts.ranks * hosts.threads),
+        "merging": merging / hosts.cores,
+        "storing": (budget.state_bytes + hosts.learners * up) / write_rate,
+    }
+    bound, together = max(seconds, key=seconds.__getitem__), hosts.learners * coding + merging
+    return {
+        "model": outline.source,
+        "parameters": count,
+        **asdict(hosts),
+        "measured": asdict(costs),
+        **{f"{name}_seconds": each for name, each in seconds.items()},
+        "cycle_seconds": seconds[bound],
+        "cycle_bound": bound,
+        "shared_cycle_seconds": max(seconds[bound], together / hosts.cores),
+        "coding_cores": coding / steps,
+        "merging_cores": merging / steps,
+        "mergers": math.ceil(seconds["merging"] / steps) if seconds["merging"] > steps else 0,
+        "up_mbit": 8e-6 * up / steps,
+        "down_mbit": 8e-6 * down / steps,
+        "store_write_mbit": 8e-6 * budget.state_bytes / steps,
+        "store_read_mbit": 8e-6 * (budget.state_bytes + hosts.learners * up) / steps,
+        "memory_bytes": memory,
+        "disk_bytes": disk,
+        "least_budget_bytes": MB * budget.least_mb(RetentionConfig()),
+        "store_bytes": round(budget.peak_bytes(retention)) if retention.keep_merges else None,
+        "keep_merges": retention.keep_merges,
+    }
+
+
+def sizing_lines(sizing: dict[str, Any]) -> list[str]:
+    """The sizing as text."""
+    sizes = {
+        key: format_size(x) if x else "any size" for key, x in sizing.items() if "_bytes" in key
+    }
+    return TEXT.format_map(sizing | sizing["measured"] | sizes).splitlines()
+
+
+def cores_here() -> int:
+    """Those that this process may use."""
+    affinity = getattr(os, "sched_getaffinity", None)  # macOS has none
+    return len(affinity(0)) if affinity else os.cpu_count() or 1
+
+
+def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
+    """Codes, merges and patches a fragment of noise. Raises Trouble if TMPDIR has no room."""
+    tensors, deltas = sample_tensors(outline.layout), min(learners, TIMED_DELTAS_MAX)
+    try:
+        # Idle threads of BLAS spin, which would count as work.
+        with TemporaryDirectory(prefix="decodiloco-") as folder, threadpool_limits(1):
+            up, down, merge = _time_fragment(outline, tensors, deltas, Path(folder))
+    except (OSError, StoreUnreachable) as error:
+        raise Trouble(f"cannot time a fragment: {error}; give TMPDIR 2 GB of room") from None
+    elements = sum(each.elements for each in tensors)
+    return FragmentCosts(
+        elements, *(1e9 * x / elements for x in (up, down, merge * learners / deltas))
+    )
+
+
+def sample_tensors(layout: Layout) -> tuple[LayoutTensor, ...]:
+    """A fragment with each shape's share of the model. Matrices lose rows, but never columns."""
+    elements = sum(each.elements for each in layout.tensors)
+    share, tensors = min(1 / layout.fragments, SAMPLE_ELEMENTS_MAX / elements), list[LayoutTensor]()
+    kinds = Counter(
+        (each.shape or (1,), each.rule, each.is_hidden) for each in layout.model_tensors
+    )
+    for ((rows, *rest), rule, is_hidden), count in kinds.items():
+        copies, rows_min = math.ceil(count * share), STRIP_ROWS if len(rest) == 1 else 1
+        shape = (min(rows, max(rows_min, round(rows * count * share / copies))), *rest)
+        like = partial(LayoutTensor, shape=shape, dtype="float32", rule=rule, is_hidden=is_hidden)
+        tensors += [like(name=f"{len(tensors) + x:06}", fragment=0) for x in range(copies)]
+    return tuple(tensors)
+
+
+def _time_fragment(
+    outline: RunOutline, tensors: tuple[LayoutTensor, ...], deltas: int, folder: Path
+) -> tuple[float, float, float]:
+    """The second merge is timed: the first loads the kernels, and reads no momentum or residual."""
+    run, store, random = outline.run, LocalStore(folder / "store"), np.random.default_rng(0)
+    anchor = {each.name: random.random(each.shape, np.float32) for each in tensors}
+    live = {
+        name: x + 1e-3 * random.standard_normal(x.shape, np.float32) for name, x in anchor.items()
+    }
+    delta, up_seconds = time_up(run, anchor, live)
+    first = encode_tensors(anchor, LOSSLESS)
+    store.put("delta", delta.parts)
+    store.put(global_key(run.name, 0, 0, first.manifest), first.parts)
+    offers = tuple(Contribution(x, f"{x:04}", 1, 1, "delta", delta.manifest) for x in range(deltas))
+    order = MergeOrder(
+        *(run.name, 0, 0, 1, tensors, 1, offers[:1], first.manifest, None, None, None),
+        settings=merge_settings(run),
+        rules=RULES_VERSION,
+    )
+    old = merge_and_store(order, store)
+    assert isinstance(old, StoredMerge)
+    order = replace(order, round=1, version=2, contributions=offers, report_round=0)
+    order = replace(order, parameters=old.parameters, momentum=old.momentum)
+    began_seconds = time.process_time()
+    new = merge_and_store(replace(order, report=old.report, residual=old.residual), store)
+    merge_seconds = time.process_time() - began_seconds
+    assert isinstance(new, StoredMerge)
+    base = open_tensors(store, global_key(run.name, 0, 1, old.parameters), old.parameters)
+    patches = [open_tensors(store, patch_key(run.name, 0, 2, x), x) for x in (new.patch,) if x]
+    return up_seconds, time_down(base, patches, live, folder / "disk"), merge_seconds
