@@ -2,10 +2,13 @@
 
 line_learner CONFIG MODEL open
 line_learner CONFIG MODEL NAME STEP_SECONDS    prints step and merge at the join and after each step
+
+MODEL is a name in MODELS, or a number of parameters; that one has no optimizer state at any size.
 """
 
 from __future__ import annotations
 
+import math
 import resource
 import sys
 import time
@@ -27,8 +30,15 @@ MODELS = {
 ADAMW_PARAMETERS_MAX = 10**8  # the moments and gradients of a larger model do not fit beside it
 
 
+def dimensions(parameters):
+    """A quarter of them are in the embedding."""
+    width = 2 ** round(math.log2(2 * parameters ** (1 / 3)))
+    layers = max(1, round(0.75 * parameters / (12 * width**2)))
+    return max(1, parameters // width - 12 * width * layers), width, layers
+
+
 def build(name):
-    vocabulary, width, layers = MODELS[name]
+    vocabulary, width, layers = MODELS.get(name) or dimensions(int(name))
     sides = ((1, 3), (1, 1), (1, 4), (4, 1))
     blocks = [
         nn.ModuleList([nn.Linear(a * width, b * width), nn.LayerNorm(width)][: 1 + (b == 1)])
@@ -38,10 +48,10 @@ def build(name):
     return nn.ModuleList([nn.Embedding(vocabulary, width), *blocks])
 
 
-def train(path, model, name, step_seconds):
+def train(path, model, name, step_seconds, may_use_adamw):
     """AdamW on random gradients; a model too large for that shrinks one eighth of its tensors."""
     parameters, never = list(model.parameters()), Event()
-    is_small = sum(each.numel() for each in parameters) <= ADAMW_PARAMETERS_MAX
+    is_small = may_use_adamw and sum(each.numel() for each in parameters) <= ADAMW_PARAMETERS_MAX
     inner = torch.optim.AdamW(parameters, lr=1e-4, fused=True)
     for each in parameters if is_small else ():
         each.grad = torch.randn_like(each)
@@ -65,7 +75,7 @@ def main():
     if name == "open":
         decodiloco.open_run(path, build(model))
     else:
-        train(path, build(model), name, float(step_seconds[0]))
+        train(path, build(model), name, float(step_seconds[0]), model in MODELS)
 
 
 if __name__ == "__main__":
