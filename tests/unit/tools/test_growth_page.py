@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from tests.bench import sizing_page
 from tests.bench.growth_laws import Point, exponent_of, law_of
 from tests.bench.growth_page import tables_of
 from tests.study.page import fill_tables
@@ -33,6 +34,14 @@ def test_the_page_is_made_of_what_was_measured() -> None:
 
     assert fill_tables(text, tables_of(results), "growth") == text, (
         "run: python -m tests.bench.growth"
+    )
+
+
+def test_the_table_of_models_is_made_of_what_doctor_printed() -> None:
+    results, text = json.loads((FOLDER / "sizing.json").read_text()), PAGE.read_text()
+
+    assert fill_tables(text, sizing_page.tables_of(results), "sizing") == text, (
+        "run: python -m tests.bench.sizing_page"
     )
 
 
