@@ -151,13 +151,18 @@ def track(
         typer.echo(f"view them with: tensorboard --logdir {shlex.quote(str(folder / to))}")
 
 
+_UNNAMED_RUN = {"run": {"name": "new"}, "here": {"store": "memory://new"}}
+
+
 class WeightsDtype(StrEnum):
+    """The dtypes that a run can train."""
+
     float32 = "float32"
     bfloat16 = "bfloat16"
     float16 = "float16"
 
 
-def _count_option(text: str) -> Any:
+def _count(text: str) -> Any:
     return typer.Option(min=1, max=100_000, help=text)
 
 
@@ -188,13 +193,9 @@ def doctor(
     dtype: Annotated[
         WeightsDtype, typer.Option(help="Of a new run's weights.")
     ] = WeightsDtype.float32,
-    learners: Annotated[
-        int | None, _count_option("Learners to size for; default: the run's.")
-    ] = None,
-    ranks: Annotated[int, _count_option("Ranks of a learner.")] = 1,
-    cores: Annotated[
-        int | None, _count_option("Cores of a host that merges; default: here.")
-    ] = None,
+    learners: Annotated[int | None, _count("Learners to size for; default: the run's.")] = None,
+    ranks: Annotated[int, _count("Ranks of a learner.")] = 1,
+    cores: Annotated[int | None, _count("Cores of a host that merges; default: here.")] = None,
     device: Annotated[
         bool, typer.Option("--device", help="Check this machine's GPUs instead; needs no run.")
     ] = False,
@@ -221,11 +222,7 @@ def doctor(
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--step-seconds")
     if offline := offline or model is not None:
         path = None if model is not None and not (run or config) else find_config(run, config)
-        tables = (
-            read_tables(path)
-            if path
-            else {"run": {"name": "new"}, "here": {"store": "memory://new"}}
-        )
+        tables = read_tables(path) if path else _UNNAMED_RUN
         loaded, _ = local_config(tables, str(path or "--set"), settings or (), None)
     else:
         loaded = load_config(find_run_config(run, config, settings), settings or ())

@@ -45,9 +45,8 @@ def first_difference(ours: RunConfig, opened: RunConfig) -> str | None:
         advice = "set it back or leave it out, or open a run of another name"
         if key == "regions":
             advice = "every config of a run must list its regions"
-        elif key in ("retention.keep_merges", "retention.budget_mb"):
-            option = key.removeprefix("retention.").replace("_", "-")
-            advice = f"leave it out, and change it with `decodiloco retain --{option} N --apply`"
+        elif key == "retention.keep_merges":
+            advice = "leave it out, and change it with `decodiloco retain --keep-merges N --apply`"
         else:
             advice += "; `decodiloco set` and `fork` change a run"
         return f"{setting_name(f'run.{key}')} is {here!r} here and {there!r} in the run; {advice}"

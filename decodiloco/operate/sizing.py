@@ -102,7 +102,10 @@ def sizing_of(
         "parameters": count,
         **asdict(hosts),
         "measured": asdict(costs),
-        **{f"{name}_seconds": each for name, each in seconds.items()},
+        "steps_seconds": steps,
+        "coding_seconds": seconds["coding"],
+        "merging_seconds": seconds["merging"],
+        "storing_seconds": seconds["storing"],
         "cycle_seconds": seconds[bound],
         "cycle_bound": bound,
         "shared_cycle_seconds": max(seconds[bound], together / hosts.cores),
@@ -124,7 +127,7 @@ def sizing_of(
 def sizing_lines(sizing: dict[str, Any]) -> list[str]:
     """The sizing as text."""
     sizes = {
-        key: format_size(x) if x else "any size" for key, x in sizing.items() if "_bytes" in key
+        key: format_size(x) if x else "any size" for key, x in sizing.items() if "bytes" in key
     }
     return TEXT.format_map(sizing | sizing["measured"] | sizes).splitlines()
 

@@ -178,6 +178,9 @@ async def test_the_advice_for_problems_works_on_a_live_run(tmp_path):
         run("decodiloco retain --pin 99999")
         assert run_json("decodiloco retain")["pins"] == [99999]
         assert run_json("decodiloco retain --unpin 99999")["pins"] == []
+        plan = run_json("decodiloco retain --budget-mb 100 --apply")
+        assert 0.9e8 < plan["bytes_max"] <= 1e8 and plan["asked"].startswith("applied")
+        assert run_json("decodiloco retain")["keep_merges"] == plan["keep_merges"]
         run(advice(KINDS["store_full"].advice, "retain", N=50))
         run("decodiloco close")
         await cluster.expect_exit("learner")
