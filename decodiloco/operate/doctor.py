@@ -24,6 +24,7 @@ from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in
 from decodiloco.health.budget import StoreBudget, folder_of, free_bytes
 from decodiloco.health.problems import format_size
+from decodiloco.learner.tensors.share import coding_threads
 from decodiloco.merge.outer_steps.registry import check_outer
 from decodiloco.operate.checks import (
     CheckOutcome,
@@ -36,7 +37,8 @@ from decodiloco.operate.checks import (
 from decodiloco.operate.forecast import Forecast, LearnerSpeeds, forecast, learner_steps
 from decodiloco.operate.line_probe import MeasuredLine
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
-from decodiloco.operate.sizing import Hosts, cores_here, measure_costs, sizing_lines, sizing_of
+from decodiloco.operate.sizing import Hosts, measure_costs, sizing_lines, sizing_of
+from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.lines import VERSIONS_MIN, LineLoad, LineSettings, fit_line
 from streams.errors import Failure
 from streams.json_text import to_json
@@ -298,7 +300,8 @@ def _add_sizing(
         room = budget.room_bytes(here.store, disks)
         run = run.model_copy(update={"retention": budget.fitted(run.retention, room)})
     step = outline.step_seconds or options.step_seconds or run.window.step_seconds
-    hosts = Hosts(budget.learners, options.ranks, here.threads, options.cores or cores_here(), step)
+    cores = options.cores or usable_cores()
+    hosts = Hosts(budget.learners, options.ranks, coding_threads(cores, options.ranks), cores, step)
     costs = measure_costs(outline, budget.learners)
     write_rate = line.up if line and folder else math.inf  # other stores see another line here
     found = report.sizing = sizing_of(replace(outline, run=run), hosts, costs, write_rate)

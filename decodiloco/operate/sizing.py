@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections import Counter
 from dataclasses import asdict, dataclass, replace
@@ -20,21 +19,23 @@ from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
 from decodiloco.health.problems import format_size
+from decodiloco.learner.tensors.version_part import Version
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import Contribution, MergeOrder, StoredMerge
 from decodiloco.merge.outer_steps.isotropic import STRIP_ROWS
-from decodiloco.operate.coding_time import time_down, time_up
+from decodiloco.operate.coding_time import time_down, time_pause, time_up
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.disk import DiskStore
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats.codecs import LOSSLESS
-from decodiloco.store.formats.tensors import encode_tensors, open_tensors
+from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, patch_key
 from streams.errors import Trouble
 
-SAMPLE_ELEMENTS_MAX = 36 * 10**6  # above 128 MiB, where merges change to files
+SAMPLE_ELEMENTS_MAX = 36 * 10**6  # far above the processor's caches
 TIMED_DELTAS_MAX = 64  # beyond them, the time of a merge is scaled
 
 TEXT = """\
@@ -46,7 +47,7 @@ line of the merges: {store_write_mbit:,.1f} Mbit/s to the store, {store_read_mbi
 coding: {coding_cores:.2f} cores of a learner, {coding_seconds:,.1f} s a cycle
 merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s a cycle on {cores}; mergers: {mergers}
 cycle: {cycle_seconds:,.1f} s without mergers, bound by {cycle_bound}
-cycle if the syncer and all learners share one host: {shared_cycle_seconds:,.1f} s
+cycle if the syncer and all learners share one host's CPU: {shared_cycle_seconds:,.1f} s
 a learner adds {memory_bytes} of host memory, and takes {disk_bytes} of disk with AdamW
 store: up to {store_bytes} with keep_merges = {keep_merges}; the least budget: {least_budget_bytes}
 """
@@ -71,6 +72,7 @@ class FragmentCosts:
     up_ns: float
     down_ns: float
     merge_ns: float
+    pause_ns: float = 0.0  # a copy and an adoption, which a GPU does by itself
 
 
 def sizing_of(
@@ -79,7 +81,8 @@ def sizing_of(
     """What `--json` prints. Cores and rates are those that keep the pace of H steps.
 
     Each rank codes its share of every fragment, and a host merges on all its cores. The cycle is
-    that without mergers and on fast lines; the shared one has syncer and learners on one host.
+    that without mergers and on fast lines; the shared one has the syncer, and learners without
+    GPUs, on one host.
     `write_rate` is the store's in bytes per second, if known.
     """
     layout, now, retention = outline.layout, outline.settings, outline.run.retention
@@ -96,7 +99,10 @@ def sizing_of(
         "merging": merging / hosts.cores,
         "storing": (budget.state_bytes + hosts.learners * up) / write_rate,
     }
-    bound, together = max(seconds, key=seconds.__getitem__), hosts.learners * coding + merging
+    bound, pauses = max(seconds, key=seconds.__getitem__), count * costs.pause_ns / 1e9
+    working = (hosts.learners * (coding + pauses) + merging) / hosts.cores
+    # Two merges at a time take turns at the cores and the disk (mean value analysis).
+    shared = working + seconds["storing"] ** 2 / (working + seconds["storing"])
     return {
         "model": outline.source,
         "parameters": count,
@@ -108,7 +114,7 @@ def sizing_of(
         "storing_seconds": seconds["storing"],
         "cycle_seconds": seconds[bound],
         "cycle_bound": bound,
-        "shared_cycle_seconds": max(seconds[bound], together / hosts.cores),
+        "shared_cycle_seconds": max(seconds[bound], steps + pauses / hosts.ranks, shared),
         "coding_cores": coding / steps,
         "merging_cores": merging / steps,
         "mergers": math.ceil(seconds["merging"] / steps) if seconds["merging"] > steps else 0,
@@ -132,24 +138,18 @@ def sizing_lines(sizing: dict[str, Any]) -> list[str]:
     return TEXT.format_map(sizing | sizing["measured"] | sizes).splitlines()
 
 
-def cores_here() -> int:
-    """Those that this process may use."""
-    affinity = getattr(os, "sched_getaffinity", None)  # macOS has none
-    return len(affinity(0)) if affinity else os.cpu_count() or 1
-
-
 def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
     """Codes, merges and patches a fragment of noise. Raises Trouble if TMPDIR has no room."""
     tensors, deltas = sample_tensors(outline.layout), min(learners, TIMED_DELTAS_MAX)
     try:
         # Idle threads of BLAS spin, which would count as work.
         with TemporaryDirectory(prefix="decodiloco-") as folder, threadpool_limits(1):
-            up, down, merge = _time_fragment(outline, tensors, deltas, Path(folder))
+            up, down, merge, pause = _time_fragment(outline, tensors, deltas, Path(folder))
     except (OSError, StoreUnreachable) as error:
         raise Trouble(f"cannot time a fragment: {error}; give TMPDIR 2 GB of room") from None
     elements = sum(each.elements for each in tensors)
     return FragmentCosts(
-        elements, *(1e9 * x / elements for x in (up, down, merge * learners / deltas))
+        elements, *(1e9 * x / elements for x in (up, down, merge * learners / deltas, pause))
     )
 
 
@@ -170,7 +170,7 @@ def sample_tensors(layout: Layout) -> tuple[LayoutTensor, ...]:
 
 def _time_fragment(
     outline: RunOutline, tensors: tuple[LayoutTensor, ...], deltas: int, folder: Path
-) -> tuple[float, float, float]:
+) -> tuple[float, float, float, float]:
     """The second merge is timed: the first loads the kernels, and reads no momentum or residual."""
     run, store, random = outline.run, LocalStore(folder / "store"), np.random.default_rng(0)
     anchor = {each.name: random.random(each.shape, np.float32) for each in tensors}
@@ -195,6 +195,10 @@ def _time_fragment(
     new = merge_and_store(replace(order, report=old.report, residual=old.residual), store)
     merge_seconds = time.process_time() - began_seconds
     assert isinstance(new, StoredMerge)
-    base = open_tensors(store, global_key(run.name, 0, 1, old.parameters), old.parameters)
-    patches = [open_tensors(store, patch_key(run.name, 0, 2, x), x) for x in (new.patch,) if x]
-    return up_seconds, time_down(base, patches, live, folder / "disk"), merge_seconds
+    before, after = (
+        Version(global_key(run.name, 0, number, each.parameters), each.parameters)
+        for number, each in ((1, old), (2, new))
+    )
+    patch = new.patch and Version(patch_key(run.name, 0, 2, new.patch), new.patch)
+    down_seconds = time_down(DiskStore(store.folder, "none/"), before, after, patch)
+    return up_seconds, down_seconds, merge_seconds, time_pause(live)

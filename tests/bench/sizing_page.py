@@ -31,7 +31,7 @@ CASES = {
     "70 B": ((32_000, 8192, 28_672, 80, 64, 8, False), 64, 5),
 }
 """The shape of a Llama decoder, the ranks of a learner, and the seconds of a step."""
-SHARED_OPTIONS = ("--learners", "4", "--cores", "32", "--set", "here.threads=4", "--json")
+SHARED_OPTIONS = ("--learners", "4", "--cores", "32", "--json")
 
 ROWS = {
     "assumed": {

@@ -30,7 +30,7 @@ from decodiloco.learner.tensors.masters import (
     optimized_tensors,
     optimizer_keys,
 )
-from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Share, Shares
+from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Share, Shares, coding_threads
 from decodiloco.learner.tensors.user_model import AdoptedParameters, ParameterGuard, UserModel
 from decodiloco.learner.tensors.version_part import (
     PartLayout,
@@ -51,8 +51,6 @@ T = TypeVar("T")
 Bases = Sequence[tuple[Version, Sequence[TensorBlob]]]
 """For each rank, the version on its disk and the patches since, oldest first."""
 
-CODING_THREADS_MAX = 8  # of one transfer; more would wait for the disk or the memory
-
 
 @dataclass(eq=False)
 class Handle(Generic[T]):
@@ -68,7 +66,7 @@ class LearnerTensors:
     def __init__(self, opening: Opening, model: UserModel, shares: Shares | None = None) -> None:
         self.opening = opening
         rank, self.ranks = (0, 1) if shares is None else (shares.rank, shares.ranks)
-        self.threads = min(CODING_THREADS_MAX, max(1, usable_cores() // self.ranks))
+        self.threads = coding_threads(usable_cores(), self.ranks)
         self.parameters = model.parameters_in(opening)
         self.shapes = [
             {tensor.name: tensor.shape for tensor in opening.layout.tensors_of(fragment)}
