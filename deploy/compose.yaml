@@ -14,8 +14,8 @@ x-role: &role
   networks: [run]
   logging: *logging
   env_file: [store.env]
-  # /tmp is in memory. Large merge results, checkpoints, a learner's copy of the merged model and
-  # downloads from the Hugging Face hub go to the volume `scratch`.
+  # /tmp is in memory. Merge results that do not fit into memory, checkpoints, a learner's copy of
+  # the merged model and downloads from the Hugging Face hub go to the volume `scratch`.
   environment: {TMPDIR: /var/tmp, XDG_CACHE_HOME: /var/tmp, HF_HOME: /var/tmp/huggingface}
   volumes:
     - ./run.toml:/etc/decodiloco/run.toml:ro
@@ -123,7 +123,7 @@ services:
     <<: *role
     command: ["syncer", "/etc/decodiloco/run.toml", "--id", "syncer-2"]
 
-  # docker compose --profile mergers up -d: computes the syncer's merges with more threads.
+  # docker compose --profile mergers up -d: computes the merges in place of the syncer.
   merger:
     <<: *role
     profiles: [mergers]

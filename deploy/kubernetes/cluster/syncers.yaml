@@ -51,7 +51,7 @@ spec:
             - {name: scratch, mountPath: /var/lib/decodiloco}
       volumes:
         - {name: run, configMap: {name: run}}
-        - {name: scratch, emptyDir: {}} # on the node's disk: large merge results spill here
+        - {name: scratch, emptyDir: {}} # on the node's disk, for merges that exceed the memory
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

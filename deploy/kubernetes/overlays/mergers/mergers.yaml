@@ -51,4 +51,4 @@ spec:
             - {name: scratch, mountPath: /var/lib/decodiloco}
       volumes:
         - {name: run, configMap: {name: run}}
-        - {name: scratch, emptyDir: {}} # on the node's disk: large merge results spill here
+        - {name: scratch, emptyDir: {}} # on the node's disk, for merges that exceed the memory
