@@ -7,7 +7,7 @@ import math
 import warnings
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -35,7 +35,7 @@ from decodiloco.fragments.untrained import (
     add_shards,
     untrained_shards,
 )
-from decodiloco.health.budget import MB, StoreBudget
+from decodiloco.health.budget import StoreBudget
 from decodiloco.learner.joining import as_config, read_opening
 from decodiloco.learner.ranks.rendezvous import find_group, prefixed
 from decodiloco.learner.ranks.sharding import open_on_root
@@ -53,7 +53,7 @@ from decodiloco.store.run.opening import Opening, encode_opening, run_opened_eve
 from decodiloco.store.run.stored_opening import find_opening
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
-from streams.errors import AskedWrongly, Corrupt, StreamExists
+from streams.errors import AskedWrongly, Corrupt, StreamExists, Trouble
 from streams.events import RunOpened
 from streams.manifest import Manifest
 from streams.tape import AppendRefused, Tape, append_confirmed, read_existing
@@ -216,7 +216,11 @@ async def _append_first_event(
         1, genesis_digest(event.run), 0, config.here.id or "opener", None, host.wall_time(), event
     )
     if isinstance(await append_confirmed(tape, [first]), AppendRefused):
-        await _opened_config(config, tape, store)  # another opener was faster
+        faster = (await read_existing(tape, 0, 1))[0].event
+        if isinstance(faster, RunOpened) and faster.opening != event.opening:
+            with suppress(Trouble):  # not every key may delete
+                await asyncio.to_thread(store.delete, opening_key(event.run, event.opening))
+        await _opened_config(config, tape, store)
         raise _exists_error(config)
 
 
@@ -247,11 +251,8 @@ def store_opening(
     run = with_chosen_outer(run)
     layout = trained.layout(run)
     budget = StoreBudget.of(run, layout)
-    room_bytes = budget.room_bytes(store.url, disks)
-    # An opener that died before its first event has left an opening, and a run must have only one.
-    if room_bytes < math.inf and (earlier := find_opening(store, run.name)):
-        room_bytes = MB * (earlier.run.retention.budget_mb or room_bytes / MB)
-    run = run.model_copy(update={"retention": budget.fitted(run.retention, room_bytes)})
+    given, room_bytes = run.retention, budget.room_bytes(store.url, disks)
+    run = run.model_copy(update={"retention": budget.fitted(given, room_bytes)})
     budget.warn_of_shortage(run, store.url, disks)
     manifests: list[Manifest] = []
     has_warned = False
@@ -270,6 +271,11 @@ def store_opening(
         untrained = add_shards([untrained_shards(trained.module, run.unchecked_tensors)])
     else:
         untrained = trained.untrained()
+    # Another opener, or one that died, saw other free space; but a run must have only one opening.
+    if room_bytes < math.inf and (earlier := find_opening(store, run.name)):
+        stated = given.model_dump(exclude_unset=True, exclude_none=True)
+        if earlier.run.retention.model_dump(include={*stated}) == stated:
+            run = run.model_copy(update={"retention": earlier.run.retention})
     opening = Opening(
         run,
         layout,

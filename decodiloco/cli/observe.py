@@ -195,7 +195,7 @@ def doctor(
     ] = WeightsDtype.float32,
     learners: Annotated[int | None, _count("Learners to size for; default: the run's.")] = None,
     ranks: Annotated[int, _count("Ranks of a learner.")] = 1,
-    cores: Annotated[int | None, _count("Cores of a host that merges; default: here.")] = None,
+    cores: Annotated[int | None, _count("Cores of each host; default: here.")] = None,
     device: Annotated[
         bool, typer.Option("--device", help="Check this machine's GPUs instead; needs no run.")
     ] = False,
@@ -208,6 +208,8 @@ def doctor(
     """
     from decodiloco.config.loading import load_config, read_tables
     from decodiloco.local.local_config import local_config
+    from decodiloco.operate.run_outline import match_count
+    from streams.json_text import to_json
 
     if device:
         if run or config or settings or step_seconds or steps or offline or model:
@@ -223,6 +225,8 @@ def doctor(
     if offline := offline or model is not None:
         path = None if model is not None and not (run or config) else find_config(run, config)
         tables = read_tables(path) if path else _UNNAMED_RUN
+        if model and not match_count(model):  # settings such as `lora` are checked against it
+            settings = [f"run.model.from={to_json(model)}", *(settings or ())]
         loaded, _ = local_config(tables, str(path or "--set"), settings or (), None)
     else:
         loaded = load_config(find_run_config(run, config, settings), settings or ())

@@ -172,8 +172,9 @@ class RetentionConfig(ConfigTable):
         None,
         ge=1,
         le=10**12,
-        description="The most that the store may take; it chooses those of the next three settings "
-        "that are left out. Default: fitted to the model and to the store's free space.",
+        description="The most that the store takes with `learners_min` learners; it chooses those "
+        "of the next three settings that are left out. Default: fitted to the model and to the "
+        "store's free space.",
     )
     keep_merges: int = Field(
         500,

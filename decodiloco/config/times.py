@@ -171,6 +171,9 @@ S3_CLOCK_SKEW_SECONDS = Timeout(
 UPLOAD_IDLE_SECONDS_MAX = Timeout(
     900.0, "the next part of an unfinished upload", "the leader or the gateway aborts it"
 )
+STAGED_IDLE_SECONDS_MAX = Timeout(
+    60.0, "a merge to write its file in the store", "the fragment's next merge deletes the file"
+)
 UPLOADS_ABORT_SECONDS_MAX = Timeout(
     5.0, "unfinished uploads to be aborted", "the process continues without waiting"
 )

@@ -7,8 +7,8 @@ each direction has a stream of its own. On other devices the same calls copy at 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -60,18 +60,26 @@ class DeviceLink:
         self.device = device
         self.is_async = is_gpu(device)
         self.failure: DeviceFailed | None = None
+        self._block_bytes = 0
         if self.is_async:
             self._backend: Any = torch.get_device_module(device)
             with self._selected():
                 self._down, self._up = self._backend.Stream(device), self._backend.Stream(device)
             self._uploads: deque[Any] = deque(maxlen=UPLOADS_AHEAD_MAX)
 
+    def reserve(self, fragments: Sequence[Formats]) -> None:
+        """Chooses a size of blocks, and fills torch's cache, so that steps need not pin any."""
+        if self.is_async:
+            sizes = 0, *(BLOCK_BYTES_MAX >> shift for shift in range(16))
+            self._block_bytes = min(sizes, key=partial(_peak_bytes, fragments))
+            _ = [self.allocate(formats) for formats in (*fragments, *fragments[::2])]
+
     def allocate(self, formats: Formats) -> HostTensors:
         """Tensors without values. Their memory is freed with the last view of it."""
         if not self.is_async:
             return HostTensors({name: _pageable(*each) for name, each in formats.items()})
         with self._selected():
-            return _pinned(formats)
+            return _pinned(formats, self._block_bytes)
 
     def to_host(self, live: Tensors) -> HostTensors:
         """A copy of the present values. Training may go on to change the tensors at once."""
@@ -155,20 +163,40 @@ def _pageable(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
     return torch.from_numpy(allocate_bytes(size_bytes)).view(dtype).view(shape)
 
 
-def _pinned(formats: Formats) -> HostTensors:
-    """Torch rounds pinned memory up to a power of two, so tensors share blocks of such sizes."""
+def _pinned(formats: Formats, block_bytes: int) -> HostTensors:
+    found = {}
+    for size_bytes, starts in _pack(formats, block_bytes):
+        block = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+        for name, start in starts.items():
+            shape, dtype = formats[name]
+            found[name] = block[start:][: math.prod(shape) * dtype.itemsize].view(dtype).view(shape)
+    return HostTensors({name: found[name] for name in formats})
+
+
+def _pack(formats: Formats, block_bytes: int) -> list[tuple[int, dict[str, int]]]:
+    """Torch rounds pinned memory up to a power of two, so tensors share blocks of such sizes.
+
+    Returns each block's size and where its tensors start. A `block_bytes` of 0 fits each block to
+    the tensors that are left.
+    """
     sizes = {name: math.prod(shape) * dtype.itemsize for name, (shape, dtype) in formats.items()}
-    padded = {name: size + -size % ALIGNMENT_BYTES for name, size in sizes.items()}
-    missing_bytes, found = sum(padded.values()), {}
-    rests: list[torch.Tensor] = []
+    missing_bytes = sum(size + -size % ALIGNMENT_BYTES for size in sizes.values())
+    blocks: list[tuple[int, dict[str, int]]] = []
+    rests: list[int] = []
     for name in sorted(sizes, key=lambda name: -sizes[name]):
-        size = padded[name]
-        at = next((at for at, rest in enumerate(rests) if len(rest) >= size), len(rests))
+        size = sizes[name] + -sizes[name] % ALIGNMENT_BYTES
+        at = next((at for at, rest in enumerate(rests) if rest >= size), len(rests))
         if at == len(rests):
             filled = 1 << max(1, min(missing_bytes, BLOCK_BYTES_MAX)).bit_length() - 1
-            block_bytes = max(filled, 1 << (size - 1).bit_length())
-            rests.append(torch.empty(block_bytes, dtype=torch.uint8, device="cpu", pin_memory=True))
-        shape, dtype = formats[name]
-        found[name] = rests[at][: sizes[name]].view(dtype).view(shape)
-        rests[at], missing_bytes = rests[at][size:], missing_bytes - size
-    return HostTensors({name: found[name] for name in formats})
+            rests.append(max(block_bytes or filled, 1 << (size - 1).bit_length()))
+            blocks.append((rests[at], {}))
+        blocks[at][1][name] = blocks[at][0] - rests[at]
+        rests[at], missing_bytes = rests[at] - size, missing_bytes - size
+    return blocks
+
+
+def _peak_bytes(fragments: Sequence[Formats], block_bytes: int) -> int:
+    """With all fragments and any half again. Torch reuses a freed block only for its own size."""
+    counts = [Counter(size for size, _ in _pack(each, block_bytes)) for each in fragments]
+    most = {size: sorted(each[size] for each in counts) for size in set().union(*counts)}
+    return sum(size * sum(row + row[len(row) // 2 :]) for size, row in most.items())

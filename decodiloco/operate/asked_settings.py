@@ -45,7 +45,9 @@ def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, 
     run = with_checked_values(state.config, values)
     names = [key.removeprefix("retention.") for key in values if key.startswith("retention.")]
     given = run.retention.model_dump(include={*names, "pins"})
-    given.setdefault("keep_checkpoints", state.config.retention.checkpoints_kept)  # it stays
+    # It stays; but left out beside `keep_merges = 0`, it is 2 once old merges are deleted.
+    kept = RetentionConfig(keep_checkpoints=state.config.retention.keep_checkpoints)
+    given.setdefault("keep_checkpoints", kept.checkpoints_kept)
     fitted = StoreBudget.of(run, state.layout, len(state.learners)).fitted(RetentionConfig(**given))
     chosen = {KEEP_MERGES: fitted.keep_merges, STATES_MB: fitted.states_mb}
     return {key: as_text(each) for key, each in chosen.items()} | dict(values)

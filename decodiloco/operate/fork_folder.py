@@ -33,7 +33,7 @@ from decodiloco.operate.asked_settings import ChangedValues, change_lines
 from decodiloco.operate.fork import ForkStores, fork_settings, has_other_text, store_fork
 from decodiloco.protocol.fork_point import NEWEST, find_fork_point
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.steering import BUDGET
+from decodiloco.protocol.steering import BUDGET, STATES_MB
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import initial_blobs
@@ -175,11 +175,15 @@ def _fitted_to_disk(
     room_mb = budget.room_bytes(config.here.store, disk_folder(config)) / MB
     # A larger `keep_merges` may have overruled the budget since.
     peak_mb = StoreBudget.of(run, state.layout).peak_bytes(kept) / MB
-    if max(room_mb, peak_mb) < (kept.budget_mb or 0) and not any("retention" in x for x in values):
-        least_mb = budget.least_mb(RetentionConfig(keep_checkpoints=kept.checkpoints_kept))
-        run, changed = fork_settings(
-            state, run.name, {**values, BUDGET: int(max(room_mb, least_mb))}
+    if room_mb < peak_mb <= (kept.budget_mb or 0) and not any("retention" in x for x in values):
+        pins = state.config.retention.pins  # the budget is fitted before the fork drops them
+        least_mb = budget.least_mb(
+            RetentionConfig(keep_checkpoints=kept.checkpoints_kept, pins=pins)
         )
+        lowered = {BUDGET: int(max(room_mb, least_mb))} | (
+            {STATES_MB: 0} if kept.states_mb == 0 else {}
+        )
+        run, changed = fork_settings(state, run.name, {**values, **lowered})
     budget.warn_of_shortage(run, config.here.store, disk_folder(config))
     return run, changed
 

@@ -53,6 +53,10 @@ class RunOutline:
     is_open: bool = False
 
 
+def match_count(model: str) -> re.Match[str] | None:
+    return re.fullmatch(r"(\d+\.?\d*(?:e\d+)?) ?([kmb]?)", model.lower().replace("_", ""))
+
+
 def estimate_outline(
     run: RunConfig, model: str | None = None, dtype: Dtype = "float32"
 ) -> RunOutline:
@@ -60,7 +64,7 @@ def estimate_outline(
 
     `model` replaces the config's: a name or folder as in `model.from`, or a count such as `7e9`.
     """
-    count = re.fullmatch(r"(\d+\.?\d*(?:e\d+)?) ?([kmb]?)", (model or "").lower().replace("_", ""))
+    count = match_count(model or "")
     if model is not None and count is None:
         run = run.model_copy(update={"model": run.model.model_copy(update={"from": model})})
     run = with_chosen_outer(with_preset(run) if count else with_recipe(run))

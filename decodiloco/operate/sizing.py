@@ -40,22 +40,23 @@ TIMED_DELTAS_MAX = 64  # beyond them, the time of a merge is scaled
 
 TEXT = """\
 sizing: {parameters:,} parameters ({model})
-for {learners} learner(s) of {ranks} rank(s) with {threads} thread(s), steps of {step_seconds:.3g} s
-measured here, in CPU ns a parameter: {up_ns:.1f} up, {down_ns:.1f} down, {merge_ns:.1f} to merge
+for --learners {learners} --ranks {ranks} --cores {cores} --step-seconds {step_seconds:.3g}
+measured here, CPU ns a parameter: code {up_ns:.1f}, patch {down_ns:.1f}, merge {merge_ns:.1f}
 line of a learner: {up_mbit:,.1f} Mbit/s up, {down_mbit:,.1f} down
 line of the merges: {store_write_mbit:,.1f} Mbit/s to the store, {store_read_mbit:,.1f} from it
 coding: {coding_cores:.2f} cores of a learner, {coding_seconds:,.1f} s a cycle
-merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s a cycle on {cores}; mergers: {mergers}
+merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s a cycle; mergers: {mergers}
 cycle: {cycle_seconds:,.1f} s without mergers, bound by {cycle_bound}
 cycle if the syncer and all learners share one host's CPU: {shared_cycle_seconds:,.1f} s
 a learner adds {memory_bytes} of host memory, and takes {disk_bytes} of disk with AdamW
+the memory of GPUs is not sized
 store: up to {store_bytes} with keep_merges = {keep_merges}; the least budget: {least_budget_bytes}
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Hosts:
-    """`cores` are those of a host that merges; `threads` code on each of a learner's `ranks`."""
+    """`cores` are those of each host; `threads` code on each of a learner's `ranks`."""
 
     learners: int
     ranks: int

@@ -231,6 +231,26 @@ def test_tensors_share_pinned_blocks_so_that_rounding_wastes_little(on_sim):
     assert on_sim(pin_llama_fragment) < 1.15  # 1.33 with a block for each
 
 
+def pin_unlike_fragments(device):
+    """Packed each by itself, they would take blocks of sizes that the others cannot reuse."""
+    kinds = [[(1376, 512)] * 2 + [(512, 512)] * count for count in (2, 3)]
+    fragments = [
+        {str(at): (shape, torch.float32) for at, shape in enumerate(kinds[index // 4])}
+        for index in range(8)
+    ]
+    link = DeviceLink(device)
+    link.reserve(fragments)
+    anchors = [link.allocate(each) for each in fragments]
+    for first in (0, 4):
+        _ = [link.allocate(each) for each in fragments[first : first + 4]]
+        del _
+    return sim_log().pinned_bytes / sum(x.nbytes for each in anchors for x in each.values())
+
+
+def test_copies_of_some_fragments_reuse_the_pinned_blocks_of_others(on_sim):
+    assert on_sim(pin_unlike_fragments) < 1.75
+
+
 def random_state_under_offload(device):
     model = small_model().to(device)
     fully_shard(model, offload_policy=CPUOffloadPolicy(pin_memory=False))

@@ -28,6 +28,8 @@ class Resume(NamedTuple):
 
 
 class Copy(NamedTuple):
+    """See `LearnerTensors.copy`."""
+
     released: list[int]
     number: int
     fragment: int
@@ -35,10 +37,14 @@ class Copy(NamedTuple):
 
 
 class RetainCopies(NamedTuple):
+    """See `LearnerTensors.retain_copies`."""
+
     learner_steps: list[list[int]]
 
 
 class Adopt(NamedTuple):
+    """See `LearnerTensors.adopt`; the version is released."""
+
     number: int
     fragment: int
     merged_step: int | None
@@ -46,25 +52,35 @@ class Adopt(NamedTuple):
 
 
 class ShowMerged(NamedTuple):
+    """See `LearnerTensors.show_merged`."""
+
     numbers: list[tuple[int, int]]  # by fragment
 
 
-class ShowOwn(NamedTuple): ...
+class ShowOwn(NamedTuple):
+    """See `LearnerTensors.show_own`."""
 
 
 class WriteStatistics(NamedTuple):
+    """Sets the running statistics of norms."""
+
     values: dict[str, list[float]]
 
 
-class ResetOptimizers(NamedTuple): ...
+class ResetOptimizers(NamedTuple):
+    """Gives the optimizers fresh state."""
 
 
 class Capture(NamedTuple):
+    """Captures the state for a checkpoint."""
+
     number: int
     is_last: bool
 
 
 class Restore(NamedTuple):
+    """Installs a loaded checkpoint, and replies."""
+
     number: int
 
 
@@ -75,6 +91,8 @@ class Read(NamedTuple):
 
 
 class Sample(NamedTuple):
+    """Replies with some values of a parameter, to compare replicas."""
+
     name: str
 
 
@@ -120,10 +138,14 @@ DeltaRequest = CodeDelta | SendDifference | TakeResidual | SendResidual
 
 
 class Release(NamedTuple):
+    """Frees copies between two step boundaries."""
+
     numbers: list[int]
 
 
 class FindAge(NamedTuple):
+    """Replies with the index of the first of these versions on the peer's disk."""
+
     disk: str
     fragment: int
     by_age: list[Version]
@@ -141,6 +163,8 @@ class ApplyPatches(NamedTuple):
 
 
 class BeginVersion(NamedTuple):
+    """Makes room for a whole version, and replies."""
+
     number: int
     disk: str | None
     fragment: int
@@ -157,6 +181,8 @@ class TakeSlab(NamedTuple):
 
 
 class EndVersion(NamedTuple):
+    """Keeps and stages a whole version, and replies."""
+
     number: int
     disk: str | None
 
@@ -183,6 +209,8 @@ class LoadCheckpoint(NamedTuple):
 
 
 class ReadDisk(NamedTuple):
+    """Replies with these bytes of a blob."""
+
     disk: str
     key: str
     start: int
@@ -190,6 +218,8 @@ class ReadDisk(NamedTuple):
 
 
 class PruneDisk(NamedTuple):
+    """Deletes all other checkpoints, and replies."""
+
     disk: str
     keys: list[str]
 
@@ -199,6 +229,7 @@ Request = StepRequest | DeltaRequest | VersionRequest | CheckpointRequest
 
 
 def channel_of(request: Request) -> Channel:
+    """Each channel has a thread on every peer, so its requests wait for no others."""
     if isinstance(request, StepRequest):
         return Channel.STEP
     if isinstance(request, DeltaRequest):
@@ -207,6 +238,7 @@ def channel_of(request: Request) -> Channel:
 
 
 def send_request(wire: Wire, ranks: Iterable[int], request: Request) -> None:
+    """Returns when these ranks have taken it."""
     kind = type(request).__name__
     wire.send(channel_of(request), ranks, kind, _adapter(kind).dump_python(request))
 

@@ -37,6 +37,7 @@ def measure_growth(base: Floats, live: Floats) -> Growth:
 
 
 def add_growth(parts: Iterable[Growth]) -> Growth:
+    """That of all these elements together."""
     grown, gains, losses = zip(Growth(), *parts, strict=True)
     return Growth(sum(grown), max(gains), max(losses))
 

@@ -110,6 +110,7 @@ def encode_delta(
 
 
 def code_differences(differences: Sequence[Difference], threads: int) -> list[Coded]:
+    """Tile by tile, on up to so many threads."""
     results = [
         Coded.allocate(len(each.live), each.codec, each.residuals is not None)
         for each in differences

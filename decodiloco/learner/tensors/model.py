@@ -93,9 +93,7 @@ class LearnerTensors:
         self._anchors = Anchors(opening.run.adoption, self._link)
         self._sharded_root = sharded_modules(model.module)[:1]
         self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
-        if self._link.is_async:
-            # Fills torch's cache for anchors and copies, so that steps find pinned memory there.
-            _ = [self._link.allocate(formats) for formats in self._formats + self._formats[::2]]
+        self._link.reserve(self._formats)
         self._guard = ParameterGuard(
             model.module, self.parameters, model.optimizers, opening.run.unchecked_tensors
         )

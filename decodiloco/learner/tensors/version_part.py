@@ -42,6 +42,8 @@ Source = Callable[[int], list[Floats]]
 
 
 class Version(NamedTuple):
+    """A blob in the store."""
+
     key: str
     manifest: Manifest
 

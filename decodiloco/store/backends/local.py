@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from stat import S_ISREG
 
+from decodiloco.config.times import STAGED_IDLE_SECONDS_MAX
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import (
     BackgroundParts,
@@ -187,6 +188,7 @@ class StagedFile(FileBuffer):
     """A blob that is built in the folder of `key`, so that `put` need not copy it."""
 
     def __init__(self, store: LocalStore, key: str, nbytes: int) -> None:
+        store.abort_uploads(key.rpartition("/")[0] + "/", STAGED_IDLE_SECONDS_MAX)  # of a kill
         self.store, self._key, self._path = store, key, store.stage(key)
         super().__init__(nbytes)
 

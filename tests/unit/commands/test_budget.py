@@ -119,12 +119,35 @@ def test_an_opening_fits_the_free_space_beside_the_learners_disks(tmp_path, disk
     assert first_difference(RunConfig(name="trial"), shared.run) is None
 
 
-def test_a_repeated_opening_is_the_same_whatever_is_free(tmp_path, disk):
+@pytest.mark.parametrize("given", [{}, {"keep_merges": 4}])
+def test_a_repeated_opening_is_the_same_whatever_is_free(tmp_path, disk, given):
     disk.free = 400 * MB
-    first = opened(store := LocalStore(tmp_path))
+    first = opened(store := LocalStore(tmp_path), **given)
     disk.free = 300 * MB
 
-    assert opened(store) == first == find_opening(store, "trial")
+    assert opened(store, **given) == first == find_opening(store, "trial")
+
+
+def test_an_opener_that_is_overtaken_stores_the_same_opening(tmp_path, disk):
+    class Overtaken(LocalStore):
+        def put(self, key, parts):
+            super().put(key, parts)
+            if disk.free == 400 * MB:
+                disk.free = 380 * MB
+                opened(LocalStore(tmp_path))
+
+    disk.free = 400 * MB
+
+    assert opened(store := Overtaken(tmp_path)) == find_opening(store, "trial")
+
+
+def test_a_budget_for_a_run_that_kept_everything_counts_two_checkpoints():
+    state = initial_state(opened(MemoryStore("all"), keep_merges=0))
+
+    message = checked_message(state, {"retention.budget_mb": 100}, "op", "why")
+
+    values = {each.key: each.value for each in admitted_change(state, message).values}
+    assert peak_of(replace(state.opening, run=with_values(state.config, values))) <= 100 * MB
 
 
 def test_a_disk_that_is_too_small_is_named_at_the_opening(tmp_path, disk):
@@ -149,7 +172,9 @@ def test_a_live_run_records_what_follows_from_a_budget(rules):
         checked_message(state, {"retention.budget_mb": 9}, "op", "why")
 
 
-@pytest.mark.parametrize("given", [{}, {"keep_merges": 20, "states_mb": 0}])
+@pytest.mark.parametrize(
+    "given", [{}, {"pins": (2, 4)}, {"states_mb": 0}, {"keep_merges": 20, "states_mb": 0}]
+)
 def test_a_fork_lowers_an_inherited_budget_to_its_disk_but_no_given_number(tmp_path, disk, given):
     opening = opened(store := LocalStore(tmp_path / "store"), **given)
     here = {"store": store.url, "disk": str(tmp_path / "disk")}
@@ -161,7 +186,8 @@ def test_a_fork_lowers_an_inherited_budget_to_its_disk_but_no_given_number(tmp_p
     fork_run(ParentRun(opening, [first], store, "trial", here, None), request, lambda *_: None)
 
     fork = find_opening(store, "next")
-    if given:
+    assert fork.run.retention.states_mb == 0 or "states_mb" not in given
+    if "keep_merges" in given:
         assert fork.run.retention == opening.run.retention
     else:
         assert peak_of(fork) <= MB * fork.run.retention.budget_mb <= 200 * MB < peak_of(opening)

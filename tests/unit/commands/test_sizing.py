@@ -48,7 +48,7 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
     [
         ({"ranks": 1}, 1e12, "coding", 70, 70, 0),
         ({"cores": 2}, 1e12, "merging", 140, 280, 3),
-        ({}, 1e9, "storing", 87.8, 87.8, 0),
+        ({}, 1e9, "storing", 87.8, 90.7, 0),
     ],
 )
 def test_the_slowest_part_sets_the_cycle(hosts, write_rate, bound, seconds, shared, mergers):

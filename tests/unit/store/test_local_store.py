@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from decodiloco.errors import BlobCorrupt, ConfigInvalid, StoreDenied, StoreUnreachable
-from decodiloco.store.backends.local import MAPPED_BYTES_MIN, LocalStore
+from decodiloco.store.backends.local import MAPPED_BYTES_MIN, LocalStore, StagedFile
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import hide_credentials
 
@@ -159,3 +159,13 @@ def test_only_idle_temporary_files_are_deleted(tmp_path):
 
     assert store.abort_uploads("run/delta/", 900.0) == 1
     assert sorted(path.name for path in folder.iterdir()) == [".tmp-new", "blob"]
+
+
+def test_a_staged_blob_replaces_what_a_killed_merge_left_in_its_folder(tmp_path):
+    store = LocalStore(tmp_path)
+    left, running = store.stage("run/f0/1"), store.stage("run/f0/1")
+    os.utime(left, (0, 0))
+
+    StagedFile(store, "run/f0/1", 8).release()
+
+    assert list(running.parent.iterdir()) == [running]
