@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from decodiloco.errors import DeviceFailed
-from decodiloco.store.byte_buffer import allocate_bytes
+from decodiloco.store.byte_buffer import TensorPool
 
 Tensors = Mapping[str, torch.Tensor]
 Formats = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
@@ -60,7 +60,7 @@ class DeviceLink:
         self.device = device
         self.is_async = is_gpu(device)
         self.failure: DeviceFailed | None = None
-        self._block_bytes = 0
+        self._block_bytes, self._pool = 0, TensorPool(0)
         if self.is_async:
             self._backend: Any = torch.get_device_module(device)
             with self._selected():
@@ -68,8 +68,11 @@ class DeviceLink:
             self._uploads: deque[Any] = deque(maxlen=UPLOADS_AHEAD_MAX)
 
     def reserve(self, fragments: Sequence[Formats]) -> None:
-        """Chooses a size of blocks, and fills torch's cache, so that steps need not pin any."""
-        if self.is_async:
+        """Arranges for copies and versions to reuse memory: a step should pin or zero none."""
+        if not self.is_async:
+            totals = [sum(map(_size_bytes, each.values())) for each in fragments]
+            self._pool = TensorPool(max(totals))
+        else:
             sizes = 0, *(BLOCK_BYTES_MAX >> shift for shift in range(16))
             self._block_bytes = min(sizes, key=partial(_peak_bytes, fragments))
             _ = [self.allocate(formats) for formats in (*fragments, *fragments[::2])]
@@ -77,7 +80,7 @@ class DeviceLink:
     def allocate(self, formats: Formats) -> HostTensors:
         """Tensors without values. Their memory is freed with the last view of it."""
         if not self.is_async:
-            return HostTensors({name: _pageable(*each) for name, each in formats.items()})
+            return HostTensors({name: self._pageable(*each) for name, each in formats.items()})
         with self._selected():
             return _pinned(formats, self._block_bytes)
 
@@ -134,6 +137,12 @@ class DeviceLink:
         with self._selected(), self._backend.stream(self._down):
             return tensor.cpu()
 
+    def _pageable(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        size_bytes = _size_bytes((shape, dtype))
+        if size_bytes < MAPPED_BYTES_MIN:
+            return torch.empty(shape, dtype=dtype, device="cpu")
+        return torch.from_numpy(self._pool.allocate(size_bytes)).view(dtype).view(shape)
+
     def _synchronize(self, event: Any) -> None:
         with self._selected():
             event.synchronize()
@@ -156,11 +165,8 @@ class DeviceLink:
             raise DeviceFailed(message) from error
 
 
-def _pageable(shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
-    size_bytes = math.prod(shape) * dtype.itemsize
-    if size_bytes < MAPPED_BYTES_MIN:
-        return torch.empty(shape, dtype=dtype, device="cpu")
-    return torch.from_numpy(allocate_bytes(size_bytes)).view(dtype).view(shape)
+def _size_bytes(form: tuple[tuple[int, ...], torch.dtype]) -> int:
+    return math.prod(form[0]) * form[1].itemsize
 
 
 def _pinned(formats: Formats, block_bytes: int) -> HostTensors:
@@ -169,7 +175,7 @@ def _pinned(formats: Formats, block_bytes: int) -> HostTensors:
         block = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
         for name, start in starts.items():
             shape, dtype = formats[name]
-            found[name] = block[start:][: math.prod(shape) * dtype.itemsize].view(dtype).view(shape)
+            found[name] = block[start:][: _size_bytes(formats[name])].view(dtype).view(shape)
     return HostTensors({name: found[name] for name in formats})
 
 
@@ -179,7 +185,7 @@ def _pack(formats: Formats, block_bytes: int) -> list[tuple[int, dict[str, int]]
     Returns each block's size and where its tensors start. A `block_bytes` of 0 fits each block to
     the tensors that are left.
     """
-    sizes = {name: math.prod(shape) * dtype.itemsize for name, (shape, dtype) in formats.items()}
+    sizes = {name: _size_bytes(form) for name, form in formats.items()}
     missing_bytes = sum(size + -size % ALIGNMENT_BYTES for size in sizes.values())
     blocks: list[tuple[int, dict[str, int]]] = []
     rests: list[int] = []

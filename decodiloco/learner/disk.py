@@ -69,13 +69,20 @@ class Disk:
         """Why a fragment's newest version or the newest checkpoint was not written, if so."""
         return self.watch.silence or min(tuple(self._write_errors.values()), default="")
 
-    def put(self, key: str, parts: Sequence[Part]) -> bool:
-        """Whether the disk took the blob. Raises what loading a lazy part raises."""
+    def put(self, key: str, parts: Sequence[Part], spent: str = "") -> bool:
+        """Whether the disk took the blob. Raises what loading a lazy part raises.
+
+        The blob `spent` may be lost, even if that fails.
+        """
         if self._is_removed:
             return False
         folder = key.rpartition("/")[0]
+        put = partial(self._store.put, key)
+        if spent and isinstance(self._store, DiskStore):
+            put = partial(self._store.put, key, spent=spent)
+            self._written.pop(spent, None)
         try:
-            self.run(lambda call: self._store.put(key, _guarded(parts, call)))
+            self.run(lambda call: put(_guarded(parts, call)))
         except _SourceFailed as failed:
             raise failed.args[0] from None
         except Failure as error:
@@ -90,9 +97,9 @@ class Disk:
         """Makes these parts readable until they are deleted, without copying them."""
         self._held[key] = JoinedParts(parts)
 
-    def put_or_copy(self, key: str, parts: Sequence[Part]) -> bool:
+    def put_or_copy(self, key: str, parts: Sequence[Part], spent: str = "") -> bool:
         """Whether the blob can be read afterwards, from the disk or from memory."""
-        if self.put(key, parts):
+        if self.put(key, parts, spent):
             return True
         body = JoinedParts(parts)
         if sum(tuple(self._memory_bytes.values())) + body.nbytes > MEMORY_BYTES_MAX:

@@ -69,6 +69,24 @@ class MemoryPool:
             self._free.append(block)
 
 
+class TensorPool(MemoryPool):
+    """For the sizes of a model's tensors, which recur. It keeps the newest blocks, all mapped."""
+
+    def _reuse(self, nbytes: int) -> Bytes:
+        for _ in range(len(self._free)):
+            with suppress(IndexError):  # another thread has taken it
+                if (block := self._free.pop(0)).nbytes == nbytes:
+                    return block
+                self._free.append(block)
+        return allocate_bytes(nbytes)
+
+    def _release(self, block: Bytes) -> None:
+        self._free.append(block)
+        with suppress(IndexError):
+            while self.free_bytes > self._bytes_max:
+                self._free.pop(0)
+
+
 class _Allocation:
     """The base object of all views of a pooled block; its finalizer releases the block."""
 

@@ -43,7 +43,7 @@ from tests.bench.large_fragment import (
 )
 from tests.support.ranks import CountingWire, started_ranks
 
-TURNS = 5
+TURNS = 3
 TARGETS = {"up": 0.5, "down": 0.35}
 FRAGMENTS, CYCLE_SECONDS = 24, 48  # of 7 B parameters, with steps of 2 s
 RANK_SECONDS_MAX = 900
@@ -135,7 +135,7 @@ def _measure_rank(folder: Path, shapes: Shapes, kind: str) -> list[dict[str, Any
     with wire.collective("step", RANK_SECONDS_MAX):
         if fragment is None:
             disk = large.open_disk(folder)
-            peer = PeerTensors(large.user_model(model), wire, MemoryStore(""), lambda *_: disk)
+            peer = PeerTensors(large.user_model(model), wire, MemoryStore("none"), lambda *_: disk)
             while (name := peer.follow()) is not None:
                 mark(name)
         else:

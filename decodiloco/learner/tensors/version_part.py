@@ -136,11 +136,20 @@ class VersionPart:
         An `anchor` that holds `base` is used instead of the disk, unless it is rounded.
         """
         layout = self._layout
+        if anchor is not None and all(each.dtype == torch.float32 for each in anchor.values()):
+            flat = {name: tensor.view(-1).numpy() for name, tensor in anchor.items()}
+            # A kill while the file is overwritten costs a whole download, so small ones are not.
+            spent = layout.key_of(base) if len(layout.chunks) > 1 else ""
+            try:
+                self._write(
+                    disk, partial(self._add, partial(layout.tiles_in, flat), patches), spent
+                )
+            except Corrupt as error:
+                disk.report_bad_patch(error)
+                return None
+            return self.finish()
         try:
-            if anchor is not None and all(x.dtype == torch.float32 for x in anchor.values()):
-                flat = {name: tensor.view(-1).numpy() for name, tensor in anchor.items()}
-                source: Source = partial(layout.tiles_in, flat)
-            elif layout.is_whole and patches:  # the digest of the result also proves its base
+            if layout.is_whole and patches:  # the digest of the result also proves its base
                 source = partial(layout.split, partial(layout.read_unchecked, disk, base))
             else:
                 source = partial(layout.split, layout.open(disk, base).read_chunk)
@@ -175,7 +184,7 @@ class VersionPart:
         self._staged.checksum = checksum(self._checksums) if self._checksums else None
         return self._staged
 
-    def _write(self, disk: Disk, make_chunk: Callable[[int], bytes]) -> None:
+    def _write(self, disk: Disk, make_chunk: Callable[[int], bytes], spent: str = "") -> None:
         """The disk takes each chunk as soon as it is made, and the header last."""
         layout, key = self._layout, self._layout.key_of(self._version)
         tasks = [partial(make_chunk, index) for index in range(len(layout.chunks))]
@@ -196,7 +205,7 @@ class VersionPart:
             for index, chunk in enumerate(layout.chunks)
             for name, tile in chunk
         ]
-        if disk.put_or_copy(key, LazyParts([(layout.header_bytes, header), *tiles])):
+        if disk.put_or_copy(key, LazyParts([(layout.header_bytes, header), *tiles]), spent):
             disk.keep_only(folder_of(key), [key])
         else:
             header()

@@ -31,17 +31,21 @@ class DiskStore(LocalStore):
         super().__init__(folder)
         self._durable_prefix = durable_prefix
 
-    def put(self, key: str, parts: Sequence[Part]) -> None:
+    def put(self, key: str, parts: Sequence[Part], spent: str = "") -> None:
+        """Overwrites the file of the blob `spent`, so that no pages are allocated or freed."""
         path, body = self._path(key), JoinedParts(parts)
         temporary = path.with_name(f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}")
         is_durable = key.startswith(self._durable_prefix)
         with self._translate_errors(f"cannot write blob {key}"):
             path.parent.mkdir(parents=True, exist_ok=True)
-            usage = shutil.disk_usage(path.parent)
-            if usage.total and usage.free < body.nbytes:  # known before a lazy part is downloaded
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             try:
-                with temporary.open("xb") as file:
+                with suppress(OSError):
+                    if spent and self._path(spent).stat().st_size == body.nbytes:
+                        self._path(spent).rename(temporary)
+                usage, is_new = shutil.disk_usage(path.parent), not temporary.exists()
+                if is_new and usage.total and usage.free < body.nbytes:  # before a part is made
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                with temporary.open("xb" if is_new else "r+b") as file:
                     if is_durable:
                         _write_synced(file, body)
                     else:

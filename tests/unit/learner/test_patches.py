@@ -203,12 +203,14 @@ def test_threads_patch_a_version_of_many_chunks_without_tmpdir(tmp_path, monkeyp
         run.core.tensors.threads = 3
         run.advance()
         run.restart("b")
+        file_ids = [path.stat().st_ino for path in tmp_path.glob("trial/global/f0/*")]
         run.advance(2)
         monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
         assert run.restart("b") == ["patch"] * 2
 
     merge, (key,) = run.events_of(FragmentMerged)[-1], run.disks["a"].keys("trial/")
     assert merge.parameters.bytes > CHUNK_BYTES
+    assert dtype != torch.float32 or file_ids == [(tmp_path / key).stat().st_ino]
     assert (tmp_path / key).read_bytes() == bytes(run.store.read(key, 0, merge.parameters.bytes))
     assert warnings_in(lines) == []
 

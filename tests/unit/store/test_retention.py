@@ -18,6 +18,7 @@ from decodiloco.store.run.sweep import delete_blobs, read_blob_events
 from streams.errors import ChainBroken
 from streams.events import (
     EVENTS,
+    BuffersStored,
     CheckpointStored,
     DeltaOffered,
     DeltaRefused,
@@ -50,9 +51,10 @@ ENTRIES = [
 ]
 
 
-def test_only_deltas_versions_checkpoints_and_snapshots_are_deletable():
+def test_only_deltas_versions_checkpoints_snapshots_and_statistics_are_deletable():
     kinds = {type(event) for event in one_of_each() if has_deletable_blobs(event)}
-    assert kinds == {DeltaOffered, DeltaRefused, FragmentMerged, CheckpointStored, SnapshotStored}
+    stored = {CheckpointStored, SnapshotStored, BuffersStored}
+    assert kinds == {DeltaOffered, DeltaRefused, FragmentMerged, *stored}
     assert kinds < set(EVENTS)
 
 

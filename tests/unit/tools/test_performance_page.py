@@ -20,10 +20,11 @@ def test_every_suite_was_measured_and_is_on_the_page() -> None:
     measured = {
         figure["name"].partition(":")[0] for figure in json.loads(RESULTS.read_text())["figures"]
     }
-    shown = set(re.findall(r"^\| ([a-z]+): ", PAGE.read_text(), re.MULTILINE))
+    shown = set(re.findall(r"^\| ([a-z ]+): ", PAGE.read_text(), re.MULTILINE))
 
-    assert measured >= set(SUITES)
-    assert shown >= set(SUITES)
+    suites = {name.replace("-", " ") for name in SUITES}
+    assert measured >= suites
+    assert shown >= suites
 
 
 def test_every_missed_target_is_on_the_page() -> None:
