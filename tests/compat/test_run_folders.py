@@ -1,7 +1,8 @@
-"""Run folders that release 0.3 wrote are read, continued and forked, with the released JSON keys.
+"""Run folders that releases wrote are read, continued and forked, with the released JSON keys.
 
 `whole3` is a finished run with q4 in both directions. `half3` is its fork, which `set` moved to q2
-and another outer rate, stopped at merge 151. Tapes of all releases are in tests/golden.
+and another outer rate, stopped at merge 151. `whole4` is a finished run of 0.4 with its defaults.
+Tapes of all releases are in tests/golden.
 """
 
 import json
@@ -19,11 +20,11 @@ pytestmark = pytest.mark.long
 OF_ROUNDS = {"answered", "fragment", "missed", "round", "seconds", "version"}
 
 
-def unpacked(kind, parent):
+def unpacked(kind, parent, minor=3):
     """The run folder, with addresses of this test in its run.toml."""
-    with tarfile.open(FOLDER / f"{kind}-0.3.tar.gz") as archive:
+    with tarfile.open(FOLDER / f"{kind}-0.{minor}.tar.gz") as archive:
         archive.extractall(parent, filter="data")
-    config = parent / f"{kind}3/run.toml"
+    config = parent / f"{kind}{minor}/run.toml"
     text = config.read_text().replace("/tmp/compat", str(parent))
     text = re.sub(r"127\.0\.0\.1:\d+", "127.0.0.1:0", text)
     config.write_text(text + "accept_changed_text = true\n")  # it is Python's standard library
@@ -48,15 +49,20 @@ def run(program, command, *arguments):
     return with_released_keys(f"{program} {command}", output)
 
 
-def test_a_finished_run_has_its_state_and_is_verified_and_forked(tmp_path):
-    folder = unpacked("whole", tmp_path)
+@pytest.mark.parametrize(
+    ("minor", "tokens", "digest", "merges"), [(3, 8032, "24a78af1", 28), (4, 4768, "b8124244", 22)]
+)
+def test_a_finished_run_has_its_state_and_is_verified_and_forked(
+    tmp_path, minor, tokens, digest, merges
+):
+    folder = unpacked("whole", tmp_path, minor)
 
     state = run("replay", "state", folder, "--step", 12)
     proof = json_output(replay("verify", folder, "--invariants", "--json"))
     fork = run("decodiloco", "fork", folder, "--name", "longer", "--set", "end.merges=99")
 
-    assert (state["tokens"], state["digest"][:8]) == (8032, "24a78af1")
-    assert proof["merges_checked"] == proof["merges"] == fork["step"] == 28
+    assert (state["tokens"], state["digest"][:8]) == (tokens, digest)
+    assert proof["merges_checked"] == proof["merges"] == fork["step"] == merges
 
 
 def test_a_stopped_run_continues_with_a_file_that_leaves_out_the_outer_settings(tmp_path):

@@ -50,7 +50,17 @@ FOLDER = Path(__file__).with_name("tapes")
 NUMBERS = FOLDER / "tapes.json"
 LIVE, WORLD = "live", "world"
 TEXT = "text.txt"  # what the live run trains on; kept with its blobs, for `retrain --data`
-RELEASED = (LIVE, WORLD, "live-2", "world-2", "verdicts-2", "live-3", "world-3")
+RELEASED = (
+    LIVE,
+    WORLD,
+    "live-2",
+    "world-2",
+    "verdicts-2",
+    "live-3",
+    "world-3",
+    "live-4",
+    "world-4",
+)
 SEED, MERGES = 158, 15
 VOCABULARY = (
     "a",
