@@ -114,7 +114,7 @@ class Marks(dict[str, float]):
 
     def __call__(self, name: str) -> None:
         now = time.process_time(), time.perf_counter()
-        self[f"{name} cpu"], self[f"{name} wall"] = np.subtract(now, self._before)
+        self[f"{name} cpu"], self[f"{name} wall"] = np.subtract(now, self._before).tolist()
         self._before = now
 
 
