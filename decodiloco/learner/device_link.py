@@ -25,6 +25,7 @@ MAPPED_BYTES_MIN = 2**21
 """One huge page. Smaller copies reuse malloc's memory, which saves a page fault every 4 KiB."""
 BLOCK_BYTES_MAX = 2**30  # pinning more in one call would hold the driver's lock for long
 ALIGNMENT_BYTES = 256
+ALL_COPIED_FRAGMENTS_MAX = 10  # of more, a large model has copies of about half at a time
 UPLOADS_AHEAD_MAX = 4  # each holds a fragment's worth of device memory until training reaches it
 
 
@@ -75,7 +76,8 @@ class DeviceLink:
         else:
             sizes = 0, *(BLOCK_BYTES_MAX >> shift for shift in range(16))
             self._block_bytes = min(sizes, key=partial(_peak_bytes, fragments))
-            _ = [self.allocate(formats) for formats in (*fragments, *fragments[::2])]
+            copied = fragments[::2] if len(fragments) > ALL_COPIED_FRAGMENTS_MAX else fragments
+            _ = [self.allocate(formats) for formats in (*fragments, *copied)]
 
     def allocate(self, formats: Formats) -> HostTensors:
         """Tensors without values. Their memory is freed with the last view of it."""

@@ -29,7 +29,7 @@ BUGS = {
         DeviceLink.to_host, (".clone(memory_format=layout)", ""), UNORDERED
     ),
     "a delta is read before its copy ends": (
-        HostCopy._tensors, ("self.live.wait()", "pass"), OTHER_BITS
+        HostCopy.flat, ("self.live.wait()", "pass"), OTHER_BITS
     ),
     "an adoption does not wait for its upload": (
         DeviceLink.to_device, ("training.wait_stream(stream)", "pass"), UNORDERED
@@ -41,7 +41,7 @@ BUGS = {
         DeviceLink.to_device, ("stream.wait_event(host.copied)", "pass"), UNORDERED
     ),
     "a version stays in pageable memory": (
-        Anchors.stage, ("not self._link.is_async and ", ""), STALLS
+        Anchors.allocate, ("self._link.", "DeviceLink(torch.device('cpu'))."), STALLS
     ),
     "an adoption uploads a copy on the training stream": (
         Anchors._carry_over, ("link.to_device(base)", "base"), UNORDERED

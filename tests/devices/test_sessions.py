@@ -235,14 +235,14 @@ def pin_unlike_fragments(device):
     """Packed each by itself, they would take blocks of sizes that the others cannot reuse."""
     kinds = [[(1376, 512)] * 2 + [(512, 512)] * count for count in (2, 3)]
     fragments = [
-        {str(at): (shape, torch.float32) for at, shape in enumerate(kinds[index // 4])}
-        for index in range(8)
+        {str(at): (shape, torch.float32) for at, shape in enumerate(kinds[index // 12])}
+        for index in range(24)
     ]
     link = DeviceLink(device)
     link.reserve(fragments)
     anchors = [link.allocate(each) for each in fragments]
-    for first in (0, 4):
-        _ = [link.allocate(each) for each in fragments[first : first + 4]]
+    for first in (0, 12):
+        _ = [link.allocate(each) for each in fragments[first : first + 12]]
         del _
     return sim_log().pinned_bytes / sum(x.nbytes for each in anchors for x in each.values())
 
