@@ -38,10 +38,13 @@ def checkpoint_bytes(layout: Layout) -> int:
 def learner_bytes(layout: Layout) -> tuple[int, int]:
     """The host memory of a whole learner beside its training loop, and its disk.
 
+    Residuals and buffers do not shrink with 16-bit weights, which so take 2.7 times their size.
     The disk holds the merged model in float32, and two checkpoints while one replaces the other.
     """
-    weights = sum(each.elements * (4 if each.dtype == "float32" else 2) for each in layout.tensors)
-    return round(2.2 * weights), model_bytes(layout, LOSSLESS) + 2 * checkpoint_bytes(layout)
+    memory = sum(
+        x.elements * (2.2 * 4 if x.dtype == "float32" else 2.7 * 2) for x in layout.tensors
+    )
+    return round(memory), model_bytes(layout, LOSSLESS) + 2 * checkpoint_bytes(layout)
 
 
 def folder_of(store_url: str) -> Path | None:

@@ -37,7 +37,7 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
         "shared_cycle_seconds": 48,
         "up_mbit": 7000 * 0.508 * 8 / 48,
         "store_write_mbit": 7000 * 10.508 * 8 / 48,
-        "memory_bytes": 2.2 * 14e9,
+        "memory_bytes": 2.7 * 14e9,
         "mergers": 0,
     }
     assert {key: found[key] for key in expected} == pytest.approx(expected, rel=0.002)
