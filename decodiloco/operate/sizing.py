@@ -200,6 +200,6 @@ def _time_fragment(
         Version(global_key(run.name, 0, number, each.parameters), each.parameters)
         for number, each in ((1, old), (2, new))
     )
-    patch = new.patch and Version(patch_key(run.name, 0, 2, new.patch), new.patch)
+    patch = Version(patch_key(run.name, 0, 2, new.patch), new.patch) if new.patch else None
     down_seconds = time_down(DiskStore(store.folder, "none/"), before, after, patch)
     return up_seconds, down_seconds, merge_seconds, time_pause(live)
