@@ -39,7 +39,7 @@ from tests.bench.large_fragment import (
     ask,
     copy_seconds,
     old_release,
-    worker,
+    started_release,
 )
 from tests.support.ranks import CountingWire, started_ranks
 
@@ -77,7 +77,9 @@ def figures(quick: bool) -> Iterator[Figure]:
 def _take_turns(shapes: Shapes) -> dict[str, list[dict[str, Any]]]:
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         old, new = (
-            stack.enter_context(worker(release, "large_learner.py", [f"{name}/{folder}", shapes]))
+            stack.enter_context(
+                started_release(release, "large_learner.py", [f"{name}/{folder}", shapes])
+            )
             for release, folder in ((old_release(Path(name, "release")), "old"), (ROOT, "new"))
         )
         cases = {"old": (old, 1), "one": (new, 1), "two": (new, 2)}

@@ -45,7 +45,7 @@ from tests.bench.large_fragment import (
     ask,
     copy_seconds,
     old_release,
-    worker,
+    started_release,
 )
 
 MEMORY_FOLDER = Path("/dev/shm")
@@ -103,11 +103,13 @@ def _take_turns(shapes: Shapes, cases: Sequence[str], parent: Path | None) -> di
     requests = {"old": (1, cores[:1]), "one": (1, cores[:1]), "two": (2, cores), "free": (1, cores)}
     with tempfile.TemporaryDirectory(dir=parent) as name, ExitStack() as stack:
         given = store_inputs(LocalStore(Path(name, "store")), shapes)
-        mergers = dict.fromkeys(cases, stack.enter_context(worker(ROOT, "large_merger.py", given)))
+        mergers = dict.fromkeys(
+            cases, stack.enter_context(started_release(ROOT, "large_merger.py", given))
+        )
         if "old" in cases:
             was = given | {"settings": OLD_SETTINGS, "rules": OLD_RULES}
             mergers["old"] = stack.enter_context(
-                worker(old_release(Path(name, "old")), "large_merger.py", was)
+                started_release(old_release(Path(name, "old")), "large_merger.py", was)
             )
         turns: dict[str, Turns] = {case: [] for case in cases}
         for case in [*cases] * TURNS:

@@ -42,7 +42,7 @@ def old_release(folder: Path) -> Path:
 
 
 @contextmanager
-def worker(release: Path, program: str, given: object) -> Iterator[subprocess.Popen[str]]:
+def started_release(release: Path, program: str, given: object) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-P", Path(__file__).with_name(program)]
     environment = os.environ | {"PYTHONPATH": str(release)}
     pipe = subprocess.PIPE

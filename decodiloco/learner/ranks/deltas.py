@@ -25,7 +25,7 @@ from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import share
 from decodiloco.learner.tensors.active_elements import Growth, add_growth, measure_growth
 from decodiloco.learner.tensors.anchors import HostCopy
-from decodiloco.learner.tensors.delta import Coded, Difference, code_differences, delta_blob
+from decodiloco.learner.tensors.delta import Coded, Uncoded, code_differences, delta_blob
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import Bytes, allocate_bytes
@@ -56,7 +56,7 @@ class _Coder:
     ) -> dict[Span, Coded]:
         spans, codecs = self._spans(self._sharding.rank, fragment), self._codecs(fragment, codec)
         differences = [
-            Difference(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
+            Uncoded(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
             for span in spans
         ]
         return dict(zip(spans, code_differences(differences, self._threads), strict=True))
@@ -164,7 +164,7 @@ class RootDeltas(_Coder):
             taken = wire.receive_array(Channel.DELTAS, rank, size, np.float32)
             theirs.put(values, positions.start, taken)
         pair = torch.from_numpy(values), torch.from_numpy(np.zeros_like(values))
-        [coded] = code_differences([Difference(*pair, codec, residuals)], self._threads)
+        [coded] = code_differences([Uncoded(*pair, codec, residuals)], self._threads)
         coded.growth = add_growth(growth)
         return coded
 

@@ -101,7 +101,7 @@ class PeerTensors:
                 answer(lambda: self._handles.put(request.number, self._load_checkpoint(request)))
             case requests.ReadDisk(disk, key, start, stop):
                 answer(lambda: bytes(self._disk(disk).read(key, start, stop)))
-            case requests.PruneDisk(disk, keys):
+            case requests.PruneCheckpoints(disk, keys):
                 answer(lambda: self.local.prune_disks(self._disk(disk), keys))
             case _:
                 assert_never(request)

@@ -217,14 +217,14 @@ class ReadDisk(NamedTuple):
     stop: int
 
 
-class PruneDisk(NamedTuple):
+class PruneCheckpoints(NamedTuple):
     """Deletes all other checkpoints, and replies."""
 
     disk: str
     keys: list[str]
 
 
-CheckpointRequest = SaveCheckpoint | LoadCheckpoint | ReadDisk | PruneDisk
+CheckpointRequest = SaveCheckpoint | LoadCheckpoint | ReadDisk | PruneCheckpoints
 Request = StepRequest | DeltaRequest | VersionRequest | CheckpointRequest
 
 

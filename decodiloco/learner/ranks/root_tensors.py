@@ -178,7 +178,7 @@ class RootTensors(LearnerTensors):
         return PeerDisk(self._wire, self._checkpoints_lock, disk.name, rank) if rank else disk
 
     def prune_disks(self, disk: Disk, keys: Sequence[str]) -> None:
-        request = requests.PruneDisk(disk.name, list(keys))
+        request = requests.PruneCheckpoints(disk.name, list(keys))
         with self._checkpoints_lock, on_all_ranks(self._wire, request):
             super().prune_disks(disk, keys)
 

@@ -54,7 +54,7 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class Uncoded:
     """Flat elements of one tensor from the start of a block on, and what to code them with."""
 
     base: torch.Tensor
@@ -65,7 +65,7 @@ class Difference:
 
 @dataclass(slots=True)
 class Coded:
-    """A `Difference` in its codec."""
+    """Such elements in their codec."""
 
     payload: Bytes
     squares: Doubles  # of each block
@@ -96,7 +96,7 @@ def encode_delta(
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in copy.live.items()}
     differences = [
-        Difference(
+        Uncoded(
             *copy.flat(name),
             tensor_codec(codec, shape),
             None if residuals is None else [residual[name] for residual in residuals],
@@ -109,7 +109,7 @@ def encode_delta(
     return blob, None if residuals is None else lost
 
 
-def code_differences(differences: Sequence[Difference], threads: int) -> list[Coded]:
+def code_differences(differences: Sequence[Uncoded], threads: int) -> list[Coded]:
     """Tile by tile, on up to so many threads."""
     results = [
         Coded.allocate(len(each.live), each.codec, each.residuals is not None)
@@ -148,7 +148,7 @@ def movement_of(delta: PreparedBlob) -> float:
     return math.sqrt(sum(header.squares or ()) / active) if active else 0.0
 
 
-def _code(difference: Difference, result: Coded, tile: range) -> Growth:
+def _code(difference: Uncoded, result: Coded, tile: range) -> Growth:
     codec, held_codec = difference.codec, residual_codec(difference.codec)
     base, live = (
         each[tile.start : tile.stop].float().numpy() for each in (difference.base, difference.live)
