@@ -18,6 +18,7 @@ from pathlib import Path
 from streams.access.accounts import accounts_text
 from streams.access.key_file import MODE, Key, make_key, read_key
 from streams.access.permissions import Identity
+from streams.atomic_file import sync_file, write_atomically
 from streams.errors import Trouble
 
 FOLDER = "access"
@@ -80,7 +81,7 @@ class AccessFolder:
                 text = accounts_text(operator.identity.run, roster)
                 write_secret(self.path / "accounts.conf", text)
                 for path in (*self.path.glob("*.nk"), self._revoked, self.path):
-                    _sync(path)
+                    sync_file(path)
         except OSError as error:
             raise Trouble(f"cannot write into {self.path}: {error.strerror or error}") from None
 
@@ -129,20 +130,7 @@ class AccessFolder:
 
 def write_secret(path: Path, text: str) -> None:
     """Replaces a file by one that only its owner may read. Raises OSError."""
-    draft = path.with_name(f"{path.name}.new")
-    draft.unlink(missing_ok=True)
-    with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, MODE), "w") as file:
-        file.write(text)
-    _sync(draft)
-    draft.replace(path)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    write_atomically(path, text, mode=MODE)
 
 
 def _new_certificate() -> str:

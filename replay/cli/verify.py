@@ -22,6 +22,7 @@ from replay.cli.options import (
     refuse_options,
 )
 from replay.progress import progress
+from streams.atomic_file import write_atomically
 from streams.errors import AskedWrongly, Corrupt
 from streams.json_text import to_json
 
@@ -255,9 +256,7 @@ def _report_alarm(alarm: Alarm, path: Path | None, as_json: bool) -> None:
         print_json(alarm.as_json())
     if path is None:
         return
-    temporary = path.with_name(f".{path.name}.aside")
     try:
-        temporary.write_text(to_json(alarm.as_json()) + "\n", encoding="utf-8")
-        temporary.replace(path)
+        write_atomically(path, to_json(alarm.as_json()) + "\n")
     except OSError as error:
         print_note(f"alarm file {path}: {error.strerror or error}; it was not written")

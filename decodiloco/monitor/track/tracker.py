@@ -6,7 +6,6 @@ How far a tape was sent to it is kept in a file that one process at a time may u
 from __future__ import annotations
 
 import fcntl
-import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from pydantic import BaseModel, ValidationError
 from decodiloco.config.origins import redacted_text
 from decodiloco.config.resolving import flatten
 from decodiloco.monitor.track.points import TrackedPoint
+from streams.atomic_file import write_atomically
 from streams.errors import AskedWrongly, Corrupt
 from streams.event_parts import Count
 from streams.sanitize import describe_first_error
@@ -96,9 +96,4 @@ def _read_cursor(path: Path) -> TrackCursor:
 
 def save_cursor(folder: Path, cursor: TrackCursor) -> None:
     """Replaces the cursor atomically."""
-    draft = folder / f"{CURSOR_NAME}.new"
-    with draft.open("w", encoding="utf-8") as file:
-        file.write(cursor.model_dump_json() + "\n")
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(folder / CURSOR_NAME)
+    write_atomically(folder / CURSOR_NAME, cursor.model_dump_json() + "\n")

@@ -15,8 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore, sync_folder
+from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore
 from decodiloco.store.blobs import JoinedParts, Part, sizes_of
+from streams.atomic_file import sync_folder
 
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """One sync of gigabytes shows no progress for minutes, and would look like a disk that hangs."""

@@ -32,6 +32,7 @@ from decodiloco.store.blobs import (
     is_key,
 )
 from decodiloco.store.byte_buffer import Bytes, FileBuffer, map_range
+from streams.atomic_file import sync_folder
 
 MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
@@ -258,18 +259,6 @@ def _link(temporary: Path, path: Path, size_bytes: int) -> int:
         # of the same key, which has the same bytes.
         temporary.rename(path)
     return size_bytes
-
-
-def sync_folder(folder: Path) -> None:
-    """Makes the names in a folder durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some network file systems sync names by themselves
-            raise
-    finally:
-        os.close(descriptor)
 
 
 def _read_range(descriptor: int, start: int, stop: int) -> bytes:

@@ -24,6 +24,7 @@ from decodiloco.config.times import DOWNLOAD_LOCK_SECONDS, SOURCE_RETRY_SECONDS
 from decodiloco.connect.backends import cache_folder
 from decodiloco.process.logs import get_logger
 from decodiloco.training.text.files import SourceAway, TextFile, source_error
+from streams.atomic_file import write_atomically
 from streams.sanitize import sanitize
 
 CACHE_BYTES_MAX = 2 * 2**30
@@ -140,9 +141,7 @@ class _Cache:
         if self._unchecked_bytes_max < 0:
             self._trim(len(payload))
         path.parent.mkdir(exist_ok=True)
-        draft = path.with_suffix(f".{os.getpid()}")
-        draft.write_bytes(blake3(payload).digest() + payload)
-        draft.replace(path)
+        write_atomically(path, blake3(payload).digest() + payload, is_durable=False)
 
     def _trim(self, new_bytes: int) -> None:
         files = []
