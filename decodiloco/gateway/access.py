@@ -18,7 +18,7 @@ from pathlib import Path
 from streams.access.accounts import accounts_text
 from streams.access.key_file import MODE, Key, make_key, read_key
 from streams.access.permissions import Identity
-from streams.atomic_file import sync_file, write_atomically
+from streams.atomic_file import sync_file, sync_folder, write_atomically
 from streams.errors import Trouble
 
 FOLDER = "access"
@@ -80,8 +80,10 @@ class AccessFolder:
                 roster = {key.public: key.identity for key in (operator, *self.guests())}
                 text = accounts_text(operator.identity.run, roster)
                 write_secret(self.path / "accounts.conf", text)
-                for path in (*self.path.glob("*.nk"), self._revoked, self.path):
+                for path in self.path.glob("*.nk"):
                     sync_file(path)
+                sync_folder(self._revoked)
+                sync_folder(self.path)
         except OSError as error:
             raise Trouble(f"cannot write into {self.path}: {error.strerror or error}") from None
 
