@@ -24,10 +24,9 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.exact import Floats
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.fragments.model_identity import model_name, transformers_config
+from decodiloco.fragments.model_identity import is_pruned, model_name, transformers_config
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.partition import with_fitted_fragments
-from decodiloco.fragments.pruning import is_pruned
 from decodiloco.fragments.trained_tensors import TrainedTensors, trained_tensors
 from decodiloco.fragments.untrained import (
     adapter_config,

@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from streams.chain import truncated_error
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable, Trouble
 from streams.full_disk import ONLY_READS
-from streams.last_known_record import truncated_error
 from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS
 
 BATCH_MAX = 200

@@ -48,7 +48,7 @@ def show_data(
 
 def warning_lines(survey: Survey) -> Iterator[str]:
     """How many chats are not trained on as they are, a line for each cause."""
-    from decodiloco.training.text.losses import loss_lines
+    from decodiloco.training.text.audit import loss_lines
 
     about = "about " if survey.is_estimate else ""
     yield from (about + line for line in loss_lines(survey.counts, survey.context))
@@ -56,7 +56,7 @@ def warning_lines(survey: Survey) -> Iterator[str]:
 
 
 def _lines(survey: Survey) -> Iterator[str]:
-    from decodiloco.training.text.losses import COLUMNS_ADVICE, unused_lines
+    from decodiloco.training.text.audit import COLUMNS_ADVICE, unused_lines
 
     counts, about = survey.counts, "about " if survey.is_estimate else ""
     rows = {

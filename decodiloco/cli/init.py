@@ -69,7 +69,7 @@ def init(
     With --model, it reads the tokenizer and counts the data, to set the run's end. After you follow
     its advice in run.toml, run it there without options to count again. Nothing else is changed.
     """
-    from decodiloco.config.schema import config_schema
+    from decodiloco.config.origins import config_schema
 
     config, schema = folder / "run.toml", folder / "run.schema.json"
     exists = AskedWrongly(f"{config} exists already; edit it, or name another folder")
@@ -182,7 +182,7 @@ def _survey(path: Path) -> Survey:
     from decodiloco.config.loading import read_tables
     from decodiloco.local.local_config import local_config
     from decodiloco.training.qlora import check_bitsandbytes
-    from decodiloco.training.text.losses import unused_warning
+    from decodiloco.training.text.audit import unused_warning
     from decodiloco.training.text.survey import survey_data
 
     tables = read_tables(path)

@@ -91,7 +91,7 @@ def exporter(
     from decodiloco.connect.run_connection import check_reader, resolve_run
     from decodiloco.connect.wait_for_open import wait_for_open
     from decodiloco.monitor.metrics.exporter import serve_metrics
-    from decodiloco.monitor.status.disks import check_nats_disk
+    from decodiloco.monitor.status.probes import check_nats_disk
     from decodiloco.process.logs import configure_logging
     from decodiloco.process.signals import run_until_stopped
 

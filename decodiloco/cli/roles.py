@@ -67,7 +67,7 @@ def tokenize(
     loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
     import asyncio
 
-    from decodiloco.training.opened_config import opened_config
+    from decodiloco.training.run_model import opened_config
     from decodiloco.training.text.ahead import follow_learners
     from decodiloco.training.text.blocks import fill_cache
 

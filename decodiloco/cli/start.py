@@ -182,9 +182,8 @@ def show_config(
     fixed when the run was opened). The opening is read from the store; no server is needed.
     """
     from decodiloco.config.loading import read_tables
-    from decodiloco.config.origins import list_settings
+    from decodiloco.config.origins import config_schema, list_settings
     from decodiloco.config.recipe import with_recipe
-    from decodiloco.config.schema import config_schema
     from decodiloco.local.local_config import local_config
     from decodiloco.merge.outer_steps.registry import with_chosen_outer
 

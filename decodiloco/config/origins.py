@@ -1,4 +1,7 @@
-"""Every setting of a config with its value, its default and its origin, without credentials."""
+"""Every setting of a config with its value, its default and its origin, without credentials.
+
+`config_schema` gives the JSON schema of a config file, for editors.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from decodiloco.config.lora import LoraConfig
 from decodiloco.config.overrides import apply_override
 from decodiloco.config.resolving import OUTER_KEYS, flatten
 from decodiloco.config.settings import Config, HereConfig, RunConfig
 from decodiloco.config.table import STORED_KEYS
-from decodiloco.config.training import FITTED_KEYS
+from decodiloco.config.training import FITTED_KEYS, LoraConfig
 from streams.address import strip_credentials
 
 Origin = Literal["file", "--set", "default", "auto", "opening"]
@@ -114,3 +116,19 @@ def _redacted_address(address: str) -> str:
         return "(hidden)"
     bare = strip_credentials(address[: query.start()] if query else address).rpartition("@")[2]
     return f"{bare}?..." if query else bare
+
+
+def config_schema() -> dict[str, Any]:
+    """Keys, types, ranges and descriptions. Rules between two settings are not in it."""
+    schema = Config.model_json_schema(ref_template="#/definitions/{model}")
+    tables = schema["definitions"] = schema.pop("$defs")
+    schema["required"].remove("here")  # `up` does without
+    del tables["HereConfig"]["required"]
+    for table in tables.values():
+        for setting in table["properties"].values():
+            if setting.get("default", "") is None:  # TOML has no null
+                del setting["default"]
+                setting["anyOf"].remove({"type": "null"})
+    end = tables["EndConfig"]["properties"]
+    end["steps"] = {**end["merges"], "description": "The released name of `merges`."}
+    return {"$schema": "http://json-schema.org/draft-07/schema#", **schema, "title": "run.toml"}

@@ -1,13 +1,16 @@
-"""`[run.model]` and `[run.training]`: the settings of the built-in model and trainer."""
+"""`[run.model]` and `[run.training]`: the settings of the built-in model and trainer.
+
+`[run.training.columns]` says which fields of a record are which part of a chat.
+
+With `[run.model.lora]`, the built-in trainer trains a LoRA adapter on a frozen model.
+"""
 
 from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field, model_validator
+from pydantic import BeforeValidator, Field, WithJsonSchema, model_validator
 
-from decodiloco.config.columns import ColumnsConfig
-from decodiloco.config.lora import LoraConfig
 from decodiloco.config.table import (
     FLOAT32_MAX,
     ConfigTable,
@@ -30,6 +33,75 @@ HF_CPU_SEQUENCES = 4  # the default batch of such a model on the CPU
 
 _Beta = Annotated[float, Field(ge=0, lt=1)]
 _FITTED = " With `model.from`, the default is chosen at opening."
+
+_Name = Annotated[str, Field(min_length=1, max_length=300)]
+_Names = Annotated[
+    tuple[_Name, ...],
+    BeforeValidator(lambda names: tuple(names) if isinstance(names, list | tuple) else (names,)),
+    WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}),
+]
+
+_ModuleName = Annotated[str, Field(min_length=1, max_length=300)]
+
+
+class LoraConfig(ConfigTable):
+    """With this table, even an empty one, the model is frozen and a LoRA adapter is trained."""
+
+    rank: int = Field(16, ge=1, le=1024, description="Rank of each update.")
+    alpha: Positive | None = Field(
+        None, description="Updates are scaled by alpha / rank. Default: twice the rank."
+    )
+    targets: Literal["all-linear"] | Annotated[tuple[_ModuleName, ...], Field(min_length=1)] = (
+        Field(
+            "all-linear",
+            description="Layers that get an update, by the ends of their names, such as "
+            '`["q_proj", "v_proj"]`; `all-linear` is every linear layer but the head.',
+        )
+    )
+    dropout: float = Field(0.0, ge=0, lt=1, description="Dropout on the input of each update.")
+    modules_to_save: tuple[_ModuleName, ...] = Field(
+        (),
+        description='Modules that are also trained, in full, such as `["lm_head"]`.',
+    )
+    load_in_4bit: bool = Field(
+        False,
+        description="QLoRA: hold the frozen linear layers in 4 bits (NF4), a quarter of their "
+        "memory. Every learner and the evaluator need the extra `qlora`.",
+    )
+    store_base: bool = Field(
+        False,
+        description="Store the frozen weights with the run although they are on the hub, for "
+        "learners that cannot download them. Those of a folder are always stored.",
+    )
+
+
+class ColumnsConfig(ConfigTable):
+    """With `model.from`: the columns or fields of each role, a name or a list of names.
+
+    Several are joined by empty lines. `answers.text.0` names a nested value.
+    """
+
+    system: _Names = Field((), description="The system message.")
+    user: _Names = Field((), description="The question.")
+    choices: _Names = Field((), max_length=1, description="A list of choices for the question.")
+    assistant: _Names = Field((), description="The answer, which is trained.")
+    reasoning: _Names = Field((), description="The reasoning before the last answer.")
+    tools: _Names = Field((), max_length=1, description="The tools that the model may call.")
+    unused: _Names = Field(
+        (), description="Fields of records or messages that are neither followed nor refused."
+    )
+
+    @property
+    def names(self) -> set[str]:
+        """The fields that have a role, and the outermost fields of nested ones."""
+        names = (name for role, each in self if role != "unused" for name in each)
+        return {each for name in names for each in (name, name.split(".")[0])}
+
+    @model_validator(mode="after")
+    def _check_pair(self) -> ColumnsConfig:
+        if bool(self.user) != bool(self.assistant):
+            raise ValueError("set both `user` and `assistant`, or neither")
+        return self
 
 
 class ModelConfig(ConfigTable):

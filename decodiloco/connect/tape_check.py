@@ -2,27 +2,50 @@
 
 A running process notices lost events by the last record that it read. A process that starts has
 read none, so it asks the store.
+
+`find_evidence` says what a store's keys and recovery notes prove about a run's tape. It blocks, and
+reads no tape. Only blobs that are written *after* an event was acknowledged are evidence. An
+archive segment or a snapshot proves its position, and the report that is stored with each fragment
+version proves that its round was opened. Deltas and checkpoints precede their events: they only
+prove an opening.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
+
+from blake3 import blake3
 
 from decodiloco.config import TimesConfig
 from decodiloco.config.times import TAPE_RECHECK_SECONDS, own_heartbeat_seconds_max
+from decodiloco.connect.archive import SegmentName, read_segment
 from decodiloco.connect.backends import Backends, Closable
-from decodiloco.connect.evidence import Evidence, TapeEnd, find_evidence, key_after_opening
-from decodiloco.errors import StoreDenied, StoreUnreachable, TapeBehind, TapeLost
+from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable, TapeBehind, TapeLost
 from decodiloco.store.blobs import BlobStore
-from streams.errors import ServerUnreachable, StreamMissing
+from decodiloco.store.keys import prefixes_of, recovery_key
+from streams.errors import Corrupt, ServerUnreachable, StreamMissing
 from streams.events import RoundOpened
+from streams.manifest import Manifest
+from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
 
 RECHECKS = 4  # a deposed stream leader may still answer for a moment, with old data
 FIRST_READ_RECORDS = 32
 READS_MAX = 100
+
+KINDS_AFTER_OPENING = ("archive", "report", "snapshot", "recovery", "checkpoint", "delta")
+
+_NOTE_NAME = re.compile(r"([0-9]+)-([0-9]+)-([0-9]+)-([0-9]+)-[0-9a-f]{16}")
+
+PAGE_KEYS = 1000
+SEARCH_STEPS_MAX = 24
+_NAME = re.compile(r"([1-9][0-9]{0,14})-[0-9a-f]{16}")
 
 
 async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
@@ -172,3 +195,175 @@ class TapeWatch:
             self._is_failing = True
         else:
             self._checked_at, self._is_failing = began, False
+
+
+@dataclass(frozen=True, slots=True)
+class TapeEnd:
+    """A tape's last position, and the last round opened on it; None if that is too far back."""
+
+    position: int
+    round: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """The highest position and round that the store proves beyond a tape's end; 0 for none.
+
+    `archived` is the end of the archive, if that is beyond the tape's.
+    """
+
+    position: int
+    round: int
+    archived: int
+
+    def is_beyond(self, end: TapeEnd) -> bool:
+        return self.position > end.position or (end.round is not None and self.round > end.round)
+
+    def __str__(self) -> str:
+        reached = (("position", self.position), ("round", self.round))
+        return " and ".join(f"{name} {number}" for name, number in reached if number)
+
+
+def key_after_opening(store: BlobStore, run: str) -> str | None:
+    """A key that proves that the run was opened. An interrupted `open` leaves none."""
+    for kind in KINDS_AFTER_OPENING:
+        limit = PAGE_KEYS if kind == "checkpoint" else 1
+        for key in store.keys_after(prefixes_of(run)[kind], "", limit):
+            if limit == 1 or not key.rpartition("/")[2].startswith("0-"):  # a fork's are older
+                return key
+    return None
+
+
+def find_evidence(
+    store: BlobStore, run: str, end: TapeEnd, may_read: bool, searches: bool = True
+) -> Evidence:
+    """What the store proves beyond `end`, apart from what a recovery has given up.
+
+    Every role may list keys. With `may_read`, the newest segment and recovery note are read too.
+    Without `searches`, any later round will do: a search would chase the end of a live run.
+    """
+    prefixes, note = prefixes_of(run), newest_note(store, run)
+    position, round_ = end.position, end.round or 0
+    given_up: Container[str] = ()
+    if note.snapshot > position or note.round > round_:
+        given_up = read_given_up_keys(store, note) if may_read else ()
+        if not given_up:  # lost and new blobs cannot be told apart
+            position, round_ = max(position, note.snapshot), max(round_, note.round)
+    snapshot = highest_key(store, prefixes["snapshot"], position, given_up).number
+    merged = 0
+    if end.round is not None:
+        merged = highest_key(store, prefixes["report"], round_, given_up, searches).number
+    archived = _archive_end(store, run, end.position, may_read)
+    resumed = note.position if note.position > end.position else 0
+    return Evidence(max(snapshot, archived, resumed), merged, archived)
+
+
+def _archive_end(store: BlobStore, run: str, position: int, may_read: bool) -> int:
+    """The last archived position if it is after `position`, otherwise 0."""
+    floor = max(0, position - RECORDS_MAX) if may_read else position
+    first, key = highest_key(store, prefixes_of(run)["archive"], floor)
+    last = first
+    if key and may_read:
+        # The key is evidence by itself. Archiver and restore report a damaged segment.
+        with suppress(Corrupt, StoreDenied):
+            last = read_segment(store, run, SegmentName(first, key.rpartition("-")[2], key)).last
+    return last if last > position else 0
+
+
+class RecoveryNote(NamedTuple):
+    """The run's `number`th recovery resumed at `position`; it replaces all earlier notes.
+
+    `snapshot` and `round` are the highest snapshot position and merged round that it gave up.
+
+    The blobs of those events stay, so that a recording of them can be verified. Without this note
+    they would prove at every start that the tape is an old copy.
+    """
+
+    number: int = 0
+    position: int = 0
+    snapshot: int = 0
+    round: int = 0
+    key: str = ""
+
+
+def newest_note(store: BlobStore, run: str) -> RecoveryNote:
+    """All zeros for a run that was never recovered."""
+    prefix, newest = prefixes_of(run)["recovery"], RecoveryNote()
+    for key in store.keys_after(prefix, "", PAGE_KEYS):
+        if match := _NOTE_NAME.fullmatch(key, len(prefix)):
+            number, position, snapshot, round_ = map(int, match.groups())
+            newest = max(newest, RecoveryNote(number, position, snapshot, round_, key))
+    return newest
+
+
+def read_given_up_keys(store: BlobStore, note: RecoveryNote) -> frozenset[str]:
+    """The keys in a note; none if these credentials may not read it. Raises BlobCorrupt."""
+    try:
+        payload = bytes(store.read(note.key, 0, store.size(note.key) or 0))
+    except StoreDenied:
+        return frozenset()
+    if not note.key.endswith(blake3(payload).hexdigest()[:16]):
+        raise BlobCorrupt(
+            f"blob {note.key} in {store.url} does not match its digest; delete it, then run "
+            "`decodiloco restore --give-up-lost-events`"
+        )
+    return frozenset(payload.decode().split())
+
+
+def write_note(store: BlobStore, run: str, position: int, round_: int) -> None:
+    """Gives up the snapshots after a position and the reports after a round. Lists them all."""
+    prefixes, before = prefixes_of(run), newest_note(store, run)
+    keys: list[str] = []
+    numbers = [before.number + 1, position]
+    for prefix, floor in ((prefixes["snapshot"], position), (prefixes["report"], round_)):
+        lost = [key for key in store.keys(prefix) if number_of(key, prefix) > floor]
+        numbers.append(max((number_of(key, prefix) for key in lost), default=0))
+        keys += lost
+    if keys or before.key:
+        payload = "\n".join(keys).encode() + b"\n"
+        manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="text")
+        store.put(recovery_key(run, numbers, manifest), [payload])
+
+
+class NumberedKey(NamedTuple):
+    """A key and its number; the defaults stand for no key."""
+
+    number: int = 0
+    key: str = ""
+
+
+def number_of(key: str, prefix: str) -> int:
+    """The number in a key; 0 for a key of another form."""
+    match = _NAME.fullmatch(key, len(prefix))
+    return int(match[1]) if match else 0
+
+
+def highest_key(
+    store: BlobStore, prefix: str, floor: int, ignored: Container[str] = (), searches: bool = True
+) -> NumberedKey:
+    """The key with the highest number above `floor`; number 0 if there is none.
+
+    Lists at most two pages if there is none. Otherwise it doubles and bisects, and returns the
+    highest key seen after SEARCH_STEPS_MAX steps of at most four pages. Without `searches` it
+    returns the highest key of the first two pages.
+
+    Stores sort keys as text, and the numbers are not padded. A number above n either has as many
+    digits and sorts right after n, or has more and sorts after the next power of ten: two pages
+    show it.
+    """
+
+    def above(number: int) -> NumberedKey:
+        keys = store.keys_after(prefix, str(10 ** len(str(number))), PAGE_KEYS)
+        keys += store.keys_after(prefix, str(number), PAGE_KEYS)
+        found = (NumberedKey(number_of(key, prefix), key) for key in keys if key not in ignored)
+        return max((each for each in found if each.number > number), default=NumberedKey())
+
+    best, ceiling = above(floor), 0
+    for _ in range(SEARCH_STEPS_MAX if searches else 0):
+        if not best.key or not (higher := above(best.number)).key:
+            break
+        guess = (higher.number + ceiling) // 2 if ceiling > higher.number else 2 * higher.number
+        best = max(higher, above(guess))
+        if best == higher:
+            ceiling = guess
+    return best

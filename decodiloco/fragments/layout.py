@@ -27,7 +27,7 @@ class UntrainedTensor(NamedTuple):
     """A frozen parameter or a buffer, with the checksums of `fragments.untrained`.
 
     `rounded` is that of the values in bfloat16. Both are None for a tensor on the meta device.
-    `quantization` is the record of `fragments.quantized`, which is compared in their place.
+    `quantization` is the record of `fragments.untrained`, which is compared in their place.
     """
 
     name: str

@@ -1,9 +1,13 @@
-"""The current token rate of a learner, by its own clock."""
+"""The current token rate of a learner, by its own clock, and the time that a run has left. Pure.
+
+`seconds_left` says how long a run with an end will go on, at the rates of its recent past.
+"""
 
 from __future__ import annotations
 
 from collections import deque
 
+from decodiloco.config.settings import EndConfig
 from decodiloco.config.times import RATE_WINDOW_SECONDS
 
 
@@ -28,3 +32,15 @@ class TokenRate:
             return 0.0
         end_seconds = max(last_seconds, now_seconds - gap_seconds)
         return (tokens - first_tokens) / (end_seconds - first_seconds)
+
+
+def seconds_left(
+    end: EndConfig, done: tuple[int, int], per_second: tuple[float, float]
+) -> float | None:
+    """The time to the nearer end, without the closing pass, which is not paced.
+
+    `done` and `per_second` are merges and tokens. None without an end, or while nothing advances.
+    """
+    ends = zip((end.steps, end.tokens), done, per_second, strict=True)
+    seconds = [max(0, last - count) / rate for last, count, rate in ends if last and rate > 0]
+    return min(seconds, default=None)

@@ -12,7 +12,7 @@ from decodiloco.integrations.data import warn
 from decodiloco.integrations.progress import StatePart
 from decodiloco.integrations.script import reseed
 from decodiloco.learner.session import Session
-from decodiloco.learner.tensors.outside import mark_kept
+from decodiloco.learner.tensors.user_model import mark_kept
 
 DIGESTED_ELEMENTS = 4096  # of each tensor; training changes all of them
 _ENTROPY_CONTROL = ("entropy_coef", "_last_world_entropy")

@@ -39,7 +39,7 @@ from decodiloco.learner.jobs import (
     WriteJob,
     WrittenCheckpoint,
 )
-from decodiloco.learner.machine import checkpoints, holding, residuals
+from decodiloco.learner.machine import checkpoints, commands, residuals
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import (
@@ -50,12 +50,12 @@ from decodiloco.learner.machine.commands import (
     fetch_newest,
     is_anchored,
 )
-from decodiloco.learner.machine.error_feedback import (
+from decodiloco.learner.machine.outbox import join_message, next_message
+from decodiloco.learner.machine.residuals import (
     CodedResidual,
     ResidualStore,
     residuals_from_arrays,
 )
-from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.state import (
     AdoptVersions,
     CheckpointRecord,
@@ -239,14 +239,14 @@ class LearnerCore:
         if versions and state.is_active and self.run.adoption.carry and not state.refresh:
             self._adopt(AdoptVersions(versions))
 
-    def hold_action(self) -> holding.HoldAction:
-        return holding.next_action(self.state, self._adopted)
+    def hold_action(self) -> commands.HoldAction:
+        return commands.next_action(self.state, self._adopted)
 
-    def hold(self) -> holding.HoldAction:
+    def hold(self) -> commands.HoldAction:
         """Serves the run without a further step, and returns what it has done."""
         action = self.hold_action()
         if action == "copy":
-            self._copy(holding.to_copy(self.state, self._adopted), bool(self.state.refresh))
+            self._copy(commands.to_copy(self.state, self._adopted), bool(self.state.refresh))
         elif action == "finish":
             self.adopt()
         return action

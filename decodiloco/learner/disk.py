@@ -3,27 +3,32 @@
 Nothing on it is trusted: readers check all bytes against digests from the tape. No failure of it
 stops a learner. What cannot be written is held by the process, and what cannot be read is corrupt.
 A disk that hangs can be neither written nor read.
+
+`DiskWatch` limits the wait for a disk that hangs, such as a network mount whose server is gone. A
+system call cannot be interrupted, so each call runs in a daemon thread that may be left behind. The
+limit counts from the call's last progress: a slow disk may take any time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from decodiloco.config import Config
+from decodiloco.config.times import DISK_SILENCE_SECONDS_MAX
 from decodiloco.connect.backends import Backends, disk_folder
-from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.learner.disk_watch import DiskCall, DiskWatch
+from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.process.host import REAL_HOST, Host
-from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part, sizes_of
 from decodiloco.store.formats.header import CHUNK_BYTES
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.unfinished_uploads import StagingStore
+from decodiloco.store.run.sweep import StagingStore
 from streams.errors import Failure, Trouble
 
 T = TypeVar("T")
@@ -42,6 +47,8 @@ _LOST = (
     "the store is used instead"
 )
 _BAD_PATCH = "a patch is unusable; the whole version is downloaded instead; run `replay verify`"
+
+SILENT_LOOKS_MAX = 30  # looks are counted, not seconds: a pause of this process is no silence
 
 
 class _SourceFailed(Exception):
@@ -260,3 +267,79 @@ def _guarded(parts: Sequence[Part], call: DiskCall) -> LazyParts:
                 raise _SourceFailed(error) from None
 
     return LazyParts([(size, partial(load, index)) for index, size in enumerate(sizes_of(parts))])
+
+
+@dataclass(slots=True, eq=False)
+class DiskCall:
+    """How work of several steps reports its progress."""
+
+    silent_looks: int = 0
+    is_elsewhere: bool = False
+    is_abandoned: bool = False
+
+    def advance(self) -> None:
+        """Notes that the disk has answered. Raises if nobody waits for the work any more."""
+        if self.is_abandoned:
+            raise StoreUnreachable("the disk answered too late")
+        self.silent_looks = 0
+
+    @contextmanager
+    def elsewhere(self) -> Iterator[None]:
+        """Like `advance`, around a wait that is not for the disk, such as a download."""
+        self.advance()
+        self.is_elsewhere = True
+        try:
+            yield
+        finally:
+            self.is_elsewhere = False
+
+
+class DiskWatch:
+    """Runs the calls of one disk. Any thread but that of the event loop may call `run`."""
+
+    def __init__(self, url: str, host: Host = REAL_HOST) -> None:
+        self.activity = 0  # rises for as long as the disk is used or waited for
+        self._url = url
+        self._host = host
+        self._calls: set[DiskCall] = set()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a thread has been waiting for the disk since an earlier look."""
+        return any(call.silent_looks and not call.is_abandoned for call in self._calls.copy())
+
+    @property
+    def silence(self) -> str:
+        """An error message while a call that was left behind has not returned, otherwise empty."""
+        return self._describe() if any(call.is_abandoned for call in self._calls.copy()) else ""
+
+    def run(self, work: Callable[[DiskCall], T]) -> T:
+        """The result of the work. Raises StoreUnreachable at the limit, and at once in `silence`.
+
+        So threads do not pile up, and a late call cannot undo the work of a newer one.
+        """
+        if silence := self.silence:
+            raise StoreUnreachable(silence)
+        call, executor = DiskCall(), self._host.daemon_executor(1, "decodiloco-disk-call")
+        self._calls.add(call)
+        running = executor.submit(work, call)
+        running.add_done_callback(lambda _: self._calls.remove(call))
+        try:
+            while not self._host.wait(running, DISK_SILENCE_SECONDS_MAX / SILENT_LOOKS_MAX):
+                if not call.is_elsewhere:
+                    self.activity += 1
+                    call.silent_looks += 1
+                if call.silent_looks > SILENT_LOOKS_MAX:
+                    call.is_abandoned = True
+                    raise StoreUnreachable(self._describe())
+            self.activity += 1
+            return running.result()
+        finally:
+            executor.shutdown(wait=False)
+            del running  # its error refers to this frame, and the cycle would keep tensors alive
+
+    def _describe(self) -> str:
+        return (
+            f"disk {self._url} has not answered for {DISK_SILENCE_SECONDS_MAX:.0f} s; "
+            "check its device or mount"
+        )

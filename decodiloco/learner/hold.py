@@ -1,9 +1,9 @@
-"""Keeps the training thread waiting while `machine.holding` says so, within limits."""
+"""Keeps the training thread waiting while `machine.commands` says so, within limits."""
 
 from __future__ import annotations
 
 from decodiloco.config.times import HOLD_POLL_SECONDS, HOLD_SECONDS
-from decodiloco.learner.machine import holding
+from decodiloco.learner.machine import commands
 from decodiloco.learner.runtime import LearnerRuntime
 
 
@@ -21,10 +21,10 @@ class Hold:
     def after_step(self, is_leaving: bool) -> None:
         state, runtime = self._core.state, self._runtime
         self._free_steps = max(0, self._free_steps - 1)
-        awaited = "" if is_leaving or self._free_steps else holding.awaited(state)
+        awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
         if awaited == "other learners" != runtime.waits.held_for:
             runtime.log_info(
-                f"holds back until {holding.learners_needed(state)} learners have joined, as "
+                f"holds back until {commands.learners_needed(state)} learners have joined, as "
                 "run.learners_min or run.quorum demands"
             )
         elif awaited == "last merges" != runtime.waits.held_for:

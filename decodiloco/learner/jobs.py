@@ -1,6 +1,8 @@
 """A learner's uploads and downloads, as jobs that any thread may run.
 
 A job does not touch the state machine. `LearnerCore` creates jobs and takes their results.
+
+`VersionFetch` gets a merged version with the fewest bytes: from the disk, by patches, or whole.
 """
 
 from __future__ import annotations
@@ -10,21 +12,23 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from decodiloco.learner.blob_copies import checked_parts
+from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.learner.blob_copies import Prefetched, checked_parts
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_to_arrays
+from decodiloco.learner.machine.residuals import CodedResidual, residuals_to_arrays
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import movement_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
-from decodiloco.learner.versions import VersionFetch
+from decodiloco.learner.tensors.version_part import Version, check_shapes
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
-from decodiloco.store.formats.tensors import PreparedBlob
-from decodiloco.store.keys import checkpoint_key, delta_key
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob, open_tensors
+from decodiloco.store.keys import checkpoint_key, delta_key, global_key, patch_key
 from streams.manifest import Manifest
 
 
@@ -240,3 +244,56 @@ def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[s
 StoreJob = OfferJob | FetchJob | CheckpointJob
 Job = StoreJob | WriteJob | PruneJob | UploadJob
 Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[Manifest, ...] | Handle[Any]
+
+
+class VersionFetch:
+    """One attempt to get one version. It counts the bytes that it downloads."""
+
+    def __init__(self, tensors: LearnerTensors, command: FetchVersion, store: BlobStore) -> None:
+        self.patch_bytes = self.version_bytes = 0
+        self._tensors, self._command, self._store = tensors, command, store
+        self._run = tensors.opening.run
+        manifests = command.manifest, *(patch.base for patch in reversed(command.patches))
+        self._by_age = [
+            Version(global_key(self._run.name, command.fragment, command.version - age, each), each)
+            for age, each in enumerate(manifests)
+        ]
+
+    def run(self, disk: Disk) -> Handle[HostTensors]:
+        """Raises only the store's errors: whatever is wrong with the disk costs a whole download.
+
+        In a run with patches, the version replaces the older ones on the disk.
+        """
+        command, has_patches = self._command, self._run.codecs.fragment != LOSSLESS
+        if has_patches and (patched := self._patch(disk)) is not None:
+            return patched
+        self.version_bytes += command.manifest.bytes
+        kept = disk if has_patches else None
+        return self._tensors.download(self._store, command.fragment, self._by_age[0], kept)
+
+    def _patch(self, disk: Disk) -> Handle[HostTensors] | None:
+        """Each rank starts from the newest version on its disk from which patches lead on."""
+        fragment = self._command.fragment
+        ages = self._tensors.ages_on_disks(disk, fragment, self._by_age)
+        if ages is None:
+            return None
+        try:
+            patches = [self._open_patch(age) for age in reversed(range(max(ages)))]
+        except BlobMissing:  # retention has deleted it
+            return None
+        except BlobCorrupt as error:
+            disk.report_bad_patch(error)
+            return None
+        bases = [(self._by_age[age], patches[len(patches) - age :]) for age in ages]
+        return self._tensors.patch(disk, fragment, bases, self._by_age[0])
+
+    def _open_patch(self, age: int) -> TensorBlob:
+        """Downloads and checks the patch that led to the version `age` before the wanted one."""
+        command = self._command
+        manifest = command.patches[-1 - age].manifest
+        key = patch_key(self._run.name, command.fragment, command.version - age, manifest)
+        blob = open_tensors(Prefetched(self._store, key, manifest.bytes), key, manifest)
+        self.patch_bytes += manifest.bytes
+        check_shapes(blob, self._tensors.shapes[command.fragment])
+        chunks = [blob.read_chunk(index) for index in range(blob.chunk_count)]
+        return blob.with_chunk_source(chunks.__getitem__)

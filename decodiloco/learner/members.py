@@ -20,9 +20,8 @@ from decodiloco.learner.disk import open_disk
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member, Membership, SessionView, StepReport
 from decodiloco.learner.ranks.failures import restart_warning
-from decodiloco.learner.ranks.peer_tensors import PeerTensors
-from decodiloco.learner.ranks.root_tensors import RootTensors
 from decodiloco.learner.ranks.sharding import gather_untrained, send_untrained
+from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.user_model import UserModel

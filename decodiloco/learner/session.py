@@ -44,8 +44,14 @@ from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors
-from decodiloco.learner.tensors.outside import OutsideWatch, mark_kept
-from decodiloco.learner.tensors.user_model import Masters, OnAdopt, UserModel, as_optimizers
+from decodiloco.learner.tensors.user_model import (
+    Masters,
+    OnAdopt,
+    OutsideWatch,
+    UserModel,
+    as_optimizers,
+    mark_kept,
+)
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.signals import watching_signals
 from decodiloco.store.run.opening import Opening

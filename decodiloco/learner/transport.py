@@ -20,8 +20,8 @@ from decodiloco.health.waits import retry_unreachable
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
-from decodiloco.process.changes import ChangeNotifier
-from decodiloco.store.run.unfinished_uploads import UploadCleaner
+from decodiloco.process.threads import ChangeNotifier
+from decodiloco.store.run.sweep import UploadCleaner
 from streams.errors import PermissionDenied, Trouble
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of

@@ -12,7 +12,6 @@ import numpy as np
 import numpy.typing as npt
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats
-from decodiloco.merge import matrix_kernels  # noqa: F401 (loaded with the others)
 from decodiloco.merge.kernels import step_elements, sum_blocks
 
 EncodedElements = npt.NDArray[np.float32] | npt.NDArray[np.uint16]

@@ -1,4 +1,9 @@
-"""Which deltas of a window are doubted for their direction, and which one is left out."""
+"""Which deltas of a window are doubted for their direction, and which one is left out.
+
+`looks_trained` tells a trained delta from a random one without comparing it with any other. The
+gradient of a matrix is a sum of outer products, and a few of them dominate. So the signs of its
+rows are correlated, whatever the data. All sums are of small integers, and therefore exact.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +11,25 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
+from decodiloco.exact import TILE_ELEMENTS, Floats
+from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge import direction
 from decodiloco.merge.direction import DOUBT_SHARE, Agreement
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergeOrder
+from decodiloco.merge.outer_steps.isotropic import as_matrices
 from decodiloco.merge.plan import median
 from decodiloco.rules_versions import rules_of
 
 HARMFUL_GAP = 0.4  # rest - own, beyond chance; learners with different data stay below it
 ORTHOGONAL_COSINE_MIN = -0.05
 USUAL_LENGTH_MAX = 3.0  # times the reference for the norm per step, and the median steps
+
+SIDE_MIN, ROWS_MAX = 4, 64
+EXCESS_MIN = 0.25  # over the correlation of random signs
+CHANCE_DEVIATIONS = 6.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,3 +90,33 @@ def _is_only_orthogonal(limits: WindowLimits, at: int, agreement: Agreement) -> 
         and limits.window.norms[at] <= USUAL_LENGTH_MAX * limits.window.references()[at]
         and limits.window.steps[at] <= USUAL_LENGTH_MAX * median(limits.window.steps)
     )
+
+
+def sampled_matrix(tensors: Sequence[LayoutTensor]) -> LayoutTensor | None:
+    """The matrix that stands for the fragment; a hidden one, since it has no unused rows."""
+    matrices = [
+        each
+        for each in tensors
+        if SIDE_MIN <= _columns(each) <= min(each.elements, TILE_ELEMENTS) // SIDE_MIN
+    ]
+    return max(matrices, key=lambda each: (each.is_hidden, each.elements), default=None)
+
+
+def looks_trained(tensor: LayoutTensor, first_tile: Floats) -> bool:
+    """Whether the rows agree or disagree in their signs more than by chance."""
+    columns = _columns(tensor)
+    rows = first_tile[: len(first_tile) // columns * columns].reshape(-1, columns)
+    rows = rows.T if len(rows) > columns else rows  # long rows show a weak correlation better
+    rows = rows[:: math.ceil(len(rows) / ROWS_MAX)]
+    signs = np.sign(rows).astype(np.float64)
+    pairs = np.triu_indices(len(signs), 1)
+    products, overlaps = (signs @ signs.T)[pairs], (abs(signs) @ abs(signs).T)[pairs]
+    bias = signs.sum() / max(1, np.count_nonzero(signs))  # a common offset is no pattern
+    products -= np.rint(bias * bias * overlaps)
+    # With random signs, a squared product has the mean n and a variance below 2 n², for overlap n.
+    chance = CHANCE_DEVIATIONS * math.sqrt(2 * overlaps @ overlaps)
+    return bool(products @ products > (1 + EXCESS_MIN) * overlaps.sum() + chance)
+
+
+def _columns(tensor: LayoutTensor) -> int:
+    return as_matrices(tensor.shape)[2]

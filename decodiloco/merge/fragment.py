@@ -2,16 +2,21 @@
 
 The result depends only on the order and the blobs that it names: it has the same bytes on any
 machine and with any number of threads. Only `merge_and_store` writes to the store.
+
+`WrittenVersions` keeps the version that a merge has just stored, so that the next one need not read
+it back.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache
+from threading import Lock
 
+from decodiloco.config import HereConfig
 from decodiloco.config.times import MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import gates
@@ -27,9 +32,17 @@ from decodiloco.merge.order import (
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
-from decodiloco.merge.written_versions import WrittenVersions
+from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.backends.local import LocalStore, StagedFile
-from decodiloco.store.blobs import BlobReader, BlobStore, put_all, read_small
+from decodiloco.store.blobs import (
+    BlobReader,
+    BlobStore,
+    JoinedParts,
+    LazyParts,
+    check_range,
+    put_all,
+    read_small,
+)
 from decodiloco.store.byte_buffer import ByteBuffer, allocate_buffer
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
@@ -236,3 +249,46 @@ def merge_and_store(
     if written is not None:
         written.keep(order.fragment, blobs)
     return result.to_stored()
+
+
+def cache_bytes(here: HereConfig) -> int:
+    """`auto` leaves room for the buffers of merges, and for learners on the same machine."""
+    return free_memory_bytes() // 4 if here.cache_mb == "auto" else here.cache_mb * 10**6
+
+
+class WrittenVersions:
+    """Reads from the blobs of each fragment's newest version, and from `store` for all others.
+
+    Fragments are merged in turn, so evicting the least recently used would never hit. Those that
+    fit into `bytes_max` first stay instead. Keys end in digests, so no entry can be out of date.
+    """
+
+    def __init__(self, store: BlobStore, bytes_max: int) -> None:
+        self.url = store.url
+        self._store = store
+        self._bytes_max = bytes_max
+        self._lock = Lock()
+        self._blobs: dict[str, JoinedParts] = {}
+        self._keys: dict[int, list[str]] = {}  # by fragment
+
+    def keep(self, fragment: int, blobs: Iterable[tuple[str, Sequence[Part]]]) -> None:
+        """Replaces the fragment's blobs with these, which are durable, if they fit.
+
+        A blob that was built in a file is not kept: a folder has the operating system's cache.
+        """
+        new = {key: JoinedParts(each) for key, each in blobs if not isinstance(each, LazyParts)}
+        with self._lock:
+            for key in self._keys.pop(fragment, ()):
+                del self._blobs[key]
+            size_bytes = sum(each.nbytes for each in (*self._blobs.values(), *new.values()))
+            if size_bytes <= self._bytes_max:
+                self._blobs |= new
+                self._keys[fragment] = list(new)
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """See `BlobStore.read`."""
+        blob = self._blobs.get(key)
+        if blob is None or bypass_cache:
+            return self._store.read(key, start, stop, bypass_cache)
+        check_range(key, start, stop, blob.nbytes)
+        return blob.view_range(start, stop)

@@ -9,6 +9,9 @@ Slower alternatives, as multiples of this code's time: no prefetch 2.8 (8 float3
 lines per row prefetched 1.0 to 2.2; a whole block prefetched 1.1 to 1.25 (16 float32 deltas); eight
 lanes of all sixteen rows 1.0 to 1.5. Streaming stores were not tried: they need whole cache lines,
 and tensors begin anywhere in a blob.
+
+`round_scaled` and `invert` are the loops of the exact matrix arithmetic of `outer_steps.isotropic`
+in compiled code, with the same bits.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from numba import njit, types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from decodiloco.exact import BLOCK_ELEMENTS
+from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats
 from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 
 ROWS = 16
@@ -372,3 +375,26 @@ def to_version(tile, before, decoded, lost):
         lost[at], tile[at] = np.uint32(bits + 0x7FFF + (bits >> 16 & 1)) >> 16, version
         is_finite &= abs(version) < np.float32(np.inf)
     return is_finite
+
+
+@compile_cached(["none(float32[::1], float64, float64[::1])"])
+def round_scaled(values: Floats, factor: float, out: Doubles) -> None:
+    for index in range(len(values)):
+        out[index] = np.rint(values[index] * factor)
+
+
+@compile_cached(["none(float64[:, ::1])"])
+def invert(table: Doubles) -> None:
+    """In place. Without fast-math, a product and a difference are never fused."""
+    size = len(table)
+    row = np.empty(size)
+    for index in range(size):
+        pivot, table[index, index] = table[index, index], 1.0
+        for column in range(size):
+            row[column] = table[index, column] / pivot
+        for other in range(size):
+            factor, table[other, index] = table[other, index], 0.0
+            for column in range(size):
+                table[other, column] -= factor * row[column]
+        for column in range(size):
+            table[index, column] = row[column]

@@ -23,8 +23,12 @@ from decodiloco.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge import direction, gates, kernel_loading, tensor_compiled, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
-from decodiloco.merge.direction_gate import DirectionVerdict, judge_directions
-from decodiloco.merge.geometric import gram_matrix
+from decodiloco.merge.direction_gate import (
+    DirectionVerdict,
+    judge_directions,
+    looks_trained,
+    sampled_matrix,
+)
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.outer_steps.interface import (
@@ -41,6 +45,7 @@ from decodiloco.merge.plan import (
     MergePlan,
     SquareSums,
     compute_factor_and_norm,
+    gram_matrix,
     plan_merge,
 )
 from decodiloco.merge.read_ahead import ReadAheadPool, chunks_ahead_per_blob
@@ -52,7 +57,6 @@ from decodiloco.merge.report import (
     encode_report,
 )
 from decodiloco.merge.self_test import check_outer_step, self_test
-from decodiloco.merge.sign_pattern import looks_trained, sampled_matrix
 from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.rules_versions import rules_of

@@ -1,19 +1,38 @@
 """How the deltas of one tensor are weighted, clipped and scaled, decided before reading elements.
 
 Notation as in the paper: Δ_m is the delta of learner m, w_m its weight, ‖·‖ the Euclidean norm.
+
+`median_scales` finds the weighted geometric median: the point with the least weighted sum of
+distances to the deltas.
+
+    z = argmin Σ w_m ‖c_m Δ_m - z‖
+
+To move it arbitrarily far takes half of the weight (Pillutla et al. 2022, "Robust Aggregation for
+Federated Learning"). Each step of Weiszfeld's algorithm is a weighted mean, z = Σ a_m c_m Δ_m. So
+one pass computes the dot products of all pairs, the steps need only those, and a second pass sums.
 """
 
 from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal
 
-from decodiloco.exact import normalize_weights, ordered_sum, to_float32
-from decodiloco.merge.geometric import Gram, median_scales
+import numpy as np
+
+from decodiloco.exact import (
+    TILE_ELEMENTS,
+    DotSum,
+    Doubles,
+    Floats,
+    normalize_weights,
+    ordered_sum,
+    to_float32,
+    tree_sum,
+)
 
 Rule = Literal["radial", "mean", "trimmed", "median"]
 Votes = Literal["equal", "working", "by length"]
@@ -29,6 +48,11 @@ WORKING_SHARE = 1 / 8  # of the longest delta; a shorter one has hardly moved
 LIGHT_SHARE = 1 / 3  # of the largest weight
 FAR_CLIP = 1 / 4  # a tensor that clipping leaves less of is far too long
 
+WEISZFELD_STEPS = 32
+RELATIVE_DISTANCE_MIN = 2.0**-20  # of the longest norm; bounds the pull of a delta close to z
+
+Gram = tuple[tuple[float, ...], ...]
+
 
 @dataclass(frozen=True, slots=True)
 class Clipping:
@@ -36,7 +60,7 @@ class Clipping:
 
     `history` holds the tensor's median norm in each of its last versions, oldest first. It is used
     once it is full: norms grow tenfold while a run warms up. Until then, fewer than three deltas
-    are multiplied by `early_clips`, if given (`decodiloco.merge.norms`). A median below
+    are multiplied by `early_clips`, if given (`decodiloco.merge.limits`). A median below
     `median_min` counts as that. `stretches`, if given, multiply the limit for each delta.
     With `fades_min`, a delta that is far too long loses weight, down to that share of it.
     """
@@ -234,3 +258,62 @@ def radial_factor(radial: float, weights: Sequence[float], direction_norm: float
     if direction_norm <= CANCELLED_SHARE * ordered_sum(weights):
         return 0.0
     return to_float32(radial / direction_norm)
+
+
+def gram_matrix(deltas: Sequence[Iterator[Floats]], elements: int) -> Gram:
+    """<Δ_j, Δ_m> for j >= m, one row per contribution.
+
+    Each iterator yields a delta in tiles of TILE_ELEMENTS, the last one shorter.
+    """
+    sums = [[DotSum() for _ in range(row + 1)] for row in range(len(deltas))]
+    scratch = np.empty(TILE_ELEMENTS)
+    with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
+        for _ in range(0, elements, TILE_ELEMENTS):
+            parts = [next(delta) for delta in deltas]
+            for row, dots in enumerate(sums):
+                for column, dot in enumerate(dots):
+                    dot.add_products(parts[row], parts[column], scratch)
+    return tuple(tuple(dot.total() for dot in dots) for dots in sums)
+
+
+def median_scales(
+    weights: Sequence[float], clips: Sequence[float], gram: Gram
+) -> tuple[float, ...]:
+    """The scales s_m = f32(a_m c_m) of the merge Σ s_m Δ_m, after 32 steps from a = w.
+
+    Each step sets a_m ~ w_m / ‖c_m Δ_m - z‖ with Σ a = 1, in float64 with fixed sum trees. If a
+    product is not finite, a = w, and the pass that sums finds the faulty delta.
+    """
+    count = len(weights)
+    products = np.zeros((count, count))
+    for row in range(count):
+        for column in range(row + 1):
+            value = clips[row] * clips[column] * gram[row][column]
+            products[row, column] = products[column, row] = value
+    squares = [float(products[k, k]) for k in range(count)]
+    longest = max(squares)
+    shares = np.array(weights)
+    if np.isfinite(products).all() and longest > 0.0:
+        for _ in range(WEISZFELD_STEPS):
+            least = longest * RELATIVE_DISTANCE_MIN**2
+            shares = _weiszfeld_step(shares, weights, products, squares, least)
+    return tuple(to_float32(float(a) * clip) for a, clip in zip(shares, clips, strict=True))
+
+
+def _weiszfeld_step(
+    shares: Doubles,
+    weights: Sequence[float],
+    products: Doubles,
+    squares: Sequence[float],
+    squared_distance_min: float,
+) -> Doubles:
+    """The next a: ‖c_m Δ_m - z‖² = ‖c_m Δ_m‖² - 2 <c_m Δ_m, z> + ‖z‖²."""
+    with_z = np.array([tree_sum(row * shares) for row in products])
+    z_squares = tree_sum(shares * with_z)
+    pulls = np.array(
+        [
+            weight / math.sqrt(max(square - 2.0 * float(dot) + z_squares, squared_distance_min))
+            for weight, square, dot in zip(weights, squares, with_z, strict=True)
+        ]
+    )
+    return pulls / tree_sum(pulls)

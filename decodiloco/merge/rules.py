@@ -10,7 +10,6 @@ import numpy as np
 
 from decodiloco.exact import Floats
 from decodiloco.merge import kernel_loading, tensor_compiled, tensor_numpy
-from decodiloco.merge.geometric import gram_matrix
 from decodiloco.merge.outer import rescale
 from decodiloco.merge.plan import (
     NORM_MAX,
@@ -19,6 +18,7 @@ from decodiloco.merge.plan import (
     Rule,
     SquareSums,
     compute_factor_and_norm,
+    gram_matrix,
     plan_merge,
 )
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
@@ -55,7 +55,7 @@ def merge_tensor(
 
     - mean: Σ w_m Δ_m / Σ w_m
     - radial: radial-directional averaging, see `decodiloco.merge.plan`
-    - trimmed, median: see `decodiloco.merge.tensor_numpy` and `decodiloco.merge.geometric`
+    - trimmed, median: see `decodiloco.merge.tensor_numpy` and `decodiloco.merge.plan`
 
     A single delta is returned unchanged, to the bit. A zero or cancelled direction gives zeros.
 

@@ -1,32 +1,183 @@
 """One merge request: which merger to poll, for how long, and whether to accept its answer.
 
 The caller supplies live mergers, answers and the time, and does the sending and waiting.
+
+The wire format of merge requests and answers is here too, and includes the field names. An order
+has all inputs of a merge, so a merger reads neither tape nor opening. Equal orders encode to equal
+bytes, so a request can be repeated until it is answered.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
+from typing import Annotated, Literal
 
 from blake3 import blake3
+from pydantic import Field, TypeAdapter, ValidationError
 
 from decodiloco.config.times import MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX
-from decodiloco.merge.order import MergeOrder
-from decodiloco.merger.messages import (
-    MergeDone,
-    MergeFailed,
-    MergerAnswer,
-    MergeResult,
-    MergeRunning,
-    decode_answer,
-    encode_order,
-    result_error,
-)
+from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
+from decodiloco.merge.patch import RESIDUAL_CODEC
+from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION
+from decodiloco.store.formats.codecs import LOSSLESS
 from streams.calls import CALL_BYTES_MAX
+from streams.codec import pack, unpack
 from streams.errors import Unreadable
+from streams.sanitize import describe_first_error, sanitize
 
 UNANSWERED_MAX = 2  # time alone proves nothing: the leader itself may have been paused
+
+SCHEMA = 1
+NESTING_MAX = 8
+WHY_LENGTH_MAX = 500
+_UNUSED = {
+    "patch": None,
+    "residual": None,
+    "versions_behind": 0,
+    "cooldown": 1.0,
+    "low_rate": 1.0,
+    "attendance": 1.0,
+    "cycle_steps": 0,
+    "step": "nesterov",
+    "options": (),
+    "clipped": "",
+}
+
+MergeResult = StoredMerge | AbandonedMerge
+
+
+@dataclass(frozen=True, slots=True)
+class MergeRunning:
+    """The merge is in progress; poll again."""
+
+    kind: Literal["working"] = "working"
+
+
+@dataclass(frozen=True, slots=True)
+class MergeFailed:
+    """The merger refused the request, or the merge failed."""
+
+    why: str
+    kind: Literal["failed"] = "failed"
+
+
+@dataclass(frozen=True, slots=True)
+class MergeDone:
+    """The merge is finished and its blobs are stored."""
+
+    merged: StoredMerge | None
+    abandoned: AbandonedMerge | None
+    kind: Literal["done"] = "done"
+
+    @classmethod
+    def from_result(cls, result: MergeResult) -> MergeDone:
+        if isinstance(result, AbandonedMerge):
+            return cls(None, result)
+        return cls(result, None)
+
+    @property
+    def result(self) -> MergeResult:
+        result = self.merged or self.abandoned
+        if result is None:
+            raise Unreadable("an answer that is done, and has no result")
+        return result
+
+
+MergerAnswer = MergeRunning | MergeFailed | MergeDone
+
+_ORDER = TypeAdapter(MergeOrder)
+_ANSWER: TypeAdapter[MergerAnswer] = TypeAdapter(
+    Annotated[MergerAnswer, Field(discriminator="kind")]
+)
+
+
+def encode_order(order: MergeOrder) -> bytes:
+    """The result may exceed CALL_BYTES_MAX; the caller must check."""
+    plain = asdict(order, dict_factory=_without_unused)
+    return pack([SCHEMA, plain.pop("rules"), plain])
+
+
+def decode_order(payload: bytes) -> MergeOrder:
+    """Raises Unreadable for malformed bytes, or another schema or rules version."""
+    schema, rules, plain = _unpack_array(payload, 3)
+    if schema != SCHEMA or type(rules) is not int or rules not in KNOWN_RULES:
+        raise Unreadable(
+            f"an order of schema {_printable_value(schema)} and rules {_printable_value(rules)}; "
+            f"this merger follows schema {SCHEMA} and rules 1 to {RULES_VERSION}: "
+            "run the decodiloco of the syncer here"
+        )
+    try:
+        return replace(_ORDER.validate_python(plain), rules=rules)
+    except ValidationError as error:
+        raise Unreadable(f"no order: {describe_first_error(error)}") from None
+
+
+def encode_answer(answer: MergerAnswer) -> bytes:
+    """The bytes of a merger's reply to the syncer."""
+    if isinstance(answer, MergeFailed):
+        answer = MergeFailed(sanitize(answer.why)[:WHY_LENGTH_MAX])
+    return pack([SCHEMA, asdict(answer, dict_factory=_without_unused)])
+
+
+def decode_answer(payload: bytes) -> MergerAnswer:
+    """Raises Unreadable, and nothing else, for any invalid input."""
+    schema, plain = _unpack_array(payload, 2)
+    if schema != SCHEMA:
+        raise Unreadable(
+            f"an answer of schema {_printable_value(schema)}; this syncer reads {SCHEMA}"
+        )
+    try:
+        return _ANSWER.validate_python(plain)
+    except ValidationError as error:
+        raise Unreadable(f"no answer: {describe_first_error(error)}") from None
+
+
+def result_error(order: MergeOrder, result: MergeResult) -> str | None:
+    """Why a result is inconsistent with its order, or None. Reads no blobs.
+
+    A result that passes can be folded; `replay verify` checks its values.
+    """
+    merged = result.contributions if isinstance(result, StoredMerge) else ()
+    reported = sorted([*merged, *(offer.position for offer in result.left_out)])
+    ordered = sorted(offer.position for offer in order.contributions)
+    if isinstance(result, AbandonedMerge):
+        if not set(reported) <= set(ordered) or len(set(reported)) != len(reported):
+            return "it leaves out what was not in the order"
+        if len(ordered) - len(reported) >= order.quorum:
+            return "it was abandoned, and a quorum is left"
+        return None
+    if reported != ordered:
+        return "its contributions and what it leaves out are not those of the order"
+    if len(merged) < order.quorum:
+        return f"it merged {len(merged)}, and {order.quorum} are a quorum"
+    if not set(result.doubted) <= set(merged):
+        return "it doubts what is not in it"
+    if not math.isfinite(result.outer_gradient_norm):
+        return "its outer gradient is not finite"
+    codec = order.settings.fragment_codec
+    coded = tuple(each and each.codec for each in (result.patch, result.residual))
+    if coded != ((None, None) if codec == LOSSLESS else (codec, RESIDUAL_CODEC)):
+        return f"its patch and residual are not those of a run with fragments in {codec}"
+    return None
+
+
+def _without_unused(fields: list[tuple[str, object]]) -> dict[str, object]:
+    """A run of older rules has the messages that released mergers and syncers know."""
+    return dict(each for each in fields if each not in _UNUSED.items())
+
+
+def _unpack_array(payload: bytes, count: int) -> tuple[object, ...]:
+    value = unpack(payload, CALL_BYTES_MAX, NESTING_MAX)
+    if not isinstance(value, tuple) or len(value) != count:
+        raise Unreadable(f"an array of {count} parts is wanted")
+    return value
+
+
+def _printable_value(value: object) -> str:
+    return sanitize(str(value)[:20])
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from decodiloco.merge.compute_slots import (
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import AbandonedMerge, MergeOrder
 from decodiloco.merge.self_test import self_test
-from decodiloco.merger.messages import (
+from decodiloco.merger.request import (
     MergeDone,
     MergeFailed,
     MergerAnswer,

@@ -27,11 +27,10 @@ from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import handled_signals
 from decodiloco.store.blobs import BlobStore
-from streams.chain import Chain
+from streams.chain import Chain, altered_error, truncated_error
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable, Trouble
 from streams.events import RunClosed
-from streams.last_known_record import altered_error, truncated_error
 from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
 

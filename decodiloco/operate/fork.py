@@ -20,7 +20,7 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.learner.blob_copies import checked_parts
 from decodiloco.learner.disk import disk_name
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
-from decodiloco.operate.asked_settings import (
+from decodiloco.operate.set_settings import (
     ChangedValues,
     asked_values,
     changed_values,
@@ -37,13 +37,18 @@ from decodiloco.protocol.steering import (
     check_pins,
     with_implied_values,
 )
-from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.blobs import BlobStore, LazyParts
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.keys import checkpoint_key, initial_blobs, opening_key, prefixes_of
 from decodiloco.store.run.model_files import ModelFiles
-from decodiloco.store.run.opening import Opening, encode_opening
-from decodiloco.store.run.parent import Parent, ParentCheckpoint, ParentLearner
+from decodiloco.store.run.opening import (
+    Opening,
+    Parent,
+    ParentCheckpoint,
+    ParentLearner,
+    encode_opening,
+)
 from streams.errors import AskedWrongly
 from streams.manifest import Manifest
 

@@ -29,16 +29,15 @@ from decodiloco.local.run_folder import (
     repeated_options,
     write_config,
 )
-from decodiloco.operate.asked_settings import ChangedValues, change_lines
 from decodiloco.operate.fork import ForkStores, fork_settings, has_other_text, store_fork
+from decodiloco.operate.set_settings import ChangedValues, change_lines
 from decodiloco.protocol.fork_point import NEWEST, find_fork_point
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import BUDGET, STATES_MB
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import initial_blobs
-from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.parent import ParentLearner
+from decodiloco.store.run.opening import Opening, ParentLearner
 from decodiloco.training.text.corpus import check_data_exists
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly

@@ -18,13 +18,19 @@ from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.archive import SegmentName, list_segments, read_archive, read_segment
 from decodiloco.connect.backends import Backends
-from decodiloco.connect.evidence import Evidence, TapeEnd, find_evidence, write_note
-from decodiloco.connect.tape_check import check_tape, last_position
+from decodiloco.connect.tape_check import (
+    Evidence,
+    TapeEnd,
+    check_tape,
+    find_evidence,
+    last_position,
+    write_note,
+)
 from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.merge.self_test import self_test
 from decodiloco.operate.keys import operator_endpoint, roster_learners
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.state import RunState
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, read_small

@@ -13,15 +13,13 @@ from typing import Any, TypedDict
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
 from decodiloco.health.budget import StoreBudget
-from decodiloco.operate.asked_settings import with_budget_values
-from decodiloco.operate.set_settings import change_settings
+from decodiloco.operate.set_settings import change_settings, with_budget_values
 from decodiloco.protocol.horizon import horizon_position
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import BUDGET, KEEP_MERGES, STATES_MB
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.kept_states import KeptStates, describe_ranges
-from decodiloco.store.run.older_states import OlderStates
+from decodiloco.store.run.kept_states import KeptStates, OlderStates, describe_ranges
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,

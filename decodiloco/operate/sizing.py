@@ -1,10 +1,15 @@
-"""What a run needs of lines, cores, memory and disks: computed from one timed fragment."""
+"""What a run needs of lines, cores, memory and disks: computed from one timed fragment.
+
+Each function `time_*` times what a learner does to a fragment on its way up and down, with the
+learner's own code.
+"""
 
 from __future__ import annotations
 
 import math
 import time
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -12,26 +17,38 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
+import torch
 from threadpoolctl import threadpool_limits
 
-from decodiloco.config import RetentionConfig
+from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
 from decodiloco.health.problems import format_size
-from decodiloco.learner.tensors.version_part import Version
+from decodiloco.learner.device_link import DeviceLink, HostTensors
+from decodiloco.learner.disk import Disk
+from decodiloco.learner.tensors.anchors import Arrays, HostCopy, add_progress
+from decodiloco.learner.tensors.delta import encode_delta
+from decodiloco.learner.tensors.share import Share
+from decodiloco.learner.tensors.version_part import PartLayout, Version, VersionPart
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import Contribution, MergeOrder, StoredMerge
 from decodiloco.merge.outer_steps.isotropic import STRIP_ROWS
-from decodiloco.operate.coding_time import time_down, time_pause, time_up
 from decodiloco.operate.run_outline import RunOutline
+from decodiloco.process.logs import get_logger
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
-from decodiloco.store.backends.disk import DiskStore
-from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.backends.local import DiskStore, LocalStore
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.codecs import LOSSLESS
-from decodiloco.store.formats.tensors import encode_tensors
+from decodiloco.store.formats.tensors import (
+    PreparedBlob,
+    encode_tensors,
+    open_tensors,
+    read_tensors,
+)
 from decodiloco.store.keys import global_key, patch_key
 from streams.errors import Trouble
 
@@ -203,3 +220,44 @@ def _time_fragment(
     patch = Version(patch_key(run.name, 0, 2, new.patch), new.patch) if new.patch else None
     down_seconds = time_down(DiskStore(store.folder, "none/"), before, after, patch)
     return up_seconds, down_seconds, merge_seconds, time_pause(live)
+
+
+def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob, float]:
+    """The delta, and the CPU seconds of coding it with an earlier one's residual."""
+    if max(each.size for each in live.values()) >= rotated_loading.LARGE_ELEMENTS_MIN:
+        with suppress(Exception):  # a learner then codes without the compiled loops, too
+            rotated_loading.load()
+    copy, codec = HostCopy(_tensors(anchor), _tensors(live)), run.codecs.delta
+    _, residual = encode_delta(copy, codec, [] if run.codecs.feeds_back else None, True)
+    began_seconds = time.process_time()
+    delta, _ = encode_delta(copy, codec, [residual] if residual else None, True)
+    return delta, time.process_time() - began_seconds
+
+
+def time_down(store: BlobStore, old: Version, new: Version, patch: Version | None) -> float:
+    """The CPU seconds of patching a version and keeping it, or of reading it whole.
+
+    `store` stands in for the learner's disk, too.
+    """
+    shapes = {name: each.shape for name, each in read_tensors(store, *old).items()}
+    layout = PartLayout({name: Share.whole(each) for name, each in shapes.items()}, shapes)
+    link, began_seconds = DeviceLink(torch.device("cpu")), time.process_time()
+    staged = link.allocate({name: (each, torch.float32) for name, each in shapes.items()})
+    if patch is None:
+        read_tensors(store, *new)
+    else:
+        disk, steps = Disk(store, get_logger("doctor")), open_tensors(store, *patch).read_elements
+        VersionPart(layout, new, staged, 1).patch(disk, old, None, [steps])
+    return time.process_time() - began_seconds
+
+
+def time_pause(live: Arrays) -> float:
+    """The CPU seconds of a copy and an adoption, in the training thread of a learner on the CPU."""
+    tensors, began_seconds = _tensors(live), time.process_time()
+    copy = DeviceLink(torch.device("cpu")).to_host(tensors)
+    add_progress(tensors, copy, copy)
+    return time.process_time() - began_seconds
+
+
+def _tensors(arrays: Arrays) -> HostTensors:
+    return HostTensors({name: torch.from_numpy(each) for name, each in arrays.items()})

@@ -1,17 +1,22 @@
 """Background threads: an event loop, and a pool for blocking calls.
 
 All are daemons, so a call that hangs cannot keep the process from exiting.
+
+`SharedWork` runs a list of tasks on several threads, of which the caller is one.
+
+`ChangeNotifier` lets the tasks of one event loop wait for a condition on shared state.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError, Executor, Future
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 from decodiloco.config.times import NETWORK_STOP_SECONDS
 
@@ -124,3 +129,90 @@ class DaemonExecutor(Executor):
         while (call := self._calls.get()) is not None:
             call()
             del call  # an idle thread must not keep the tensors of its last call alive
+
+
+class SharedWork(Generic[T]):
+    """Tasks start in their order. After one has failed, those not started fail with its error.
+
+    With one thread, a task runs only when its result, or a later one, is asked for.
+    """
+
+    def __init__(self, tasks: Sequence[Callable[[], T]], threads: int) -> None:
+        self._futures: list[Future[T]] = [Future() for _ in tasks]
+        self._waiting = deque(zip(tasks, self._futures, strict=True))
+        self._error: BaseException | None = None
+        for _ in range(min(threads, len(tasks)) - 1):
+            threading.Thread(target=self._run_all, name="decodiloco-coding", daemon=True).start()
+
+    def result(self, index: int) -> T:
+        """Runs other tasks while this one is not done."""
+        while not self._futures[index].done() and self._run_next():
+            pass
+        return self._futures[index].result()
+
+    def results(self) -> list[T]:
+        return [self.result(index) for index in range(len(self._futures))]
+
+    def _run_all(self) -> None:
+        while self._run_next():
+            pass
+
+    def _run_next(self) -> bool:
+        try:
+            task, future = self._waiting.popleft()
+        except IndexError:
+            return False
+        if self._error is None:
+            try:
+                future.set_result(task())
+                return True
+            except Exception as error:
+                self._error = error
+        future.set_exception(self._error)
+        return True
+
+
+class ChangeNotifier:
+    """Checks the conditions once per turn of the loop; wakes only tasks whose condition holds."""
+
+    def __init__(self) -> None:
+        self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        self._is_check_due = False
+
+    def notify(self) -> None:
+        """The state may have changed. Call it on the event loop's thread."""
+        if self._waiters and not self._is_check_due:
+            self._is_check_due = True
+            next(iter(self._waiters)).get_loop().call_soon(self._check)
+
+    async def wait(self, until: Callable[[], bool], seconds: float | None = None) -> bool:
+        """Waits until a condition holds, or at most `seconds`; returns whether it holds."""
+        loop = asyncio.get_running_loop()
+        deadline = None if seconds is None else loop.time() + seconds
+        while not until():
+            if deadline is not None and loop.time() >= deadline:
+                return False
+            woken = loop.create_future()
+            timer = None if deadline is None else loop.call_at(deadline, _wake, woken)
+            self._waiters[woken] = until
+            try:
+                await woken
+            finally:
+                del self._waiters[woken]
+                if timer is not None:
+                    timer.cancel()
+        return True
+
+    def _check(self) -> None:
+        self._is_check_due = False
+        for woken, until in self._waiters.items():
+            try:
+                if not woken.done() and until():
+                    woken.set_result(None)
+            except Exception as error:  # raised in the task that waits
+                woken.set_exception(error)
+
+
+def _wake(woken: asyncio.Future[None]) -> None:
+    if not woken.done():
+        woken.set_result(None)

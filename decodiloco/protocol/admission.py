@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import assert_never
 
-from decodiloco.protocol import offer_gates, senders, steering
+from decodiloco.protocol import offer_gates, steering
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
@@ -173,12 +173,12 @@ def _admit_join(
 
 
 def _admit_non_learner_message(
-    state: RunState, message: senders.NonLearnerMessage, subject: str
+    state: RunState, message: steering.NonLearnerMessage, subject: str
 ) -> AdmissionResult:
     # The number 0 marks the leader's own events, which no sender may imitate.
     if message.said < 1 or message.life < 1:
         return InvalidMessage(subject, "life and said begin at 1")
-    if senders.is_recorded(state, message):
+    if steering.is_recorded(state, message):
         return Ignored("already on the tape")
     if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
         return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")

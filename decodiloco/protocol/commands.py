@@ -21,10 +21,9 @@ from decodiloco.protocol import horizon
 from decodiloco.protocol.attendance import cycle_steps_of
 from decodiloco.protocol.lines import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
-from decodiloco.protocol.penalties import is_due_for_quarantine
-from decodiloco.protocol.pending_offers import PendingOffer
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
-from decodiloco.protocol.state import Round, RunState
+from decodiloco.protocol.rounds import is_due_for_quarantine
+from decodiloco.protocol.state import PendingOffer, Round, RunState
 from decodiloco.store.keys import delta_key
 from streams.event_parts import ChangedSetting
 

@@ -3,18 +3,22 @@
 A draft is decided when it is its turn in the batch, and gives no event if the state has changed so
 that the event no longer applies. Invalid messages are counted and not recorded one by one, so that
 a faulty sender cannot flood the tape.
+
+`compose_batch` turns drafts into a batch of records for the end of the tape. Each draft is decided
+against the state after the previous record of the batch, so the result is the same as with one
+append per event. The leader keeps the state after each record until the record is read back with
+the expected digest, and folds it again only if the digest differs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
 from decodiloco.protocol.admission import Admitted, InvalidMessage, admit
 from decodiloco.protocol.attendance import cycle_steps_of
-from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
@@ -28,8 +32,12 @@ from decodiloco.protocol.commands import (
     SweepStore,
     pending_commands,
 )
+from decodiloco.protocol.machine import apply_event, fold
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
+from streams.chain import Chain
+from streams.codec import make_envelope
+from streams.envelope import Envelope, Source
 from streams.events import (
     Event,
     FragmentMerged,
@@ -44,16 +52,21 @@ from streams.events import (
     SettingsChanged,
     SnapshotStored,
     StoreSwept,
+    SyncerTookOver,
     WindowClosed,
 )
+from streams.fast_dataclass import replace
 from streams.inbox import InboxMessage
 from streams.manifest import Manifest
+from streams.tape import BATCH_MAX
 
 LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
 SUPERSEDED_MAX = 512  # in one WindowClosed; the others wait for the next window
 SUBJECTS_MAX = 1000  # senders choose their subjects, so the counts need a limit
 
 TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | ChangeSettings | BeginClosing
+
+DecideEvent = Callable[[RunState], Event | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -290,3 +303,59 @@ class InvalidMessageCounter:
 def _is_not_newer(message: InboxMessage, other: InboxMessage) -> bool:
     source, previous = message.source, other.source
     return source.life == previous.life and source.sequence <= previous.sequence
+
+
+@dataclass(frozen=True, slots=True)
+class EventDraft:
+    """An event that is decided when it is its turn, and the inbox message it comes from, if any."""
+
+    decide: DecideEvent
+    source: Source | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TapeWriter:
+    """The syncer that writes, and its fence."""
+
+    writer: str
+    fence: int
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedRecord:
+    """A record to append, and the state after it."""
+
+    envelope: Envelope
+    state: RunState
+
+
+def compose_batch(
+    state: RunState, drafts: Sequence[EventDraft], writer: TapeWriter, time_seconds: float
+) -> list[Envelope]:
+    """The records for these drafts, at most BATCH_MAX; a draft may give no record."""
+    return [record.envelope for record in plan_batch(state, drafts, writer, time_seconds)]
+
+
+def plan_batch(
+    state: RunState, drafts: Sequence[EventDraft], writer: TapeWriter, time_seconds: float
+) -> list[PlannedRecord]:
+    """Like `compose_batch`, with the state after each record."""
+    batch: list[PlannedRecord] = []
+    for draft in drafts[:BATCH_MAX]:
+        event = draft.decide(state)
+        if event is None:
+            continue
+        chain = Chain(state.run, state.position, state.digest)
+        # A takeover is the first record under its own, higher fence.
+        fence = event.fence if isinstance(event, SyncerTookOver) else writer.fence
+        envelope = make_envelope(
+            state.position + 1, chain.tip, fence, writer.writer, draft.source, time_seconds, event
+        )
+        state = fold(state, envelope)
+        batch.append(PlannedRecord(envelope, state))
+    return batch
+
+
+def state_after(state: RunState, event: Event) -> RunState:
+    """The state if this event were next on the tape, without checking chain and source."""
+    return apply_event(replace(state, position=state.position + 1), event)

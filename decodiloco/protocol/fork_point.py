@@ -11,9 +11,9 @@ from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.store.run.kept_states import KeptStates
-from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.parent import (
+from decodiloco.store.run.opening import (
     LOSSES_MAX,
+    Opening,
     Parent,
     ParentCheckpoint,
     ParentFragment,

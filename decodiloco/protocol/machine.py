@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.protocol import horizon, offers, quorum, rounds, senders, steering
+from decodiloco.protocol import horizon, offers, quorum, rounds, steering
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import rules_of
@@ -231,17 +231,17 @@ def _on_checkpoint(state: RunState, event: CheckpointStored | CheckpointWritten)
 
 
 def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
-    return horizon.on_retention_asked(senders.on_message(state, event), event)
+    return horizon.on_retention_asked(steering.on_message(state, event), event)
 
 
 def _on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
-    return horizon.on_evaluation_reported(senders.on_message(state, event), event)
+    return horizon.on_evaluation_reported(steering.on_message(state, event), event)
 
 
 def _on_run_closing(state: RunState, event: RunClosing) -> RunState:
     # An operator's request is a numbered message; the leader's own event has the number 0.
     if event.said:
-        state = senders.on_message(state, event)
+        state = steering.on_message(state, event)
     if state.closing is not None:
         return state
     # Rounds that are open already do not count: the last pass asks for every fragment again.
@@ -278,8 +278,8 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     CheckpointStored: _on_checkpoint,
     CheckpointWritten: _on_checkpoint,
     EvaluationReported: _on_evaluation_reported,
-    BuffersStored: senders.on_message,
-    HardshipInjected: senders.on_message,
+    BuffersStored: steering.on_message,
+    HardshipInjected: steering.on_message,
     SnapshotStored: horizon.on_snapshot_stored,
     HorizonRaised: horizon.on_horizon_raised,
     StoreSwept: horizon.on_store_swept,

@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from decodiloco.protocol.pace import moving_average
-from decodiloco.protocol.pending_offers import PendingOffer
-from decodiloco.protocol.state import Learner, RunState
+from decodiloco.protocol.state import Learner, PendingOffer, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount, TokenFate
 from streams.event_parts import Adoption
 from streams.events import DeltaOffered, DeltaRefused

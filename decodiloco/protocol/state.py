@@ -6,19 +6,26 @@ dataclasses.
 
 A position is the number of an event on the tape. The first is 1, so 0 means "none". The run's
 `step` counts merges; a `learner_step` counts optimizer steps.
+
+`PendingOffers` holds the admitted offers that are not settled yet, as an immutable map by position.
+There can be a thousand offers, and each event creates a new map. Offers are grouped by fragment, so
+that adding or removing one copies only the offers of its fragment.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Literal, cast
+from types import MappingProxyType
+from typing import Any, Literal, cast
+
+from pydantic import GetCoreSchemaHandler
+from pydantic_core import CoreSchema, core_schema
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import SettingsChange, Values, changed_settings, settings_at
 from decodiloco.fragments.layout import Layout
-from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import RULE_SETS, rules_of
 from decodiloco.store.run.opening import Opening
@@ -29,6 +36,85 @@ from streams.manifest import Manifest
 KNOWN_RULES = tuple(RULE_SETS)
 RULES_VERSION = max(KNOWN_RULES)  # of new runs; a run keeps the version in its RunOpened
 TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are capped to it
+
+
+@dataclass(frozen=True)
+class PendingOffer:
+    """An admitted offer that is neither merged nor discarded yet."""
+
+    position: int  # of its DeltaOffered; windows and merges name an offer by it
+    learner: str
+    incarnation: int  # may have ended since: the stored delta can still be merged
+    round: int  # the one that it answers, and the only one whose quorum it counts for
+    fragment: int
+    base_version: int
+    learner_step: int  # it covers the `inner_steps` that end here
+    inner_steps: int
+    tokens: int  # with `inner_steps`, its weight in the merge
+    manifest: Manifest
+    cooldown: float = 1.0
+    low_rate: float = 1.0
+
+
+NO_OFFERS: Mapping[int, PendingOffer] = MappingProxyType({})
+
+
+class PendingOffers(Mapping[int, PendingOffer]):
+    """Offers by position, iterated in the order of the tape."""
+
+    __slots__ = ("_by_fragment",)
+
+    def __init__(self, offers: Mapping[int, PendingOffer] = NO_OFFERS) -> None:
+        self._by_fragment: dict[int, dict[int, PendingOffer]] = {}
+        for position in sorted(offers):
+            held = self._by_fragment.setdefault(offers[position].fragment, {})
+            held[position] = offers[position]
+
+    def __getitem__(self, position: int) -> PendingOffer:
+        for held in self._by_fragment.values():
+            if position in held:
+                return held[position]
+        raise KeyError(position)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(sorted(position for held in self._by_fragment.values() for position in held))
+
+    def __len__(self) -> int:
+        return sum(map(len, self._by_fragment.values()))
+
+    def __repr__(self) -> str:
+        return f"Offers({dict(self)})"
+
+    def of_fragment(self, fragment: int) -> Mapping[int, PendingOffer]:
+        """The offers of one fragment, in the order of the tape. Must not be modified."""
+        return self._by_fragment.get(fragment, NO_OFFERS)
+
+    def with_offer(self, offer: PendingOffer) -> PendingOffers:
+        """A copy with one more offer, which must be the newest."""
+        held = {**self.of_fragment(offer.fragment), offer.position: offer}
+        return _from_fragments({**self._by_fragment, offer.fragment: held})
+
+    def without(self, gone: Iterable[PendingOffer]) -> PendingOffers:
+        """A copy without these offers. Raises KeyError if one is missing or given twice."""
+        left = dict(self._by_fragment)
+        for offer in gone:
+            held = left[offer.fragment]
+            # Earlier states share this dict, so copy it before its first change.
+            if held is self._by_fragment[offer.fragment]:
+                held = left[offer.fragment] = dict(held)
+            del held[offer.position]
+        return _from_fragments({fragment: held for fragment, held in left.items() if held})
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
+        """Validates a snapshot's offers as a plain map, then builds this class from it."""
+        return core_schema.no_info_after_validator_function(cls, handler(dict[int, PendingOffer]))
+
+
+def _from_fragments(by_fragment: dict[int, dict[int, PendingOffer]]) -> PendingOffers:
+    made = PendingOffers.__new__(PendingOffers)
+    made._by_fragment = by_fragment
+    return made
 
 
 @dataclass(frozen=True)
@@ -58,7 +144,7 @@ class Learner:
     adopted: tuple[int, ...]  # per fragment, the version in its parameters: an offer's base
     anchor_steps: tuple[int, ...]  # per fragment, the learner step of that adoption
     accounts: tuple[FragmentAccount, ...]  # per fragment; they keep a token from being merged twice
-    marks: int = 0  # penalty points; see `decodiloco.protocol.penalties`
+    marks: int = 0  # penalty points; see `decodiloco.protocol.rounds`
     marked_for: str = ""  # the last reason for points, which a quarantine reports
     marked_step: int = 0  # where the last penalized stretch of work ended
     marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch

@@ -3,6 +3,12 @@
 Settings of merges and of learners apply from the change's round on. The end, the quorum, strikes
 and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
 further round.
+
+`is_recorded` and `on_message` keep the message numbers of senders that are not learners, so that no
+message is recorded twice. Each start of an evaluator and each command of an operator is an
+incarnation with a random number. Unlike those of a learner, they have no order, and several may
+send at the same time. What a learner reports about the merged model is numbered here too, apart
+from its other messages.
 """
 
 from __future__ import annotations
@@ -16,12 +22,19 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_change, with_checked_values
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, ramp_values
 from decodiloco.config.table import setting_name
-from decodiloco.protocol import lines, senders
+from decodiloco.protocol import lines
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from streams.errors import AskedWrongly, ChainBroken
 from streams.event_parts import KEPT_MAX, ChangedSetting
-from streams.events import SettingsChanged
+from streams.events import (
+    BuffersStored,
+    EvaluationReported,
+    HardshipInjected,
+    RetentionAsked,
+    RunClosing,
+    SettingsChanged,
+)
 from streams.fast_dataclass import replace
 from streams.sanitize import describe_first_error
 
@@ -47,6 +60,17 @@ STORED_TEXT_KEYS = (  # with model.from, the opening has stored what they decide
 RAMP_PREFIX = "training.ramp."
 USE_AN_EXPORT = "open a new run with the weights of `replay export`"
 USE_A_FORK = "continue in a fork: `decodiloco fork RUN --name NEW --set KEY=VALUE`"
+
+NonLearnerMessage = (
+    EvaluationReported
+    | BuffersStored
+    | HardshipInjected
+    | RetentionAsked
+    | SettingsChanged
+    | RunClosing
+)
+
+EARLIER_INCARNATIONS_MAX = 1024  # of all senders together; the oldest is forgotten
 
 
 def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChanged:
@@ -132,7 +156,7 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
         following = state.retention.next if keep else None
         state = replace(state, retention=replace(state.retention, asked=keep, next=following))
     return replace(
-        senders.on_message(state, event),
+        on_message(state, event),
         steered=tuple(sorted((dict(state.steered) | values).items())),
         lowered_quorum=0 if "quorum" in values else state.lowered_quorum,
     )
@@ -161,3 +185,23 @@ def check_pins(before: RunConfig, after: RunConfig) -> None:
             f"a run of {after.fragments} fragments can have {pins_max} pins. Export the merge or "
             "fork the run instead"
         )
+
+
+def is_recorded(state: RunState, message: NonLearnerMessage) -> bool:
+    """Whether the tape has this message, or a later one of its incarnation."""
+    newest = (message.speaker, *state.speakers.get(message.speaker, (0, 0)))
+    return any(
+        (sender, incarnation) == (message.speaker, message.life) and message.said <= number
+        for sender, incarnation, number in (newest, *state.earlier_incarnations)
+    )
+
+
+def on_message(state: RunState, event: NonLearnerMessage) -> RunState:
+    """Remembers the number of a recorded message."""
+    earlier = state.earlier_incarnations
+    incarnation, number = state.speakers.get(event.speaker, (event.life, 0))
+    if incarnation != event.life and rules_of(state.rules).remembers_earlier_senders:
+        others = (each for each in earlier if each[:2] != (event.speaker, event.life))
+        earlier = (*others, (event.speaker, incarnation, number))[-EARLIER_INCARNATIONS_MAX:]
+    speakers = {**state.speakers, event.speaker: (event.life, event.said)}
+    return replace(state, speakers=speakers, earlier_incarnations=earlier)

@@ -19,11 +19,9 @@ from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots, merge_threads
-from decodiloco.merge.fragment import merge_and_store
+from decodiloco.merge.fragment import WrittenVersions, cache_bytes, merge_and_store
 from decodiloco.merge.model_digest import model_digest
-from decodiloco.merge.written_versions import WrittenVersions, cache_bytes
 from decodiloco.protocol import draft_events
-from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import (
     CloseRun,
     Command,
@@ -33,6 +31,7 @@ from decodiloco.protocol.commands import (
     SweepStore,
     merge_order,
 )
+from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
@@ -46,7 +45,7 @@ from decodiloco.store.keys import (
     residual_key,
     snapshot_key,
 )
-from decodiloco.store.run.older_states import OlderStates
+from decodiloco.store.run.kept_states import OlderStates
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
@@ -55,8 +54,8 @@ from decodiloco.store.run.retention import (
     positions_kept,
 )
 from decodiloco.store.run.sweep import delete_blobs, read_blob_events
+from decodiloco.syncer.follower import read_snapshot
 from decodiloco.syncer.merger_client import MergerClient
-from decodiloco.syncer.stored_snapshot import read_snapshot
 from streams.errors import Failure, ServerUnreachable
 from streams.event_parts import KEPT_MAX
 from streams.manifest import Manifest

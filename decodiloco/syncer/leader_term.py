@@ -17,7 +17,6 @@ from decodiloco.health.liveness import Liveness
 from decodiloco.health.waits import Waits
 from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
 from decodiloco.protocol import draft_events
-from decodiloco.protocol.batches import EventDraft, TapeWriter, plan_batch
 from decodiloco.protocol.commands import (
     CloseRun,
     CloseWindow,
@@ -25,9 +24,14 @@ from decodiloco.protocol.commands import (
     DeclareLost,
     pending_commands,
 )
-from decodiloco.protocol.draft_events import InvalidMessageCounter
+from decodiloco.protocol.draft_events import (
+    EventDraft,
+    InvalidMessageCounter,
+    TapeWriter,
+    plan_batch,
+)
 from decodiloco.protocol.state import RunState
-from decodiloco.store.run.unfinished_uploads import UploadCleaner
+from decodiloco.store.run.sweep import UploadCleaner
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.follower import TapeFollower

@@ -13,8 +13,7 @@ from collections import Counter
 from decodiloco.config import TimesConfig
 from decodiloco.health.liveness import Liveness
 from decodiloco.merge.order import MergeOrder
-from decodiloco.merger.messages import MergeFailed, MergeResult
-from decodiloco.merger.request import AskLater, MergeRequest
+from decodiloco.merger.request import AskLater, MergeFailed, MergeRequest, MergeResult
 from decodiloco.process.host import Host
 from streams.calls import CALL_BYTES_MAX, Calls
 from streams.errors import Trouble

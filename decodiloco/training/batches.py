@@ -19,9 +19,14 @@ from decodiloco.errors import BlobMissing
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.text.blocks import TokenBlocks
+from decodiloco.training.text.blocks import (
+    TokenBlocks,
+    first_in_block,
+    parse_cursor,
+    shard_at,
+    start_of,
+)
 from decodiloco.training.text.encoding import TokenIds
-from decodiloco.training.text.order import first_in_block, parse_cursor, shard_at, start_of
 from decodiloco.training.text.shards import Cursor, window_order
 from streams.errors import AskedWrongly, Trouble
 

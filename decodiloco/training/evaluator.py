@@ -31,8 +31,7 @@ from decodiloco.process.signals import first_error, run_until_stopped
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import global_key
 from decodiloco.training.evaluation import load_parameters, mean_loss
-from decodiloco.training.opened_config import opened_config
-from decodiloco.training.run_model import EvaluationTask, evaluation_task
+from decodiloco.training.run_model import EvaluationTask, evaluation_task, opened_config
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Trouble
 from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunClosed, RunOpened

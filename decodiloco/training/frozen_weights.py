@@ -12,7 +12,7 @@ from typing import Any
 from blake3 import blake3
 
 from decodiloco.connect.backends import cache_folder
-from decodiloco.learner.disk_watch import DiskCall, DiskWatch
+from decodiloco.learner.disk import DiskCall, DiskWatch
 from decodiloco.process.logs import get_logger
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.training.text.hf_source import fetch_folder

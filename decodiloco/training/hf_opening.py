@@ -32,7 +32,7 @@ from decodiloco.training.hf_model import (
 )
 from decodiloco.training.optimizer import hidden_matrices
 from decodiloco.training.text.data_set import find_data_set
-from decodiloco.training.text.downloads import wait_out
+from decodiloco.training.text.files import wait_out
 from decodiloco.training.text.hf_source import (
     MODEL_FILES,
     config_for_tokenizer,

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from decodiloco.config import Config, RunConfig
-from decodiloco.config.lora import LoraConfig
 from decodiloco.config.resolving import with_defaults
+from decodiloco.config.training import LoraConfig
 from decodiloco.errors import ConfigInvalid
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store

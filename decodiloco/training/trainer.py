@@ -35,7 +35,7 @@ from decodiloco.config.times import (
 from decodiloco.connect.guest import stay
 from decodiloco.errors import ConfigInvalid
 from decodiloco.health.problems import format_age
-from decodiloco.health.time_left import seconds_left
+from decodiloco.health.token_rate import seconds_left
 from decodiloco.learner.data_start import first_window
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
@@ -44,13 +44,11 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.devices import check_compiler, choose_precision
 from decodiloco.training.evaluation import is_packed, logits_of, predict
-from decodiloco.training.opened_config import opened_config
+from decodiloco.training.long_steps import StepWatch, StopNotice
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, blocks_of, process_group
-from decodiloco.training.run_model import build_model
-from decodiloco.training.step_watch import StepWatch
-from decodiloco.training.stop_notice import StopNotice
-from decodiloco.training.text.blocks import TokenBlocks
+from decodiloco.training.run_model import build_model, opened_config
+from decodiloco.training.text.blocks import TokenBlocks, load_corpus
 from decodiloco.training.text.corpus import Corpus, read_corpus
 from decodiloco.training.text.encoding import UNTRAINED
 from decodiloco.training.text.shards import (
@@ -59,7 +57,6 @@ from decodiloco.training.text.shards import (
     check_batch_split,
     shard_windows,
 )
-from decodiloco.training.text.stored import load_corpus
 
 LOG_LINES_FOR_RATE = 20
 

@@ -200,7 +200,7 @@ def _show_bandwidth() -> Mapping[str, object]:
 
 def _simulate_checkpoints(seed: int) -> Mapping[str, object]:
     from replay.goodput import draws, reporting
-    from replay.goodput.checkpoints import daly_efficiency, known_jobs, simulate_job
+    from replay.goodput.baselines import daly_efficiency, known_jobs, simulate_job
 
     rows: list[dict[str, float | str]] = []
     for index, known in enumerate(known_jobs()):

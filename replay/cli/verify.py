@@ -105,8 +105,12 @@ def _verify_once(
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
     from replay.verify.parent_link import check_parent
-    from replay.verify.report import report_lines, result_as_json
-    from replay.verify.verification import VerificationResult, verify_run
+    from replay.verify.verification import (
+        VerificationResult,
+        report_lines,
+        result_as_json,
+        verify_run,
+    )
 
     try:
         source = find_source(*places)
@@ -212,7 +216,7 @@ async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
 
     from decodiloco.connect.run_connection import check_reader_key, connect_server
     from replay.verify.live_verifier import LiveVerifier
-    from replay.verify.startup import CLIENT, open_blobs, parse_first, start_shadow, stop_on_signal
+    from replay.verify.shadow import CLIENT, open_blobs, parse_first, start_shadow, stop_on_signal
 
     assert source.address is not None
     check_reader_key(source.address.nats, needs_all=True)

@@ -7,8 +7,7 @@ from dataclasses import replace
 from fractions import Fraction
 
 from decodiloco.monitor.status.describe import format_count
-from replay.diff.comparison import ComparedTape, Comparison, Divergence, learner_key
-from replay.diff.fields import FieldChange
+from replay.diff.comparison import ComparedTape, Comparison, Divergence, FieldChange, learner_key
 from replay.diff.merges import MERGES_MAX, ComparedMerge, MergePair, MergeShare, first_differing
 from replay.tables.events import ColumnWidths, format_row, format_time_of_day, make_row
 

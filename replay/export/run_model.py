@@ -8,11 +8,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from decodiloco.training.export.architecture import CAUSAL
-from decodiloco.training.export.matching import Trained
 from decodiloco.training.export.model import ADAPTER_CONFIG, CONFIG, ExportedModel
-from decodiloco.training.export.template import Template, named_template, stored_template
-from decodiloco.training.export.transformers_model import transformers_model
+from decodiloco.training.export.template import CAUSAL, Template, named_template, stored_template
+from decodiloco.training.export.transformers_model import Trained, transformers_model
 from decodiloco.training.frozen_weights import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable

@@ -7,9 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from replay.goodput import draws
-from replay.goodput.barrier import BarrierOutcome, run_with_barrier
-from replay.goodput.cluster import simulate_learners, summarize_learners
-from replay.goodput.learner import LearnerHistory
+from replay.goodput.baselines import BarrierOutcome, run_with_barrier
+from replay.goodput.learner import LearnerHistory, simulate_learners, summarize_learners
 from replay.goodput.paper import CHIPS, TABLE_1
 from replay.goodput.rounds import RoundsOutcome, run_rounds
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario

@@ -9,8 +9,8 @@ from dataclasses import asdict
 from rich.console import Console
 from rich.table import Table
 
-from replay.goodput import bandwidth, checkpoints, paper
-from replay.goodput.barrier import BarrierOutcome
+from replay.goodput import bandwidth, baselines, paper
+from replay.goodput.baselines import BarrierOutcome
 from replay.goodput.experiments import Cell, PaperErrors
 from replay.goodput.plot import paper_values, simulated_values
 from replay.goodput.rounds import RoundsOutcome
@@ -149,10 +149,10 @@ def checkpoints_table(rows: Sequence[Mapping[str, float | str]]) -> Table:
     """The exact formula beside the simulation, and where the time went."""
     table = _table(
         "data parallel with checkpoints, percent", "", "Daly", "simulated",
-        *checkpoints.CHECKPOINT_CLASSES[1:],
+        *baselines.CHECKPOINT_CLASSES[1:],
     )  # fmt: skip
     for row in rows:
-        numbers = (f"{row[name]:.1f}" for name in ("daly", *checkpoints.CHECKPOINT_CLASSES))
+        numbers = (f"{row[name]:.1f}" for name in ("daly", *baselines.CHECKPOINT_CLASSES))
         table.add_row(str(row["name"]), *numbers)
     return table
 

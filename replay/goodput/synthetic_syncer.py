@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.admission import InvalidMessage
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeSettings,
@@ -18,8 +17,11 @@ from decodiloco.protocol.commands import (
     pending_commands,
 )
 from decodiloco.protocol.draft_events import (
+    EventDraft,
     MeasuredWaits,
+    TapeWriter,
     TimedCommand,
+    compose_batch,
     from_close,
     from_invalid_messages,
     from_merge,

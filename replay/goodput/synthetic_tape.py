@@ -29,14 +29,15 @@ from replay.goodput.synthetic_cluster import (
     inner_steps_of,
     lines_of,
 )
-from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
-from replay.goodput.synthetic_learner import LearnerSlot
-from replay.goodput.synthetic_schedule import (
+from replay.goodput.synthetic_context import (
+    LearnerPlan,
     StepSchedule,
+    SyntheticContext,
     from_availability,
     uninterrupted,
     with_failures,
 )
+from replay.goodput.synthetic_learner import LearnerSlot
 from replay.goodput.synthetic_syncer import SyntheticSyncer
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer

@@ -24,19 +24,23 @@ from decodiloco.store.keys import (
     report_key,
     residual_key,
 )
-from replay.invariants.clipping import (
+from replay.invariants.invariant import Invariant
+from replay.invariants.ledger import Ledger
+from replay.invariants.reference_merge import (
     NORM_MIN,
+    ROBUST_RULES,
     WHOLE,
     NormHistory,
     ReferenceWindow,
     Tensors,
+    by_work,
+    fades_min,
+    find_outlier,
     positive_median,
     remember,
+    rounding_error,
+    stepped_gradient,
 )
-from replay.invariants.invariant import Invariant
-from replay.invariants.ledger import Ledger
-from replay.invariants.outer_steps import by_work, rounding_error, stepped_gradient
-from replay.invariants.outliers import ROBUST_RULES, fades_min, find_outlier
 from replay.tape.checkpoints import is_superseded_in
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.envelope import Envelope

@@ -12,7 +12,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
-from replay.invariants import blobs, retention, rounds, run_end, state, tape, tokens
+from replay.invariants import blobs, retention, rounds, run_end, state, tape
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
@@ -67,8 +67,8 @@ _EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     rounds.VersionsNeverDecrease,
     rounds.BaseVersionWasAdopted,
     rounds.QuarantinedForStrikes,
-    tokens.CountersIncrease,
-    tokens.RefusalsHaveReasons,
+    rounds.CountersIncrease,
+    rounds.RefusalsHaveReasons,
     retention.HorizonKeepsNeededBlobs,
     run_end.ClosedWithCurrentState,
     run_end.FinishedWithFinalModel,
@@ -85,7 +85,7 @@ def invariant_classes() -> tuple[type[Invariant], ...]:
         EventsApply,
         state.StateDigestMatches,
         state.StateMatchesLedger,
-        tokens.TokensAddUp,
+        rounds.TokensAddUp,
         state.BoundedState,
         state.SnapshotRoundTrip,
         state.FoldIgnoresTime,
@@ -136,7 +136,7 @@ class InvariantChecker:
         self._fold_ignores_time = state.FoldIgnoresTime()
         self._snapshot_round_trip = state.SnapshotRoundTrip()
         self._state_matches_ledger = state.StateMatchesLedger()
-        self._tokens_add_up = tokens.TokensAddUp()
+        self._tokens_add_up = rounds.TokensAddUp()
         self._acknowledged_is_recorded = run_end.AcknowledgedIsRecorded()
 
     @property

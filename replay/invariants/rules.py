@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from decodiloco.protocol.draft_events import LEFT_OUT_MAX
-from decodiloco.protocol.pending_offers import PendingOffer
+from decodiloco.protocol.state import PendingOffer
 from streams.events import (
     DeltaOffered,
     FragmentMerged,

@@ -11,8 +11,7 @@ from replay.errors import PlaceSilent, TapeCorrupt
 from replay.page.bundle import make_bundle
 from replay.page.comparison import compare_runs
 from replay.page.history import RunHistory
-from replay.page.index_file import IndexFile
-from replay.page.indexed_run import IndexedRun, open_indexed_run
+from replay.page.indexed_run import IndexedRun, IndexFile, open_indexed_run
 from replay.page.moments import Plain, plain_moment, recorded_status
 from replay.progress import Notify, progress
 from replay.tape.source import TapeSource

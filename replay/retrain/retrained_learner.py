@@ -1,15 +1,20 @@
 """Retrains one incarnation with the production training code.
 
 Yields the recomputed blobs. Tape order and comparisons are the caller's concern.
+
+A `Workload` is what is trained under a tape: the model, its optimizer and its data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import Protocol
 
 import torch
+from torch import nn
 
+from decodiloco.config import RunConfig
 from decodiloco.config.changes import settings_at
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.fragments.part import local_piece
@@ -17,7 +22,7 @@ from decodiloco.fragments.trained_tensors import layout_difference, trained_tens
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
-from decodiloco.learner.machine.error_feedback import CodedResidual, residuals_to_arrays
+from decodiloco.learner.machine.residuals import CodedResidual, residuals_to_arrays
 from decodiloco.learner.machine.state import RunClock
 from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
@@ -25,12 +30,17 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.store.run.opening import Opening
+from decodiloco.training.evaluation import held_out_loss
+from decodiloco.training.gpt import Gpt, build_gpt
+from decodiloco.training.optimizer import build_optimizer
+from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.text.shards import Cursor
 from decodiloco.training.trainer import (
+    open_batches,
     seed_random_states,
+    train_one_step,
 )
 from replay.retrain.history import BatchSizes, IncarnationHistory, StepBoundary, TrainingHistory
-from replay.retrain.workload import InnerLoop, Workload
 from streams.codec import unpack
 from streams.errors import AskedWrongly, Unreadable
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -248,3 +258,72 @@ def _unsupported(incarnation: IncarnationHistory, reason: str) -> AskedWrongly:
         f"learner {incarnation.learner}, which joined at position {incarnation.incarnation}, did "
         f"not train as the built-in trainer does on this text: {reason}"
     )
+
+
+class InnerLoop(Protocol):
+    """The training loop of one learner."""
+
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+
+    @property
+    def cursor(self) -> Cursor:
+        """Where the next batch begins."""
+
+    def resume(self, cursor: Cursor) -> None:
+        """Raises AskedWrongly for a cursor of other data."""
+
+    def step(self, sequences: int, rate: float) -> None:
+        """Trains on the first `sequences` of the next batch."""
+
+
+class Workload(Protocol):
+    """`replay retrain` has the built-in one; the study has further models."""
+
+    def model(self) -> nn.Module: ...
+
+    def loop(self, slot: int) -> InnerLoop: ...
+
+    def held_out_loss(self, model: nn.Module) -> float: ...
+
+
+@dataclass(frozen=True, slots=True)
+class BuiltInWorkload:
+    """The byte decoder, as the built-in trainer trains it."""
+
+    run: RunConfig
+    corpus: Corpus
+
+    def model(self) -> nn.Module:
+        return build_gpt(self.run.model)
+
+    def loop(self, slot: int) -> InnerLoop:
+        return _BuiltInLoop(self.run, self.corpus, slot)
+
+    def held_out_loss(self, model: nn.Module) -> float:
+        """In nats per byte."""
+        assert isinstance(model, Gpt)
+        return held_out_loss(model, self.corpus, self.run.training.evaluate_tokens)
+
+
+class _BuiltInLoop:
+    def __init__(self, run: RunConfig, corpus: Corpus, slot: int) -> None:
+        self.model: nn.Module = build_gpt(run.model).train()
+        self.optimizer = build_optimizer(self.model, run.training)
+        self._batches = open_batches(
+            run.training, run.model.context, corpus, slot, run.learners_min
+        )
+        self._clip = run.training.clip
+
+    @property
+    def cursor(self) -> Cursor:
+        return self._batches.cursor
+
+    def resume(self, cursor: Cursor) -> None:
+        self._batches.resume(cursor)
+
+    def step(self, sequences: int, rate: float) -> None:
+        for group in self.optimizer.param_groups:
+            group["lr"] = rate
+        windows = torch.from_numpy(self._batches.next_batch()[:sequences])
+        train_one_step(self.model, self.optimizer, windows, self._clip)

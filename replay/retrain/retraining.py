@@ -44,12 +44,13 @@ from replay.retrain.result import (
     fingerprint_threads,
 )
 from replay.retrain.retrained_learner import (
+    BuiltInWorkload,
     RecomputedCheckpoint,
     RecomputedDelta,
     RetrainedLearner,
+    Workload,
     make_context,
 )
-from replay.retrain.workload import BuiltInWorkload, Workload
 from replay.tape.checkpoints import deleted_checkpoint_error, is_deleted_from
 from replay.tape.horizon import horizon_of
 from streams.codec import unpack

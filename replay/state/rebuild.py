@@ -1,4 +1,8 @@
-"""Rebuilds the merged model and the run's state at any moment from the tape and the store."""
+"""Rebuilds the merged model and the run's state at any moment from the tape and the store.
+
+`find_nearest_snapshot` finds the newest stored snapshot before a moment, and folds from it. An
+event names the snapshot by its digest; the state digests of later merges confirm its content.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 import numpy as np
@@ -20,22 +24,32 @@ from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors, read_tensors
-from decodiloco.store.keys import global_key, key_of_buffers, opening_key, outer_key
+from decodiloco.store.keys import global_key, key_of_buffers, opening_key, outer_key, snapshot_key
 from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
+from decodiloco.syncer.follower import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
 from decodiloco.training.export.model import LazyTensor
 from replay.errors import Differs, NotReached
 from replay.progress import Notify, ReportProgress, ignore_note, ignore_progress
 from replay.state.blob_checks import CHUNK_ELEMENTS, check_layout, read_small_blob
 from replay.state.checked_fold import next_state
 from replay.state.moment import Moment, parse_moment
-from replay.state.nearest_snapshot import SnapshotFold, find_nearest_snapshot
 from replay.state.weights_file import save_weights
-from replay.tape.horizon import NO_HORIZON
+from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
+from replay.tape.reader import TapeReader
 from replay.tape.source import TapeSource, find_source
 from streams.envelope import Envelope
-from streams.events import BuffersStored, EvaluationReported, RunClosed, RunOpened
+from streams.errors import ChainBroken
+from streams.events import (
+    BuffersStored,
+    EvaluationReported,
+    FragmentMerged,
+    HorizonRaised,
+    RunClosed,
+    RunOpened,
+    SnapshotStored,
+)
 from streams.manifest import Manifest
 
 Array = npt.NDArray[np.float32]
@@ -386,3 +400,82 @@ def state_as_json(state: StateAt) -> Mapping[str, object]:
         "digest": state.digest,
         **({"snapshot": state.begun.snapshot} if state.begun.snapshot else {}),
     }
+
+
+@dataclass(frozen=True, slots=True)
+class NearestSnapshot:
+    """A stored state, and the position of the event that names it."""
+
+    state: RunState
+    named_at: int
+    key: str
+
+
+@dataclass(slots=True)
+class SnapshotFold:
+    """A fold from a snapshot. `agreed_at`: the newest merge whose state digest matched.
+
+    The fold includes the event that names the snapshot, so the chain links the two.
+    """
+
+    snapshot: NearestSnapshot
+    reader: TapeReader
+    agreed_at: int = 0
+
+    def states(self) -> Iterator[RunState]:
+        """The snapshot's state, and each one after it, to the end of the tape.
+
+        Raises Differs, naming the snapshot, for events that do not follow from it.
+        """
+        state = self.snapshot.state
+        yield state
+        for envelope in self.reader.read(state.position):
+            state = self._next(state, envelope)
+            yield state
+
+    def _next(self, state: RunState, envelope: Envelope) -> RunState:
+        try:
+            after = next_state(state, envelope)
+        except (Differs, ChainBroken) as error:
+            what = error.what if isinstance(error, Differs) else str(error)
+            raise Differs(
+                f"{what}. This was folded from the snapshot of position "
+                f"{self.snapshot.state.position}: `replay verify` shows whether it or the tape is "
+                "wrong, `replay state --from-start` folds without it",
+                envelope.position,
+                self.snapshot.key,
+            ) from error
+        if isinstance(envelope.event, FragmentMerged):
+            self.agreed_at = envelope.position
+        return after
+
+
+def find_nearest_snapshot(
+    reader: TapeReader,
+    store: BlobStore,
+    opening: Opening,
+    upto: int,
+    note: Notify,
+) -> NearestSnapshot | None:
+    """The newest snapshot that the tape names up to a position, or None.
+
+    An unusable snapshot is reported through `note`, unless retention deleted it, and the previous
+    one is tried.
+    """
+    for envelope in islice(reader.read_backwards(SnapshotStored.kind, upto), SNAPSHOTS_TRIED_MAX):
+        event = envelope.event
+        assert isinstance(event, SnapshotStored)
+        try:
+            state = read_event_snapshot(store, opening, envelope)
+        except (BlobMissing, BlobCorrupt) as error:
+            if newest_horizon(reader).has_blobs_at(envelope.position):
+                note(f"{UNUSABLE}: {error}")
+            continue
+        key = snapshot_key(opening.run.name, event.position, event.manifest)
+        return NearestSnapshot(state, envelope.position, key)
+    return None
+
+
+def newest_horizon(reader: TapeReader) -> BlobHorizon:
+    """The horizon at the end of a tape."""
+    return horizon_of(islice(reader.read_backwards(HorizonRaised.kind, reader.last), 1))

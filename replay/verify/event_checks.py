@@ -1,27 +1,61 @@
-"""Checks of an event against the state before it, whatever its blobs hold."""
+"""Checks of an event against the state before it, whatever its blobs hold.
+
+`check_decision` repeats the syncer's decisions and compares them with the tape. Admission and
+pending commands depend only on the state before an event, so they give the recorded event again.
+Measured durations are taken from the event.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from dataclasses import dataclass, field
+from typing import TypeGuard
 
+from decodiloco.protocol.admission import Admitted, admit
+from decodiloco.protocol.commands import (
+    BeginClosing,
+    ChangeQuorum,
+    ChangeSettings,
+    CloseWindow,
+    DeclareLost,
+    OpenRound,
+    pending_commands,
+)
+from decodiloco.protocol.draft_events import MeasuredWaits, TimedCommand, from_timed_command
 from decodiloco.protocol.state import RunState
 from replay.errors import Differs
 from replay.invariants import rules
-from replay.verify.decision_checks import check_decision
+from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.events import (
+    BuffersStored,
+    CheckpointStored,
+    CheckpointWritten,
+    DeltaOffered,
     EvaluationReported,
     Event,
     EventsGivenUp,
     FragmentMerged,
+    HardshipInjected,
+    LearnerJoined,
     LearnerLeft,
+    LearnerLost,
+    LearnerMessage,
     MergeAbandoned,
+    QuorumChanged,
+    RetentionAsked,
+    RoundOpened,
     RunClosed,
+    RunClosing,
+    SettingsChanged,
     SnapshotStored,
     SyncerTookOver,
     WindowClosed,
+    sender_of,
 )
+from streams.inbox import InboxMessage
+
+TimedEvent = RoundOpened | WindowClosed | LearnerLost | QuorumChanged | SettingsChanged | RunClosing
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,3 +189,102 @@ def _closed_window(state: RunState, number: int, fragment: int | None = None) ->
     if round_ is None or fragment not in (None, round_.fragment):
         return ()
     return round_.offers
+
+
+def check_decision(before: RunState, envelope: Envelope) -> None:
+    """Raises Differs when the syncer would not have written this event in this state."""
+    event = envelope.event
+    match event:
+        case (
+            RoundOpened()
+            | WindowClosed()
+            | LearnerLost()
+            | QuorumChanged()
+            | SettingsChanged(said=0)
+            | RunClosing(said=0)
+        ):
+            _check_pending(before, event, envelope)
+        case (
+            LearnerJoined()
+            | LearnerLeft()
+            | DeltaOffered()
+            | CheckpointStored()
+            | CheckpointWritten()
+            | EvaluationReported()
+            | BuffersStored()
+            | HardshipInjected()
+            | RetentionAsked()
+            | SettingsChanged()
+            | RunClosing()
+        ):
+            _check_admitted(before, event, envelope)
+        case _:
+            pass
+
+
+def _check_admitted(before: RunState, event: LearnerMessage, envelope: Envelope) -> None:
+    if envelope.source is None:
+        raise Differs(f"{event.kind} has no source inbox", envelope.position)
+    message = InboxMessage(envelope.source, sender_of(event), event.kind, encode_event(event))
+    verdict = admit(before, message)
+    if not isinstance(verdict, Admitted):
+        raise Differs(f"{event.kind} would not be admitted: {verdict.reason}", envelope.position)
+    if verdict.event != event:
+        difference = _describe_difference(event, verdict.event)
+        raise Differs(f"{event.kind} would be admitted with {difference}", envelope.position)
+
+
+def _check_pending(before: RunState, event: TimedEvent, envelope: Envelope) -> None:
+    waits = _recorded_waits(event)
+    drafts = (
+        from_timed_command(command, waits, envelope.writer)
+        for command in pending_commands(before)
+        if _is_command_for(command, event)
+    )
+    draft = next(drafts, None)
+    expected = None if draft is None else draft.decide(before)
+    if expected is None:
+        raise Differs(f"{event.kind} was not pending at this position", envelope.position)
+    if expected != event:
+        difference = _describe_difference(event, expected)
+        raise Differs(f"{event.kind} would be written with {difference}", envelope.position)
+
+
+def _is_command_for(command: object, event: TimedEvent) -> TypeGuard[TimedCommand]:
+    match event, command:
+        case (
+            (RoundOpened(), OpenRound())
+            | (RunClosing(), BeginClosing())
+            | (QuorumChanged(), ChangeQuorum())
+            | (SettingsChanged(), ChangeSettings())
+        ):
+            return True
+        case WindowClosed(), CloseWindow():
+            return command.round == event.round
+        case LearnerLost(), DeclareLost():
+            return command.learner == event.learner
+        case _:
+            return False
+
+
+def _recorded_waits(event: TimedEvent) -> MeasuredWaits:
+    match event:
+        case WindowClosed():
+            return MeasuredWaits(event.quorum_seconds, event.waited_seconds)
+        case LearnerLost():
+            return MeasuredWaits(waited_seconds=event.silent_seconds)
+        case _:
+            return MeasuredWaits()
+
+
+def _describe_difference(recorded: Event, expected: Event) -> str:
+    """The first field in which two events differ."""
+    if recorded.kind != expected.kind:
+        return f"kind {expected.kind}"
+    theirs, ours = recorded.model_dump(), expected.model_dump()
+    name = next(name for name in theirs if theirs[name] != ours[name])
+    return f"{name} {_shorten(ours[name])}; the tape has {_shorten(theirs[name])}"
+
+
+def _shorten(value: object) -> str:
+    return value.hex()[:16] if isinstance(value, bytes) else str(value)[:80]

@@ -20,8 +20,8 @@ from replay.invariants.run_end import AcknowledgedIsRecorded, FinishedWithFinalM
 from replay.invariants.state import ReferenceFold
 from replay.world import invariants
 from replay.world.branches import branches_of
+from replay.world.invariants import StaleVerdictsAreRare
 from replay.world.process import Process
-from replay.world.stale_verdicts import StaleVerdictsAreRare
 from replay.world.steering import SettingsFollowTheRound
 from replay.world.store import blob_kind
 from replay.world.traffic import TrafficChecks

@@ -22,16 +22,21 @@ from decodiloco.syncer.service import run_syncer
 from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES
 from replay.world.checks import WorldChecks
-from replay.world.disk import WorldDiskClient
 from replay.world.draws import Draws
 from replay.world.loop import WorldScheduler
 from replay.world.model import ToyModel, split_tensors
 from replay.world.network import Network
-from replay.world.ports import WorldCalls, WorldConnection, WorldHeartbeats, WorldInbox, WorldTape
+from replay.world.ports import (
+    WorldCalls,
+    WorldConnection,
+    WorldHeartbeats,
+    WorldInbox,
+    WorldServer,
+    WorldTape,
+)
 from replay.world.process import Machine, Process, Role
 from replay.world.scenario import WorldScenario
-from replay.world.server import WorldServer
-from replay.world.store import WorldStore, WorldStoreClient
+from replay.world.store import WorldDiskClient, WorldStore, WorldStoreClient
 from streams.codec import encode_event
 from streams.events import (
     DeltaOffered,

@@ -19,14 +19,13 @@ from replay.tape.file_writer import open_writer
 from replay.world import bad_data
 from replay.world.branches import points_of
 from replay.world.cluster import WorldClients, WorldCluster
-from replay.world.disk import WorldDisk
 from replay.world.draws import Draws
 from replay.world.fault_plan import Fault
 from replay.world.network import DIRECTIONS, SERVICES, Service
 from replay.world.ports import APPEND, CALL, SEND
 from replay.world.process import Machine, Process, Role
 from replay.world.steering import draw_change
-from replay.world.store import GET, PUT
+from replay.world.store import GET, PUT, WorldDisk
 from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.errors import Failure

@@ -1,4 +1,7 @@
-"""The ports of `streams` for a simulated process, with the time-outs of the NATS client."""
+"""The ports of `streams` for a simulated process, with the time-outs of the NATS client.
+
+`WorldServer` is what the simulated NATS server holds: the tape, the inboxes and the subscriptions.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +10,22 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
+from decodiloco.config import RunConfig
 from replay.invariants.run_end import AcknowledgedIsRecorded
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
-from replay.world.server import INBOX_ID, WorldServer, WorldStream
 from streams import times
 from streams.calls import CallHandler
+from streams.chain import truncated_error
 from streams.codec import encode_event
-from streams.envelope import Envelope
+from streams.envelope import Envelope, Source
 from streams.errors import Failure, ServerUnreachable, Trouble
-from streams.events import LearnerMessage, sender_of
+from streams.events import LearnerMessage, learner_of, sender_of
 from streams.heartbeats import QUEUED_HEARTBEATS_MAX, Heartbeat
 from streams.inbox import InboxMessage
-from streams.last_known_record import truncated_error
-from streams.tape import BATCH_MAX, Appended, AppendOutcome, AppendUnknown
+from streams.tape import BATCH_MAX, Appended, AppendOutcome, AppendRefused, AppendUnknown
 
 T = TypeVar("T")
 
@@ -30,6 +33,8 @@ APPEND = RequestKind("nats", "append", times.APPEND_SECONDS)
 READ = RequestKind("nats", "read", times.API_SECONDS)
 SEND = RequestKind("nats", "say", times.SEND_ATTEMPT_SECONDS)
 CALL = RequestKind("nats", "call", times.CALL_SECONDS)
+
+INBOX_ID = "first"
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,3 +262,67 @@ class WorldCalls(_WorldPort):
 def _resolve(future: asyncio.Future[Any], result: object) -> None:
     if not future.done():
         future.set_result(result)
+
+
+class WorldStream(Generic[T]):
+    """Items in order, each for all followers or for those of one learner."""
+
+    def __init__(self) -> None:
+        self.items: list[T] = []
+        self.audiences: list[str | None] = []
+        self.waiting: list[tuple[str | None, Callable[[], None]]] = []
+
+    def add(self, item: T, learner: str | None = None) -> None:
+        self.items.append(item)
+        self.audiences.append(learner)
+        self.wake(learner)
+
+    def wake(self, learner: str | None = None) -> None:
+        """Wakes the followers that an item for this learner concerns."""
+        waiting, self.waiting = self.waiting, []
+        for follower, wake in waiting:
+            if learner is None or follower in (None, learner):
+                wake()
+            else:
+                self.waiting.append((follower, wake))
+
+
+class WorldServer:
+    """`on_record` sees each record at the moment it is stored.
+
+    `attempted` and `acknowledged` are the writers' own view (digest: position), for checks.
+    """
+
+    def __init__(self, run: RunConfig, on_record: Callable[[Envelope], None]) -> None:
+        self.run = run.name
+        self.tape: WorldStream[Envelope] = WorldStream()
+        self.inboxes = {region: WorldStream[InboxMessage]() for region in run.regions}
+        self.listeners: dict[Process, Callable[[Heartbeat], None]] = {}
+        self.handlers: dict[str, tuple[Process, CallHandler]] = {}
+        self.attempted: dict[bytes, int] = {}
+        self.acknowledged: dict[bytes, int] = {}
+        self.duplicates_messages = False
+        self.is_full = False
+        self._on_record = on_record
+
+    def append(self, batch: Sequence[Envelope]) -> Appended | AppendRefused:
+        assert 1 <= len(batch) <= BATCH_MAX
+        if batch[0].position != len(self.tape.items) + 1:
+            return AppendRefused(f"the tape ends at {len(self.tape.items)}")
+        for envelope in batch:
+            self.tape.add(envelope, learner_of(envelope.event))
+            self._on_record(envelope)
+        return Appended(batch[-1].position)
+
+    def put(self, region: str, sender: str, kind: str, payload: bytes) -> int:
+        """Stores a message in an inbox and returns its sequence."""
+        inbox = self.inboxes[region]
+        sequence = len(inbox.items) + 1
+        inbox.add(InboxMessage(Source(region, INBOX_ID, sequence), sender, kind, payload))
+        return sequence
+
+    def publish(self, heartbeat: Heartbeat) -> None:
+        """Syncers get all heartbeats and others those of syncers, as their keys permit."""
+        for process, deliver in self.listeners.items():
+            if heartbeat.role == "syncer" or process.machine.role == "syncer":
+                deliver(heartbeat)

@@ -14,9 +14,8 @@ from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.keys import checkpoint_key, patch_key
 from replay.invariants.checker import InvariantChecker
 from replay.world import invariants
-from replay.world.disk import WorldDisk
 from replay.world.process import Process
-from replay.world.store import blob_kind
+from replay.world.store import WorldDisk, blob_kind
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,

@@ -3,36 +3,55 @@
 First faults are injected, and only the invariants must hold (safety). Then all faults end, and the
 run must make progress, close, and all processes exit within a time limit (liveness).
 A fork of the run then goes through the same two phases, in a world of its own.
+
+`TimeLimit` limits CPU time and stalls of a simulated run, whose other limits are in virtual time.
+
+`fork_world` forks a simulated run with the code of `decodiloco fork`, and checks what the fork
+takes over.
 """
 
 from __future__ import annotations
 
 import math
+import signal
+import threading
+import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from blake3 import blake3
 
+from decodiloco.config.changes import parse_assignments
+from decodiloco.learner.disk import disk_name, inherited_keys
 from decodiloco.merge import kernel_loading
 from decodiloco.open_run import store_opening
+from decodiloco.operate.fork import ForkStores, fork_settings, store_fork
+from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
+from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats import rotated_loading
+from decodiloco.store.keys import prefixes_of
+from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening, run_opened_event
+from decodiloco.store.run.stored_opening import find_opening
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
-from replay.times import SEED_SECONDS_MAX
+from replay.progress import ignore_progress
+from replay.times import SEED_SECONDS_MAX, SEED_STALL_SECONDS_MAX
 from replay.world.checks import WorldChecks
 from replay.world.cluster import WorldClients, WorldCluster
 from replay.world.draws import Draws
 from replay.world.faults import FaultInjector
-from replay.world.forks import StoredFork, fork_world
 from replay.world.model import seeded_global_generators, split_tensors
 from replay.world.process import START_TIME_SECONDS, Process
-from replay.world.scenario import RUN, WorldScenario
-from replay.world.time_limit import OutOfTime, TimeLimit
+from replay.world.scenario import RUN, ForkPlan, WorldScenario
+from replay.world.store import WorldDisk
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.events import DeltaOffered
@@ -42,6 +61,10 @@ LIMIT_MERGES = 200  # a longer run gets more time in proportion
 RECOVERY_SECONDS = 40.0  # a takeover with backoff, a restart and a resent message
 CLOSING_SECONDS = 70.0  # also an orphaned process that is restarted and finds the run closed
 SLOWDOWN_MAX = 4  # of a recovered run, compared with the estimate for a run without faults
+
+REPEAT_SECONDS = 1.0  # the interrupted code may catch the error, or hang again in its cleanup
+
+FORK = "fork"
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,3 +252,112 @@ class World:
             scheduler.run_for(0.5)
             self._fork_if_due(self.checks.tape.state.step)
         return is_done()
+
+
+class OutOfTime(SystemExit):
+    """A SystemExit, because asyncio's tasks pass it on instead of keeping it as their result."""
+
+
+class TimeLimit:
+    """Its block calls `check` often. CPU time counts, so a loaded machine fails no seed.
+
+    In the main thread, an alarm ends a block that spins or is blocked between two checks.
+    """
+
+    def __init__(self, cpu_seconds: float) -> None:
+        self.why_expired = ""
+        self._cpu_seconds = cpu_seconds
+
+    def __enter__(self) -> None:
+        self._began, self._began_cpu = time.monotonic(), time.thread_time()
+        self._has_alarm = threading.current_thread() is threading.main_thread()
+        if self._has_alarm:
+            self._outer_handler = signal.signal(signal.SIGALRM, self._on_alarm)
+            self._outer_timer = self._set_alarm()
+
+    def __exit__(self, *_: object) -> None:
+        if self._has_alarm:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, self._outer_handler)
+            seconds, interval = self._outer_timer
+            if seconds:
+                left = seconds - (time.monotonic() - self._began)
+                signal.setitimer(signal.ITIMER_REAL, max(left, 1e-6), interval)
+
+    def check(self) -> None:
+        """Raises OutOfTime if the time is over."""
+        if time.thread_time() - self._began_cpu >= self._cpu_seconds:
+            self.why_expired = f"did not end within {self._cpu_seconds:g} s of CPU time"
+        if self.why_expired:
+            raise OutOfTime
+        if self._has_alarm:
+            self._set_alarm()
+
+    def _set_alarm(self) -> tuple[float, float]:
+        return signal.setitimer(signal.ITIMER_REAL, SEED_STALL_SECONDS_MAX, REPEAT_SECONDS)
+
+    def _on_alarm(self, *_: object) -> None:
+        self.why_expired = f"made no progress for {SEED_STALL_SECONDS_MAX:g} s"
+        raise OutOfTime
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFork:
+    """What a fork starts from. Its store holds nothing else of the parent."""
+
+    scenario: WorldScenario
+    opening: Opening
+    blobs: MemoryStore
+    disks: dict[str, WorldDisk]
+
+
+def fork_world(parent: WorldCluster, plan: ForkPlan) -> StoredFork:
+    """The fork has the newest rules, and the parent's machines, faults and length."""
+    checks, scenario = parent.checks, parent.scenario
+    kept, newest = KeptStates(), checks.tape.state.step
+    for envelope in checks.records:
+        kept.add(envelope)
+    step = next(filter(kept.has, range(max(0, newest - plan.merges_back), newest + 1)))
+    data_step = newest if plan.skips_data else step
+    point = find_fork_point(
+        parent.opening, checks.records, NEWEST if step == newest else step, data_step
+    )
+    blobs = _store(parent, plan, point)
+    opening = find_opening(blobs, FORK)
+    assert opening is not None
+    checks.forks.check_opening(opening, checks.tape.ledger, step, data_step, checks.position)
+    parent.write_log("world", f"forked at merge {step}, with the data of merge {data_step}")
+    parent.branches[f"a {'closed' if checks.tape.state.closed else 'live'} run is forked"] += 1
+    if step < newest:
+        parent.branches["a fork skips data" if plan.skips_data else "a fork rolls back"] += 1
+    merges = step + scenario.merges
+    scenario = replace(scenario, run=opening.run, rules=RULES_VERSION, merges=merges, fork=None)
+    disks = {name: _inherited_disk(opening, name, disk) for name, disk in parent.disks.items()}
+    return StoredFork(scenario, opening, blobs, disks)
+
+
+def _store(parent: WorldCluster, plan: ForkPlan, point: ForkPoint) -> MemoryStore:
+    state, end, blobs = point.state, parent.scenario.run.end, MemoryStore(FORK)
+    ends = (
+        f"end.merges={state.step + end.steps if end.steps else 'none'}",
+        f"end.tokens={state.tokens + end.tokens if end.tokens else 'none'}",
+    )
+    run, _ = fork_settings(state, FORK, parse_assignments([*ends, *plan.settings]))
+    with TemporaryDirectory(prefix="world-") as folder:  # the command reads disks as files
+        for name, disk in list(parent.disks.items())[: plan.local_disks]:
+            path = Path(folder) / disk_name(state.run, point.opened_digest, name)
+            for key in disk.blobs.keys(prefixes_of(state.run)["checkpoint"]):
+                DiskStore(path, durable_prefix="none").put(key, [disk.read(key)])
+        stores = ForkStores(parent.checks.blobs, blobs, Path(folder))
+        store_fork(point, run, stores.parent.url, stores, ignore_progress)
+    return blobs
+
+
+def _inherited_disk(opening: Opening, learner: str, old: WorldDisk) -> WorldDisk:
+    """Copies what a real learner links. Only a file that the old disk lost excuses a warning."""
+    disk = WorldDisk(FORK, learner)
+    for old_key, key in inherited_keys(opening, learner):
+        disk.mishaps |= old.mishaps - {"full"}
+        if old.blobs.size(old_key):
+            disk.replace(key, old.read(old_key))
+    return disk

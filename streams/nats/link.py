@@ -2,6 +2,10 @@
 
 The client's own reconnecting is off: it would keep publishes that have timed out and send them
 later, and a client whose read loop has died claims to be connected forever.
+
+`TolerantClient` is nats-py's client, made robust against malformed messages. Anyone may publish
+under any subject that the server accepts, and a stream stores the message. A client that fails on
+it would fail again and again.
 """
 
 from __future__ import annotations
@@ -18,13 +22,15 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 import nats.errors
+from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
+from nats.errors import UnexpectedEOF
+from nats.protocol import parser
 
 from streams.access.permissions import API, domain_api_prefix
 from streams.errors import PermissionDenied, ServerUnreachable, Trouble
 from streams.full_disk import INSUFFICIENT_RESOURCES, explain_full
-from streams.nats.client import TolerantClient
 from streams.nats.endpoint import Endpoint, describe_error
 from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
 from streams.times import (
@@ -50,6 +56,14 @@ UNAVAILABLE_CODES = (10008, 10118, 10119)  # no leader; stream offline; consumer
 
 _AUTH_ERROR = re.compile(r"authorization|nkeys? not supported|nonce")
 _PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]*)\"")
+
+# nats-py splits a control line at any white space, the server only at blanks and tabs, so a
+# subject may contain a form feed.
+_SUBJECT, _NUMBER, _GAP = rb"([^ \t\r\n]+)", rb"([0-9]+)", rb"[ \t]+"
+_HEAD = _SUBJECT + _GAP + _SUBJECT + _GAP + rb"(" + _SUBJECT + _GAP + rb")?"
+_STATUS = b"NATS/1.0 "
+parser.MSG_RE = re.compile(rb"\AMSG" + _GAP + _HEAD + _NUMBER + rb"\r\n")
+parser.HMSG_RE = re.compile(rb"\AHMSG" + _GAP + _HEAD + _NUMBER + _GAP + _NUMBER + rb"\r\n")
 
 
 def is_older(version: str, than: tuple[int, int]) -> bool:
@@ -426,3 +440,53 @@ def _tls_hint(error: Exception, why: str) -> str:
     if isinstance(error, ssl.SSLError) or "ssl" in why.lower() or "tls" in why.lower():
         return "; its certificate must be signed by what here.nats_ca names, for this host name"
     return ""
+
+
+class TolerantClient(Client):
+    """A client that survives subjects and headers that are not UTF-8."""
+
+    @property
+    def domain(self) -> str:
+        """The server's JetStream domain; empty if it has none."""
+        return str(self._server_info.get("domain") or "")
+
+    @property
+    def server_version(self) -> str:
+        """The version that the server announces."""
+        return str(self._server_info.get("version") or "")
+
+    async def _process_connect_init(self) -> None:
+        try:
+            await super()._process_connect_init()
+        except ValueError:
+            if self._server_info:
+                raise
+            raise UnexpectedEOF from None  # the greeting ends after its first word
+
+    def _connect_command(self) -> bytes:
+        """nats-py does not tell asyncio's protocol of the upgrade to TLS, so it warns at EOF."""
+        writer = getattr(self._transport, "_io_writer", None)
+        if writer is not None and writer.get_extra_info("sslcontext") is not None:
+            writer.transport.get_protocol()._over_ssl = True
+        return super()._connect_command()
+
+    async def _process_msg(
+        self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
+    ) -> None:
+        readable = subject.decode(errors="replace").encode()
+        await super()._process_msg(sid, readable, reply, data, headers)
+
+    async def _process_pong(self) -> None:
+        """nats-py's read loop dies of a PONG whose waiter has timed out or was cancelled."""
+        if self._pongs and self._pongs[0].done():
+            self._pongs[0] = asyncio.get_running_loop().create_future()
+        await super()._process_pong()
+
+    async def _process_headers(self, headers: bytes) -> dict[str, str] | None:
+        """Parses the headers of status messages only; records need none, and parsing is slow."""
+        if not headers or not headers.startswith(_STATUS):
+            return None
+        try:
+            return await super()._process_headers(headers)
+        except (ValueError, LookupError):
+            return None

@@ -12,10 +12,10 @@ from streams.codec import ENVELOPE_BYTES_MAX, EVENT_BYTES_MAX, SCHEMA
 from streams.envelope import genesis_digest
 from streams.errors import AskedWrongly, ServerUnreachable, StreamUnfit
 from streams.nats.connection import Connection
-from streams.nats.durable_consumer import WAITING_REQUESTS_MAX
 from streams.nats.inbox import inbox_id_of
 from streams.nats.link import STREAM_NOT_FOUND, ApiError, NoAnswer, NoResponders
 from streams.nats.mirror import provision_mirrors
+from streams.nats.read_only_tape import WAITING_REQUESTS_MAX
 from streams.nats.tape import RESTORING
 from streams.subjects import check_name, inbox_stream, tape_stream
 from streams.times import (

@@ -2,27 +2,50 @@
 
 A learner reads its part through two consumers that the operator made for it; it cannot create or
 change any. Evaluators and viewers may read all records, but only with one request each.
+
+A `DurableConsumer` is one that the operator has made for one learner. Two incarnations of a learner
+may read at the same time, and each resets the consumer under the other. So the consumer allows one
+waiting request, and each request directly follows a reset to the last known record and must return
+that record first. If the other incarnation interferes, the consumer's numbering or the first record
+shows it, and no record is skipped silently.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+import json
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from dataclasses import dataclass
+from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import NoReturn
 
 from streams.access.permissions import Identity, consumers_of
+from streams.chain import LastKnownRecord, altered_error
+from streams.codec import digest_of
 from streams.envelope import Envelope
 from streams.errors import PermissionDenied, ServerUnreachable
-from streams.last_known_record import LastKnownRecord
-from streams.nats import durable_consumer
-from streams.nats.link import ApiError
+from streams.nats.ephemeral_consumer import BATCH_MESSAGES, StreamMessage, parse_ack_subject
+from streams.nats.link import ApiError, Link, Message, NoAnswer, SubscriptionQueue
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.nats.tape import JetStreamTape, decode_envelope_at
 from streams.tape import BATCH_MAX, AppendOutcome
-from streams.times import POLL_SECONDS
+from streams.times import (
+    FOLLOW_SECONDS,
+    POLL_SECONDS,
+    READ_SECONDS,
+    RESET_SECONDS,
+    SHARED_CONSUMER_PAUSE_SECONDS_MAX,
+)
 
 CONSUMER_NOT_FOUND = 10014
+
+WAITING_REQUESTS_MAX = (
+    1  # requests that the consumer accepts at once; more would break the scheme above
+)
+READ_ATTEMPTS = 5
+
+_SECOND = 1_000_000_000
 
 
 class _ReadOnlyTape(JetStreamTape):
@@ -67,8 +90,8 @@ class LearnerTape(_ReadOnlyTape):
     def __init__(self, link: ReconnectingLink, run: str, identity: Identity) -> None:
         super().__init__(link, run, identity)
         to_follow, to_read = consumers_of(identity)
-        self._follow_consumer = durable_consumer.DurableConsumer(link, self._stream, to_follow.name)
-        self._read_consumer = durable_consumer.DurableConsumer(link, self._stream, to_read.name)
+        self._follow_consumer = DurableConsumer(link, self._stream, to_follow.name)
+        self._read_consumer = DurableConsumer(link, self._stream, to_read.name)
         self._read_lock = asyncio.Lock()
 
     async def follow(
@@ -79,9 +102,7 @@ class LearnerTape(_ReadOnlyTape):
             self.run, self._stream, 0
         )  # the consumer starts at the first record
         try:
-            async with aclosing(
-                durable_consumer.follow(self._follow_consumer, self.check_not_shorter)
-            ) as messages:
+            async with aclosing(follow(self._follow_consumer, self.check_not_shorter)) as messages:
                 async for message in messages:
                     record = last_known.advance(
                         decode_envelope_at(message.payload, message.sequence)
@@ -96,7 +117,7 @@ class LearnerTape(_ReadOnlyTape):
         assert limit >= 1
         try:
             async with self._read_lock:
-                messages = await durable_consumer.read(self._read_consumer, after, limit)
+                messages = await read(self._read_consumer, after, limit)
         except ApiError as error:
             self._raise_no_consumer(error)
         return [decode_envelope_at(message.payload, message.sequence) for message in messages]
@@ -109,3 +130,148 @@ class LearnerTape(_ReadOnlyTape):
             f"{self._link.address}: its operator creates one with "
             "`decodiloco keys --apply --out DIR`"
         ) from None
+
+
+@dataclass(frozen=True, slots=True)
+class DurableConsumer:
+    """Reads a stream through a named consumer that persists on the server."""
+
+    link: ReconnectingLink
+    stream: str
+    name: str
+
+
+async def follow(
+    consumer: DurableConsumer, on_open: Callable[[int], Awaitable[None]]
+) -> AsyncGenerator[StreamMessage, None]:
+    """Yields all records of the consumer from the first on, in order, none twice.
+
+    The stream's first record must match the consumer's filters. Raises ApiError (no such consumer),
+    PermissionDenied, ChainBroken for an altered stream, and Trouble once the link is closed.
+    """
+    cursor, payload = 0, b""
+    while True:
+        try:
+            link = await consumer.link.live_link(None)
+            queue = await _reset_and_request(
+                link, consumer, max(cursor, 1), BATCH_MESSAGES, FOLLOW_SECONDS
+            )
+            try:
+                await on_open(cursor)
+                async for message in _receive_batch(queue, max(cursor, 1)):
+                    if message.sequence > cursor:
+                        cursor, payload = message.sequence, message.payload
+                        yield message
+                    elif message.sequence == cursor and message.payload != payload:
+                        expected, found = digest_of(payload), digest_of(message.payload)
+                        raise altered_error(consumer.stream, cursor, expected, found)
+            finally:
+                await link.unsubscribe(queue)
+        except ServerUnreachable:  # a random pause, so that neither incarnation always wins
+            await asyncio.sleep(SystemRandom().uniform(0.0, SHARED_CONSUMER_PAUSE_SECONDS_MAX))
+
+
+async def read(consumer: DurableConsumer, after: int, limit: int) -> list[StreamMessage]:
+    """Reads the consumer's records after a sequence, up to `after + limit`.
+
+    Raises NoAnswer when another incarnation interferes in every attempt.
+    """
+    for attempt in range(READ_ATTEMPTS):
+        try:
+            return await _read(await consumer.link.live_link(), consumer, after, limit)
+        except NoAnswer:
+            if attempt + 1 == READ_ATTEMPTS:
+                raise
+        await asyncio.sleep(0.05 * attempt)
+    raise AssertionError("unreachable: the last attempt returns or raises")
+
+
+async def _read(
+    link: Link, consumer: DurableConsumer, after: int, limit: int
+) -> list[StreamMessage]:
+    available = await _reset(link, consumer, after + 1)
+    count = min(available, limit)
+    found: list[StreamMessage] = []
+    if not count:
+        return found
+    queue = await _request(link, consumer, count, READ_SECONDS)
+    try:
+        for number in range(1, count + 1):
+            message = await queue.take(READ_SECONDS)
+            if message is None or _is_status(message.subject, queue):
+                raise NoAnswer(f"{consumer.name} did not deliver the records that it has")
+            sequence, delivered, pending = parse_ack_subject(message.reply)
+            if (
+                delivered != number or pending < available - number
+            ):  # new records can only increase it
+                raise NoAnswer(f"another incarnation reads through {consumer.name}")
+            if sequence > after + limit:
+                break
+            found.append(StreamMessage(sequence, message.subject, message.data))
+        return found
+    finally:
+        await link.unsubscribe(queue)
+
+
+async def _reset_and_request(
+    link: Link, consumer: DurableConsumer, first: int, batch: int, seconds: float
+) -> SubscriptionQueue:
+    await _reset(link, consumer, first)
+    return await _request(link, consumer, batch, seconds)
+
+
+async def _reset(link: Link, consumer: DurableConsumer, first: int) -> int:
+    """Resets the consumer to a sequence; returns how many messages it then has.
+
+    A reset of a missing consumer gets no answer, so CONSUMER.INFO, which is answered, tells the
+    cause.
+    """
+    link.require_version("learners with keys")
+    name = f"{consumer.stream}.{consumer.name}"
+    try:
+        answer = await link.api_request(f"CONSUMER.RESET.{name}", {"seq": first}, RESET_SECONDS)
+    except NoAnswer:
+        await link.api_request(f"CONSUMER.INFO.{name}")
+        raise
+    return int(answer.get("num_pending", 0))
+
+
+async def _request(
+    link: Link, consumer: DurableConsumer, batch: int, seconds: float
+) -> SubscriptionQueue:
+    subject = f"{link.endpoint.api_prefix}.CONSUMER.MSG.NEXT.{consumer.stream}.{consumer.name}"
+    queue = await link.subscribe(f"{link.client.new_inbox()}.*", batch + 1)
+    queue.required_subjects.add(subject.lower())
+    body = {
+        "batch": batch,
+        "expires": int(
+            seconds * _SECOND
+        ),  # no heartbeats: with them the server does not report a refusal
+    }
+    reply = queue.subject.replace("*", "1")
+    await link.publish(Message(subject, json.dumps(body).encode()), reply)
+    return queue
+
+
+async def _receive_batch(
+    queue: SubscriptionQueue, first: int
+) -> AsyncGenerator[StreamMessage, None]:
+    """Yields the messages of one request until it expires. Raises NoAnswer on a gap."""
+    received = 0
+    while received < BATCH_MESSAGES:
+        message = await queue.take(FOLLOW_SECONDS + READ_SECONDS)
+        if message is None:
+            raise NoAnswer("the request was lost")
+        if _is_status(message.subject, queue):
+            if (message.headers or {}).get("Status") == "408":
+                return
+            raise NoAnswer("another incarnation's request is waiting")
+        sequence, number, _ = parse_ack_subject(message.reply)
+        received += 1
+        if number != received or (received == 1 and sequence != first):
+            raise NoAnswer("another incarnation reads through this consumer")
+        yield StreamMessage(sequence, message.subject, message.data)
+
+
+def _is_status(subject: str, queue: SubscriptionQueue) -> bool:
+    return subject.startswith(queue.subject.removesuffix("*"))

@@ -14,11 +14,11 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
 from typing import NoReturn
 
+from streams.chain import LastKnownRecord, truncated_error
 from streams.codec import decode_envelope, encode_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, ServerUnreachable, StreamUnfit
 from streams.full_disk import STORE_FAILED
-from streams.last_known_record import LastKnownRecord, truncated_error
 from streams.nats.ephemeral_consumer import follow_stream
 from streams.nats.link import STREAM_NOT_FOUND, ApiError, Message, NoResponders, parse_api_reply
 from streams.nats.reconnecting_link import ReconnectingLink

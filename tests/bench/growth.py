@@ -24,7 +24,7 @@ from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.protocol import draft_events
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import encode_state, state_digest
 from decodiloco.protocol.state import RunState

@@ -25,8 +25,7 @@ from decodiloco.learner.machine.state import FetchVersion, Patch
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.logs import get_logger
-from decodiloco.store.backends.disk import DiskStore
-from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.backends.local import DiskStore, LocalStore
 from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.tensors import encode_tensors, open_tensors
 from decodiloco.store.keys import patch_key

@@ -18,8 +18,8 @@ from decodiloco.config import load_config
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.training.evaluation import held_out_loss
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.opened_config import opened_config
 from decodiloco.training.optimizer import build_optimizer
+from decodiloco.training.run_model import opened_config
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.trainer import open_batches, train_one_step
 

@@ -6,8 +6,7 @@ import pytest
 import torch
 
 from decodiloco.training.evaluation import mean_loss
-from decodiloco.training.opened_config import opened_config
-from decodiloco.training.run_model import evaluation_task
+from decodiloco.training.run_model import evaluation_task, opened_config
 from streams.events import DeltaOffered, EvaluationReported
 from tests.chaos.cluster import watched_cluster
 from tests.chaos.test_trainer_ranks import train

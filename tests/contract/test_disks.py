@@ -6,7 +6,7 @@ import json
 import pytest
 
 from decodiloco.connect.run_connection import RunAddress
-from decodiloco.monitor.status.disks import DiskProbe, check_nats_disk
+from decodiloco.monitor.status.probes import DiskProbe, check_nats_disk
 from streams.errors import AskedWrongly
 from streams.nats.connection import connect
 from streams.nats.provision import provision

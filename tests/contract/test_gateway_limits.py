@@ -21,8 +21,8 @@ import pytest
 from decodiloco.config import load_config
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout
-from decodiloco.gateway.listener import UNPROVEN_MAX
 from decodiloco.gateway.quota import BASE_BYTES, quota_bytes
+from decodiloco.gateway.server import UNPROVEN_MAX
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import LazyParts

@@ -17,7 +17,7 @@ from decodiloco.health.relay import problem_values
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.local import invitations
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.training.text.stored import await_block
+from decodiloco.training.text.blocks import await_block
 from streams.access.invitation import read_invitation
 from streams.errors import RunForked, ServerUnreachable
 from streams.heartbeats import Heartbeat

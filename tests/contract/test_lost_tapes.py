@@ -15,11 +15,10 @@ from replay import open_tape
 from replay.errors import Differs, NotReached
 from replay.tape.recording import RecordOutput, record_tape, record_until_closed
 from streams.access.permissions import Identity
-from streams.chain import Chain
+from streams.chain import RECOVERY_HINT, Chain
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Corrupt, StreamExists, StreamMissing, StreamUnfit
-from streams.last_known_record import RECOVERY_HINT
 from streams.nats import restore
 from streams.nats.connection import Connection
 from streams.nats.provision import provision, tape_settings

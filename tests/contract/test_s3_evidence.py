@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from decodiloco.connect.evidence import (
+from decodiloco.connect.tape_check import (
     Evidence,
     TapeEnd,
     find_evidence,

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from decodiloco.errors import StoreUnreachable
-from decodiloco.monitor.status.timed_store import TimedStore
+from decodiloco.monitor.status.probes import TimedStore
 from decodiloco.store.backends.s3 import S3Store
 from tests.contract.proxy import Proxy
 from tests.contract.slow_line import SlowLine

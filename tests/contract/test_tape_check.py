@@ -6,8 +6,7 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.connect.archive import find_archive_end, read_archive
-from decodiloco.connect.evidence import TapeEnd, find_evidence
-from decodiloco.connect.tape_check import check_tape
+from decodiloco.connect.tape_check import TapeEnd, check_tape, find_evidence
 from decodiloco.errors import BlobMissing, TapeBehind, TapeLost
 from decodiloco.operate import archiver
 from decodiloco.operate.archiver import Archiver, archive

@@ -17,9 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.fragments.part import is_dtensor, local_tensor, part_of
 from decodiloco.learner.joining import load_moments
-from decodiloco.learner.ranks.peer_tensors import PeerTensors
 from decodiloco.learner.ranks.rendezvous import find_group
-from decodiloco.learner.ranks.root_tensors import RootTensors
+from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.ranks.wire import Wire
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel

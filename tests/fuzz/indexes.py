@@ -10,7 +10,7 @@ from pathlib import Path
 
 from replay.errors import TapeCorrupt
 from replay.page.history import RunHistory
-from replay.page.index_file import decode_index, encode_saved, with_checksum
+from replay.page.indexed_run import decode_index, encode_saved, with_checksum
 from replay.tape.growing_reader import GrowingFileReader
 from streams.errors import ChainBroken, Unreadable
 from tests.fuzz.mutation import Mutator

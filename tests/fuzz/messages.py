@@ -14,9 +14,8 @@ from decodiloco.local.progress import RunProgress
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage, admit
-from decodiloco.protocol.batches import TapeWriter, compose_batch
 from decodiloco.protocol.commands import pending_commands
-from decodiloco.protocol.draft_events import from_message
+from decodiloco.protocol.draft_events import TapeWriter, compose_batch, from_message
 from decodiloco.protocol.machine import fold
 from decodiloco.protocol.state import RunState
 from streams.codec import decode_envelope, encode_envelope, encode_event, unpack

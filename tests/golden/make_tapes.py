@@ -25,7 +25,7 @@ from blake3 import blake3
 
 from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import resolve_run
-from decodiloco.merger.messages import encode_order
+from decodiloco.merger.request import encode_order
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RULES_VERSION

@@ -13,14 +13,13 @@ from hypothesis import strategies as st
 
 from replay.goodput import draws
 from replay.goodput.bandwidth import gigabits_needed, traffics, utilisation_at
-from replay.goodput.checkpoints import (
+from replay.goodput.baselines import (
     CheckpointedJob,
     daly_efficiency,
     known_jobs,
     simulate_job,
     young_interval_seconds,
 )
-from replay.goodput.cluster import summarize_learners
 from replay.goodput.experiments import (
     RunLength,
     compare_with_paper,
@@ -29,6 +28,7 @@ from replay.goodput.experiments import (
     simulate_rounds,
     simulate_table,
 )
+from replay.goodput.learner import summarize_learners
 from replay.goodput.paper import TABLE_13, UTILISATIONS
 from replay.goodput.settings import YEAR_SECONDS, Scenario
 from replay.progress import ignore_progress

@@ -14,9 +14,8 @@ from decodiloco.config.changes import SettingsChange
 from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.protocol.machine import fold, initial_state
-from decodiloco.protocol.pending_offers import PendingOffers
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
-from decodiloco.protocol.state import LineReview, RunState
+from decodiloco.protocol.state import LineReview, PendingOffers, RunState
 from streams.errors import ChainBroken
 from tests.property.test_protocol_laws import random_history
 from tests.support.builders import closed

@@ -5,7 +5,7 @@ from bisect import bisect_right
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from decodiloco.connect.evidence import SEARCH_STEPS_MAX, highest_key, newest_note, number_of
+from decodiloco.connect.tape_check import SEARCH_STEPS_MAX, highest_key, newest_note, number_of
 
 PREFIX = "run/recovery/"
 DIGEST = "0123456789abcdef"

@@ -8,8 +8,7 @@ from random import Random
 import pytest
 
 from decodiloco.config.settings import RetentionConfig
-from decodiloco.store.run.kept_states import KeptStates
-from decodiloco.store.run.older_states import OlderStates, thinned
+from decodiloco.store.run.kept_states import KeptStates, OlderStates, thinned
 from decodiloco.store.run.retention import PositionedBlobEvent, deletable_blobs
 from streams.event_parts import KEPT_MAX
 from tests.support.builders import buffers_stored, horizon_raised, manifest, merged, sealed

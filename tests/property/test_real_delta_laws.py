@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from decodiloco.exact import square_sum
 from decodiloco.merge import gates, kernel_loading, merge_tensor
-from decodiloco.merge.norms import WindowNorms
+from decodiloco.merge.limits import WindowNorms
 from decodiloco.merge.plan import HISTORY_VERSIONS, NORM_MIN
 from decodiloco.store.formats.codecs import CODECS, QUANTIZERS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors, open_tensors

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge import merge_tensor
 from decodiloco.merge.tensor_numpy import trimmed_count
-from replay.invariants.outliers import geometric_median, trimmed_mean
+from replay.invariants.reference_merge import geometric_median, trimmed_mean
 from tests.support.merge_orders import FragmentBench, digests, filled, tensor
 
 ROBUST = ("trimmed", "median")

@@ -9,14 +9,13 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.ranks.peer_tensors import PeerTensors
 from decodiloco.learner.ranks.rendezvous import find_group
-from decodiloco.learner.ranks.root_tensors import RootTensors
+from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.learner.tensors.version_part import VersionPart
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
-from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.backends.local import DiskStore
 from tests.ranks.test_same_tape import add_noise
 from tests.support.ranks import CountingWire, run_ranks
 from tests.support.stepped_run import SteppedRun, plain_run

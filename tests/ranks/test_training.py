@@ -14,7 +14,7 @@ import decodiloco
 import replay
 from decodiloco.fragments.part import local_tensor
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.backends.local import DiskStore
 from streams import events
 from streams.errors import StreamExists
 from tests.ranks.models import Uneven, digest_of, distribute, model_and_optimizer, train, whole
@@ -136,7 +136,7 @@ def with_a_hanging_disk_on_rank_1(function, *arguments):
     repaired = Event()
     with pytest.MonkeyPatch.context() as patch:
         if dist.get_rank() == 1:
-            patch.setattr("decodiloco.learner.disk_watch.DISK_SILENCE_SECONDS_MAX", 0.03)
+            patch.setattr("decodiloco.learner.disk.DISK_SILENCE_SECONDS_MAX", 0.03)
             patch.setattr(DiskStore, "put", lambda *_: repaired.wait())
         try:
             return function(*arguments)

@@ -28,9 +28,11 @@ from decodiloco.learner.machine.local_events import (
 )
 from decodiloco.merge.order import StoredMerge
 from decodiloco.protocol import commands as syncer_commands
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.draft_events import (
+    EventDraft,
     MeasuredWaits,
+    TapeWriter,
+    compose_batch,
     from_merge,
     from_message,
     from_timed_command,

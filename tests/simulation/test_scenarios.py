@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from replay.world import stale_verdicts
+from replay.world import invariants
 from replay.world.case import draw_scenario
 from replay.world.draws import Draws
 from replay.world.world import World
@@ -53,7 +53,7 @@ def test_a_scenario_is_shrunk_to_what_its_bug_needs(monkeypatch):
 
 @pytest.mark.long
 def test_too_many_verdicts_on_stale_deltas_are_not_excused(monkeypatch):
-    monkeypatch.setattr(stale_verdicts, "FREE_VERDICTS", 0)
-    monkeypatch.setattr(stale_verdicts, "VERDICTS_SHARE_MAX", 0.001)
+    monkeypatch.setattr(invariants, "FREE_VERDICTS", 0)
+    monkeypatch.setattr(invariants, "VERDICTS_SHARE_MAX", 0.001)
     broken = World(stored("a stale delta quarantines its learner")).play().broken
     assert broken.invariant == "stale verdicts are rare"

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from replay.goodput import draws
 from replay.goodput.learner import simulate_learner
 from replay.goodput.settings import Scenario
+from replay.goodput.synthetic_context import uninterrupted, with_failures
 from replay.goodput.synthetic_learner import batch_with_share
-from replay.goodput.synthetic_schedule import uninterrupted, with_failures
 
 SLACK_STEPS = 200.0
 

@@ -17,7 +17,7 @@ from decodiloco.config.rate_schedule import rate_share
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_defaults
 from decodiloco.exact import Floats
-from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.machine.residuals import CodedResidual
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encode, tensor_codec

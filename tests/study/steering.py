@@ -28,8 +28,8 @@ import decodiloco
 import replay
 from decodiloco.config import load_config
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.opened_config import opened_config
 from decodiloco.training.optimizer import build_optimizer
+from decodiloco.training.run_model import opened_config
 from decodiloco.training.text import shards
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.trainer import open_batches, train_one_step

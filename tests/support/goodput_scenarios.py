@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from blake3 import blake3
 
-from replay.goodput.cluster import ClusterOutcome, summarize_learners
 from replay.goodput.experiments import simulate_histories
+from replay.goodput.learner import ClusterOutcome, summarize_learners
 from replay.goodput.settings import Scenario, parse_scenario
 
 NO_FAILURES = "failures.mtbi_years=1e9"

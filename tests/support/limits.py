@@ -18,8 +18,8 @@ from blake3 import blake3
 from decodiloco.config import CONFIG_BYTES_MAX, TrainingConfig, load_config, parse_config
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
-from decodiloco.gateway import listener
 from decodiloco.gateway import s3 as gateway_s3
+from decodiloco.gateway import server
 from decodiloco.integrations.data import STATE_BYTES_MAX
 from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
 from decodiloco.learner.ranks import rendezvous
@@ -45,8 +45,8 @@ from decodiloco.store.formats.header import (
 from decodiloco.store.formats.tensors import open_tensors
 from decodiloco.training.fitted_defaults import FITTED_CONTEXT_MAX
 from decodiloco.training.text import corpus, documents
+from decodiloco.training.text.documents import TITLE_LINES_MAX
 from decodiloco.training.text.files import FILES_MAX, find_files
-from decodiloco.training.text.tables import TITLE_LINES_MAX
 from replay.errors import TapeCorrupt
 from replay.tape.file import HEADER_BYTES_MAX as TAPE_HEADER_BYTES_MAX
 from replay.tape.file import MAGIC, VERSION, TapeFileScan, encode_header
@@ -303,7 +303,7 @@ OTHER_LIMITS = f"""
 | a file with an invitation | {invitation.BYTES_MAX:,} bytes | the rest is not read |
 | one request to a gateway's store, or its answer | {gateway_s3.BODY_BYTES_MAX:,} bytes | refused |
 | unfinished uploads of a guest | {gateway_s3.UPLOADS_MAX} | the oldest ends |
-| connections to a gateway without an invitation | {listener.UNPROVEN_MAX} | an old one ends |
+| connections to a gateway without an invitation | {server.UNPROVEN_MAX} | an old one ends |
 | a guest's blobs on the host | [its quota](../how-to/invite.md#disk) | refused |
 """
 

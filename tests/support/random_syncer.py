@@ -11,7 +11,6 @@ from random import Random
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.admission import InvalidMessage
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
@@ -24,6 +23,7 @@ from decodiloco.protocol.commands import (
     StoreSnapshot,
     pending_commands,
 )
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
 from decodiloco.protocol.state import KNOWN_RULES, RunState

@@ -19,7 +19,6 @@ from decodiloco.merge.fragment import AbandonedMerge, merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol import draft_events
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.commands import (
     CloseRun,
     CloseWindow,
@@ -31,6 +30,7 @@ from decodiloco.protocol.commands import (
     merge_order,
     pending_commands,
 )
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RULES_VERSION, RunState

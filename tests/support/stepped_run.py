@@ -24,7 +24,6 @@ from decodiloco.merge.self_test import self_test
 from decodiloco.process.logs import get_logger
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.admission import InvalidMessage
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.commands import (
     CloseWindow,
     Command,
@@ -33,6 +32,7 @@ from decodiloco.protocol.commands import (
     merge_order,
     pending_commands,
 )
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RULES_VERSION, RunState
 from decodiloco.store.backends.memory import MemoryStore

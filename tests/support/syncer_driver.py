@@ -12,9 +12,15 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.protocol.admission import AdmissionResult, Admitted, admit
-from decodiloco.protocol.batches import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.commands import CloseWindow, Command, OpenRound, pending_commands
-from decodiloco.protocol.draft_events import MeasuredWaits, from_message, from_timed_command
+from decodiloco.protocol.draft_events import (
+    EventDraft,
+    MeasuredWaits,
+    TapeWriter,
+    compose_batch,
+    from_message,
+    from_timed_command,
+)
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RULES_VERSION, RunState

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from decodiloco.config import parse_config
-from decodiloco.config.columns import ColumnsConfig
+from decodiloco.config.training import ColumnsConfig
 from decodiloco.training.text.chats import ChatEncoder, ChatFormat
 from decodiloco.training.text.data_set import with_tables
 from decodiloco.training.text.documents import read_documents

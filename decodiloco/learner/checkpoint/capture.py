@@ -2,27 +2,57 @@
 
 Only an optimizer's step changes its state, so the copy has the next forward and backward pass to
 finish. With pinned memory the device then waits for the rest; without it the host does.
+
+`StateWriter` describes optimizer state as a checkpoint's notes, and collects the tensors of one
+rank. A `Spool` holds their copies between the capture and the upload.
 """
 
 from __future__ import annotations
 
 import threading
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 
-from decodiloco.errors import DeviceFailed
-from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.checkpoint.writer import Spool, to_array
+from decodiloco.errors import DeviceFailed, ModelUnfit, StoreUnreachable
+from decodiloco.fragments.part import is_dtensor, is_first_replica, local_tensor, part_of
+from decodiloco.learner.checkpoint.format import (
+    DTYPES,
+    MODEL_PREFIX,
+    MOMENT_PREFIX,
+    NESTING_MAX,
+    SCALARS,
+    Notes,
+    RawArrays,
+    part_name,
+)
+from decodiloco.learner.checkpoint.optimizers import InnerOptimizer
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.process.resources import free_memory_bytes
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats.tensors import PreparedBlob
+from decodiloco.store.blobs import BlobStore, LazyPart, LazyParts
+from decodiloco.store.byte_buffer import MAPPED_BYTES_MIN, Bytes, FileBuffer
+from decodiloco.store.formats.header import CHUNK_BYTES, ITEM_BYTES
+from decodiloco.store.formats.tensors import (
+    RAW,
+    PreparedBlob,
+    build_header,
+    chunk_digests,
+    raw_dtype,
+)
 from streams.manifest import Manifest
 
-CLONED_BYTES_MAX = 64  # step counters, which an optimizer keeps on the host
+HOST_CLONED_BYTES_MAX = 64  # step counters, which an optimizer keeps on the host
 FREE_MEMORY_SHARE = 0.5  # the most that the pinned copies of a machine's learners take
+
+CLONED_BYTES_MAX = 2**20
+MEMORY_BYTES_MAX = 16 * 1024 * 1024
+"""Larger checkpoints go to an unnamed file in TMPDIR."""
 
 
 class CapturedState:
@@ -43,7 +73,7 @@ class CapturedState:
         self._copies = link.fill(HostTensors({name: pinned[name] for name in fitting}), fitting)
         self._live = {name: tensor for name, tensor in live.items() if name not in fitting}
         for name, tensor in live.items():
-            if tensor.device.type == "cpu" and tensor.nbytes <= CLONED_BYTES_MAX:
+            if tensor.device.type == "cpu" and tensor.nbytes <= HOST_CLONED_BYTES_MAX:
                 self._copies[name] = self._live.pop(name).clone()
 
     @property
@@ -131,3 +161,192 @@ def _warn_of_pauses(size_bytes: int, why: str) -> None:
         f"{size_bytes / 1e9:.2f} GB of host memory, and {why}; give the job more memory"
     )
     warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+class StateWriter:
+    """`tensors` are views of the live state, by array name. `omitted` says what was left out."""
+
+    def __init__(self, rank: int) -> None:
+        self.tensors: dict[str, torch.Tensor] = {}
+        self.omitted: list[str] = []
+        self.has_parts = False
+        self._rank = rank
+        self._names: set[str] = set()
+        self._kind = ""
+        self._is_sharded = False  # the parameter whose state is being described
+
+    def describe(self, optimizer: InnerOptimizer) -> Notes:
+        """The notes of one optimizer."""
+        self._kind, state = optimizer.kind, {}
+        for name, parameter in sorted(optimizer.parameters.items()):
+            if fields := optimizer.state.get(parameter):
+                self._is_sharded = is_dtensor(parameter) and parameter.device_mesh.size() > 1
+                state[name] = self._fields(fields, name)
+        self._is_sharded = False
+        return {
+            "kind": optimizer.kind,
+            "state": state,
+            "shapes": {name: tuple(optimizer.parameters[name].shape) for name in state},
+            "shared": self._fields(optimizer.shared_state(), "state"),
+            "counters": [
+                self._fields(counters, f"param_groups/{index}")
+                for index, counters in enumerate(optimizer.counters())
+            ],
+        }
+
+    def copy_of(self, value: Any, name: str) -> Any:
+        """The notes of a model's state. Large tensors go to the host. Raises ModelUnfit."""
+        count = len(self.tensors)
+        described = self._value(value, MODEL_PREFIX.removeprefix(MOMENT_PREFIX) + name, 0)
+        for key, live in list(self.tensors.items())[count:]:
+            device = "cpu" if live.nbytes > CLONED_BYTES_MAX else live.device
+            self.tensors[key] = live.to(device, copy=True)
+        return described
+
+    def _fields(self, fields: Mapping[str, Any], path: str) -> Notes:
+        """All fields or none: optimizers initialize empty state, but fail on incomplete state."""
+        count = len(self.tensors)
+        try:
+            if not isinstance(fields, dict) or not all(isinstance(key, str) for key in fields):
+                raise self._unfit(path, "is not a dict with string keys")
+            return {key: self._value(fields[key], f"{path}/{key}", 0) for key in sorted(fields)}
+        except ModelUnfit as error:
+            self.omitted.append(str(error))
+            while len(self.tensors) > count:
+                self.tensors.popitem()
+            return {}
+
+    def _value(self, value: Any, path: str, depth: int) -> Any:
+        if isinstance(value, np.generic):
+            value = value.item()
+        if isinstance(value, SCALARS):
+            return value
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value, path)
+        if depth == NESTING_MAX:
+            raise self._unfit(path, f"is nested more than {NESTING_MAX} deep")
+        if type(value) in (list, tuple, torch.Size):
+            items = [self._value(item, f"{path}/{at}", depth + 1) for at, item in enumerate(value)]
+            return ["list" if isinstance(value, list) else "tuple", items]
+        if type(value) is dict and all(isinstance(key, SCALARS) for key in value):
+            pairs = [[key, self._value(value[key], f"{path}/{key}", depth + 1)] for key in value]
+            return ["dict", pairs]
+        raise self._unfit(path, f"is a {type(value).__name__}")
+
+    def _tensor(self, tensor: torch.Tensor, path: str) -> list[Any]:
+        if tensor.is_sparse:  # coalescing would change the order of later additions
+            indices = self._tensor(tensor._indices(), f"{path}/indices")
+            values = self._tensor(tensor._values(), f"{path}/values")
+            return ["sparse", tuple(tensor.shape), tensor.is_coalesced(), indices, values]
+        local, dtype = local_tensor(tensor), str(tensor.dtype).removeprefix("torch.")
+        is_plain = type(local) is torch.Tensor or type(local) is _plain_type(local.device)
+        if not is_plain or local.layout != torch.strided or dtype not in DTYPES:
+            raise self._unfit(path, f"is a {type(local).__name__} of {dtype}, {local.layout}")
+        name = MOMENT_PREFIX + path
+        while name in self._names:  # two optimizers may have state at the same path
+            name += "'"
+        self._names.add(name)
+        if is_dtensor(tensor):
+            if any(placement.is_partial() for placement in tensor.placements):
+                raise self._unfit(path, "is a DTensor with a pending reduction")
+            self.has_parts = True
+            if local.numel() and is_first_replica(tensor, self._rank):
+                self.tensors[part_name(name, part_of(tensor))] = local
+        elif self._is_sharded and tensor.ndim:
+            raise self._unfit(path, "is a plain tensor for a sharded parameter, not a DTensor")
+        elif self._rank == 0:
+            self.tensors[name] = local
+        return ["tensor", name, dtype, tuple(tensor.shape)]
+
+    def _unfit(self, path: str, problem: str) -> ModelUnfit:
+        return ModelUnfit(f"optimizer {self._kind} cannot be checkpointed: its {path} {problem}")
+
+
+def _plain_type(device: torch.device) -> type:
+    """A backend that is written in Python has a subclass for all its tensors."""
+    return type(torch.empty(0, device=device))
+
+
+def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
+    """A view of a host tensor, if it is contiguous. Dtypes that blobs lack become bytes."""
+    host = tensor.contiguous()
+    if host.dtype in (torch.float32, torch.int64, torch.uint8):
+        return host.numpy()
+    return host.reshape(-1).view(torch.uint8).numpy()
+
+
+@dataclass(frozen=True, slots=True)
+class _Spooled:
+    dtype: str
+    shape: tuple[int, ...]
+    parts: list[LazyPart]
+
+
+class Spool:
+    """Copies of arrays of `size_bytes` in all. What the disk has no room for stays in memory."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self._size_bytes = size_bytes
+        self._uses_file = size_bytes > MEMORY_BYTES_MAX
+        self._file: FileBuffer | None = None
+        self._file_bytes = 0
+        self._arrays: dict[str, _Spooled] = {}
+
+    def add(self, name: str, array: npt.NDArray[Any]) -> None:
+        """Copies an array, which the caller may change afterwards."""
+        if self._uses_file:
+            try:
+                parts = self._write(_bytes_of(array))
+                self._arrays[name] = _Spooled(raw_dtype(name, array), array.shape, parts)
+                return
+            except StoreUnreachable as error:
+                warnings.warn(f"checkpoint kept in memory: {error}", RuntimeWarning, stacklevel=1)
+                self._move_to_memory()
+        self._arrays[name] = _in_memory(name, array.copy())
+
+    def encode(self, extra: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
+        """The blob that `encode_raw` makes of these arrays and `extra`, with lazy parts."""
+        arrays = self._arrays | {name: _in_memory(name, array) for name, array in extra.items()}
+        names = sorted(arrays, key=lambda name: (-ITEM_BYTES[arrays[name].dtype], name))
+        parts = [part for name in names for part in arrays[name].parts]
+        header, manifest = build_header(
+            [(name, arrays[name].dtype, arrays[name].shape) for name in names],
+            chunk_digests(memoryview(load()) for _, load in parts),
+            RAW,
+        )
+        return PreparedBlob(LazyParts([_held(header), *parts]), manifest)
+
+    def _write(self, payload: Bytes) -> list[LazyPart]:
+        file = self._file = self._file or FileBuffer(self._size_bytes)
+        start, stop = self._file_bytes, self._file_bytes + payload.nbytes
+        file.commit(start, payload)
+        self._file_bytes = stop
+        spans = [(at, min(at + CHUNK_BYTES, stop)) for at in range(start, stop, CHUNK_BYTES)]
+        return [(end - at, partial(_load, file, at, end)) for at, end in spans]
+
+    def _move_to_memory(self) -> None:
+        """Frees the file, since the store may need room on the same disk."""
+        self._uses_file, self._file = False, None
+        for spooled in self._arrays.values():
+            spooled.parts[:] = [_held(bytes(load())) for _, load in spooled.parts]
+
+
+def _in_memory(name: str, array: npt.NDArray[Any]) -> _Spooled:
+    payload = _bytes_of(array).data
+    parts = [_held(payload[at : at + CHUNK_BYTES]) for at in range(0, len(payload), CHUNK_BYTES)]
+    return _Spooled(raw_dtype(name, array), array.shape, parts)
+
+
+def _load(file: FileBuffer, start: int, stop: int) -> memoryview:
+    """Copies short ranges: each mapping keeps a file descriptor open."""
+    return (
+        file.view(start, stop) if stop - start >= MAPPED_BYTES_MIN else file.read(start, stop).data
+    )
+
+
+def _held(payload: bytes | memoryview) -> LazyPart:
+    return len(payload), lambda: payload
+
+
+def _bytes_of(array: npt.NDArray[Any]) -> Bytes:
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8)

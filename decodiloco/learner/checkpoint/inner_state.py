@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor, local_tensor
-from decodiloco.learner.checkpoint.capture import CapturedState, PinnedReserve
+from decodiloco.learner.checkpoint.capture import CapturedState, PinnedReserve, StateWriter
 from decodiloco.learner.checkpoint.format import (
     MOMENT_PREFIX,
     NOTES,
@@ -34,7 +34,6 @@ from decodiloco.learner.checkpoint.format import (
 from decodiloco.learner.checkpoint.model_state import ModelState
 from decodiloco.learner.checkpoint.optimizers import OptimizerState, inner_optimizers
 from decodiloco.learner.checkpoint.reader import StateReader
-from decodiloco.learner.checkpoint.writer import StateWriter
 from decodiloco.learner.device_link import DeviceLink
 from decodiloco.store.formats.tensors import RangeReader, TensorBlob, open_tensors
 from streams.codec import pack, unpack

@@ -20,10 +20,10 @@ from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import is_dtensor, local_tensor
 from decodiloco.fragments.trained_tensors import reshard, unwrapped_modules
 from decodiloco.fragments.untrained import is_unchecked, running_statistics
+from decodiloco.learner.checkpoint.capture import StateWriter
 from decodiloco.learner.checkpoint.format import NOTES_BYTES_MAX, Notes
 from decodiloco.learner.checkpoint.optimizers import empty_for
 from decodiloco.learner.checkpoint.reader import StateReader
-from decodiloco.learner.checkpoint.writer import StateWriter
 from streams.codec import pack
 from streams.sanitize import sanitize
 

@@ -20,7 +20,7 @@ from decodiloco.learner.machine.state import (
     UploadCheckpoint,
 )
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.parent import ParentCheckpoint
+from decodiloco.store.run.opening import ParentCheckpoint
 from streams.events import CheckpointStored, CheckpointWritten
 from streams.fast_dataclass import replace
 

@@ -2,12 +2,17 @@
 
 Only boundary commands touch the live tensors, so training needs no lock on them. Background
 commands work on host copies while the next step runs.
+
+`learners_needed`, `awaited` and `next_action` decide when a learner holds back, because further
+steps would only spend the run. That is before the first round, while the run lacks learners, and
+once it has all its tokens.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from typing import Literal
 
 from decodiloco.config.changes import staleness_limit
 from decodiloco.fragments.schedule import fragment_of_round
@@ -35,6 +40,9 @@ COPIES_SHARE, SPARE_FRAGMENTS_SHARE = 3 / 8, 1 / 8
 COPIED_ELEMENTS_MIN = 2**26  # less memory is not worth a later offer
 COPIES_MIN = 10  # about so many are under way on a line that just keeps up
 COPY_STEPS_MIN = 4  # from a copy to the adoption of its merge
+
+Awaited = Literal["", "other learners", "last merges"]
+HoldAction = Literal["wait", "copy", "finish", "train"]
 
 
 def boundary_commands(
@@ -253,3 +261,45 @@ def _staleness_limit(state: LearnerState, fragment: FragmentState) -> int:
 def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool:
     """Whether work since this base overlaps none of this learner's merged steps."""
     return base_version >= fragment.merged_version and base_step >= fragment.merged_step
+
+
+def learners_needed(state: LearnerState) -> int:
+    """How many must have joined before the first round opens."""
+    return max(state.settings.learners_min, state.settings.quorum)
+
+
+def awaited(state: LearnerState) -> Awaited:
+    """What the learner holds back for; empty if it trains."""
+    if not state.is_active or state.final or state.refresh == "heal":
+        return ""
+    has_all_tokens = state.end.tokens is not None and state.run_tokens >= state.end.tokens
+    if not (state.round or state.closing) and learners_needed(state) > 1:
+        has_period = state.learner_step >= state.settings.inner_steps
+        return "other learners" if has_period or has_all_tokens else ""
+    return "last merges" if has_all_tokens else ""
+
+
+def next_action(state: LearnerState, adopted: Collection[int]) -> HoldAction:
+    """What the training thread does next. `adopted` are the fragments written since the last step.
+
+    Those are not copied again: on the tape, the copies of a step come before its adoptions.
+    """
+    if not awaited(state):
+        return "train"
+    if state.closed:  # the final versions need the memory of the copies
+        return "finish" if adoptable_versions(state) else "copy" if state.copies_held else "wait"
+    if background_commands(state):
+        return "wait"
+    if any(state.fragments[index].copy is None for index in to_copy(state, adopted)):
+        return "copy"
+    unanswered = [each for each in state.fragments if turns.unanswered_round(each)]
+    is_sending = state.making or state.drafts or state.in_flight
+    # An offer needs a step that is not merged yet, and a round needs offers.
+    needs_step = unanswered and not is_sending and all(each.fetching < 0 for each in unanswered)
+    return "train" if needs_step else "wait"
+
+
+def to_copy(state: LearnerState, adopted: Collection[int]) -> tuple[int, ...]:
+    """The fragments to copy without a further step."""
+    due = () if state.closed else fragments_to_copy(state)
+    return tuple(index for index in due if index not in adopted)

@@ -16,16 +16,22 @@ import numpy as np
 import torch
 
 from decodiloco.exact import Floats
-from decodiloco.learner.machine.error_feedback import CodedResidual, residual_codec
+from decodiloco.learner.machine.residuals import CodedResidual, residual_codec
 from decodiloco.learner.ranks import requests
-from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
-from decodiloco.learner.ranks.requests import send_request
+from decodiloco.learner.ranks.requests import PeerHandles, RootHandles, send_request
 from decodiloco.learner.ranks.sharding import Sharding
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import share
-from decodiloco.learner.tensors.active_elements import Growth, add_growth, measure_growth
 from decodiloco.learner.tensors.anchors import HostCopy
-from decodiloco.learner.tensors.delta import Coded, Uncoded, code_differences, delta_blob
+from decodiloco.learner.tensors.delta import (
+    Coded,
+    Growth,
+    Uncoded,
+    add_growth,
+    code_differences,
+    delta_blob,
+    measure_growth,
+)
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import Bytes, allocate_bytes

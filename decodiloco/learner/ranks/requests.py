@@ -2,11 +2,18 @@
 
 A `number` names a value that the ranks keep until it is released; see `tensors.model.Handle`.
 "Then" says what follows a request on its channel.
+
+`RootHandles` and `PeerHandles` hold values of which every rank keeps a part, under one number,
+while rank 0 refers to its own.
 """
 
 from __future__ import annotations
 
+import itertools
+import weakref
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Any, NamedTuple
@@ -15,6 +22,7 @@ from pydantic import TypeAdapter
 
 from decodiloco.learner.ranks.failures import decode_error, encode_error
 from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.tensors.model import Handle
 from decodiloco.learner.tensors.version_part import Version
 from streams.errors import Failure
 from streams.manifest import Manifest
@@ -282,3 +290,53 @@ def reply(wire: Wire, channel: Channel, work: Callable[[], Any]) -> None:
 @cache
 def _adapter(kind: str) -> TypeAdapter[Any]:
     return TypeAdapter(globals()[kind])
+
+
+class RootHandles:
+    """Any thread may make one. Only one thread at a time may take each kind of released numbers."""
+
+    def __init__(self, fragments: int) -> None:
+        self._numbers = itertools.count(1)
+        self._released: deque[int] = deque()
+        self._released_copies: deque[int] = deque(maxlen=fragments)
+
+    def new(self, value: Any = None, is_copy: bool = False) -> Handle[Any]:
+        handle = Handle(value, next(self._numbers))
+        weakref.finalize(handle, self._released.append, handle.number)
+        if is_copy:
+            weakref.finalize(handle, self._released_copies.append, handle.number)
+        return handle
+
+    def take_released(self) -> list[int]:
+        """The numbers that the other ranks may forget at a step boundary."""
+        return _drain(self._released)
+
+    def take_released_copies(self) -> list[int]:
+        """Those that they may forget at once, to have room for a version."""
+        return _drain(self._released_copies)
+
+
+class PeerHandles:
+    """For any thread."""
+
+    def __init__(self, seconds_max: float) -> None:
+        self._seconds_max = seconds_max
+        self._values: dict[int, Future[Any]] = {}
+
+    def put(self, number: int, value: object) -> None:
+        self._values.setdefault(number, Future()).set_result(value)
+
+    def get(self, number: int) -> Any:
+        """Rank 0 may ask for a copy that this rank's training thread is still making."""
+        return self._values.setdefault(number, Future()).result(self._seconds_max)
+
+    def pop(self, number: int) -> Any:
+        return self._values.pop(number).result(self._seconds_max)
+
+    def release(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            self._values.pop(number, None)
+
+
+def _drain(numbers: deque[int]) -> list[int]:
+    return [numbers.popleft() for _ in range(len(numbers))]

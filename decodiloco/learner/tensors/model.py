@@ -1,6 +1,6 @@
 """Everything that a learner does to the tensors of one process. Knows nothing of the tape.
 
-Under several ranks each has one of these for its shares, and `ranks.root_tensors` drives them all.
+Under several ranks each has one of these for its shares, and `ranks.tensors` drives them all.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState
 from decodiloco.learner.checkpoint.model_state import ModelState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.machine.error_feedback import CodedResidual
+from decodiloco.learner.machine.residuals import CodedResidual
 from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.learner.tensors.masters import (

@@ -16,6 +16,11 @@ The deltas after an outage have gone as far as their directions lead. So of a wi
 times the usual work, only the share √(1.25 / k) is treated like this, and the rest is averaged.
 
 Matrix products are of integers whose sums fit into float64, so any BLAS gives the same bits.
+
+`product` and `inverse` give the same bits on any CPU, BLAS and number of threads. A BLAS adds in an
+order of its own. Integers in float64 are exact up to 2^53, so the order does not matter if both
+factors are rounded to integers that are small enough. The numpy code is the definition;
+`has_kernels` takes compiled loops with the same bits.
 """
 
 from __future__ import annotations
@@ -29,9 +34,8 @@ from itertools import chain, pairwise
 import numpy as np
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats, to_float32, tree_sum
-from decodiloco.merge.exact_matrices import inverse, product, to_integers
-from decodiloco.merge.outer_steps.by_work import WORK_SLACK, gradient_share, step_by_work
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
+from decodiloco.merge.outer_steps.nesterov import WORK_SLACK, gradient_share, step_by_work
 
 EPSILON = 1 / 64  # about the eigenvalues of the coding error of q4
 FLOOR = 1.6  # t √rows: what remains of the largest possible singular value, √rows
@@ -46,6 +50,8 @@ COLUMNS_MAX = 2**16  # a strip of such rows takes up to 170 MB
 STACKED_COLUMNS_MIN = 32  # a shorter last axis of three is the kernel of a convolution
 STRIP_BITS = 18  # a sum of 2^17 products of two such integers is exact
 WEIGHT_BITS = 28  # and so is one of 2^7 products of those with these
+
+FLOAT64_BITS = 53
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,3 +162,42 @@ def _strips(stacked: int, rows: int, columns: int) -> Iterator[tuple[int, int]]:
     """Even ranges of rows. The Gram matrix of few columns is small however many rows they have."""
     count = max(1, rows // (STRIP_ROWS if columns >= 2 * STRIP_ROWS else NARROW_ROWS))
     return pairwise(index * rows // count for index in range(stacked * count + 1))
+
+
+def to_integers(
+    matrix: Floats | Doubles, bits: int, has_kernels: bool = False
+) -> tuple[Doubles, float]:
+    """Integers of at most 2^bits, and the power of two that is their unit."""
+    _, exponent = math.frexp(max(float(matrix.max()), -float(matrix.min())))
+    factor, integers = math.ldexp(1.0, bits - exponent), np.empty_like(matrix, np.float64)
+    if has_kernels:  # for float32
+        from decodiloco.merge.kernels import round_scaled
+
+        round_scaled(matrix.ravel("K"), factor, integers.ravel("K"))
+    else:
+        np.rint(np.multiply(matrix, factor, integers, dtype=np.float64), out=integers)
+    return integers, 1 / factor
+
+
+def product(left: Doubles, right: Doubles) -> Doubles:
+    """The exact product of both after rounding: to 23 bits if each sum has 33 to 128 terms."""
+    bits = (FLOAT64_BITS - (len(right) - 1).bit_length()) // 2
+    (left, left_unit), (right, right_unit) = to_integers(left, bits), to_integers(right, bits)
+    return (left @ right) * (left_unit * right_unit) + 0.0  # a BLAS may give either zero
+
+
+def inverse(matrix: Doubles, has_kernels: bool = False) -> Doubles:
+    """Of a positive definite matrix, by Gauss-Jordan elimination: elementwise, without pivoting."""
+    table = matrix.copy()
+    if has_kernels:
+        from decodiloco.merge.kernels import invert
+
+        invert(table)
+        return table
+    for index in range(len(table)):
+        column = table[:, index].copy()
+        table[:, index], table[index, index] = 0.0, 1.0
+        row = table[index] / column[index]
+        table -= column[:, None] * row
+        table[index] = row
+    return table

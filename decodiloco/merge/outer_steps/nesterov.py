@@ -1,9 +1,30 @@
-"""The paper's outer step: SGD with Nesterov momentum, as `decodiloco.merge.outer` defines it."""
+"""The paper's outer step: SGD with Nesterov momentum, as `decodiloco.merge.outer` defines it.
+
+`step_by_work` is Nesterov's step for a window that holds only a part of the usual work. With the
+attendance a and the work w of the window, w at most 1:
+
+    g  = √min(1, 1.25 a, 1.25 w) Δ
+    b' = (1 - w (1 - μ)) b + g
+    θ' = θ - η ((1 + μ) g + w μ² b)
+
+For a = w = 1 this is the usual step. Deltas are mostly noise, so the radial rule gives each of n a
+factor of about 1 / √n; √a keeps that nearly the same whoever else came. The momentum is spent by
+work, not by merges, so that every g moves the model by η g / (1 - μ) in the end.
+"""
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
+
+import numpy as np
+
+from decodiloco.exact import to_float32
 from decodiloco.merge import tensor_compiled, tensor_numpy
-from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
+from decodiloco.merge.outer_steps.interface import MOMENTUM, MergeWindow, OuterStep, TensorUpdate
+
+WORK_SLACK = 1.25  # within this factor a window counts as usual, as after a short pause
+SPENT_MIN = 2.0**-40  # of the momentum; its inverse must leave room in float32
 
 
 def _apply(update: TensorUpdate) -> None:
@@ -22,3 +43,22 @@ NESTEROV = OuterStep(
     settings={"lr": 0.7, "momentum": 0.5},
     known_answer="6a225b2851a37a8a5b01ca1257c58064",
 )
+
+
+def gradient_share(window: MergeWindow) -> float:
+    """g / Δ."""
+    return math.sqrt(min(1.0, WORK_SLACK * min(window.attendance, window.work)))
+
+
+def step_by_work(update: TensorUpdate) -> None:
+    """Runs the kernels of `nesterov`, with the rates and the multiple of b that give the above."""
+    window, momentum = update.window, update.state[MOMENTUM]
+    lr, mu = update.settings["lr"] * window.cooldown, update.settings["momentum"]
+    kept, spent = 1 - window.work * (1 - mu), max(SPENT_MIN, window.work * mu * mu)
+    if window.work < 1 and momentum is not None and kept > spent:
+        ahead = spent / (kept * (1 + mu) - spent)
+        lr, mu, multiple = lr * (1 + mu) / (1 + ahead), ahead, np.float32(kept / ahead)
+        momentum = (multiple * tile for tile in momentum)
+    factor = to_float32(update.factor * gradient_share(window))
+    settings = {"lr": lr, "momentum": mu}
+    NESTEROV.apply(replace(update, settings=settings, state={MOMENTUM: momentum}, factor=factor))

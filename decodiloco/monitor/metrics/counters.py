@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 from decodiloco.health.diagnosis import reason_class
 from decodiloco.monitor.metrics.families import FAMILY_BY_NAME
+from decodiloco.monitor.status.learner_usage import bytes_by_kind
 from decodiloco.monitor.status.run_view import RunView, empty_view
-from decodiloco.monitor.status.traffic import bytes_by_kind
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope

@@ -29,8 +29,8 @@ from decodiloco.health.growth import DiskSpace
 from decodiloco.monitor.metrics.counters import Histogram, RunCounters, Values
 from decodiloco.monitor.metrics.families import FAMILIES, PREFIX, Family
 from decodiloco.monitor.metrics.values import Observations, metric_values
-from decodiloco.monitor.status.disks import DiskProbe
-from decodiloco.monitor.status.monitor import HeartbeatMonitor
+from decodiloco.monitor.status.probes import DiskProbe
+from decodiloco.monitor.status.reader import HeartbeatMonitor
 from decodiloco.process.logs import get_logger
 from streams.errors import AskedWrongly, ServerUnreachable, Trouble
 from streams.nats.link import ApiError

@@ -2,6 +2,8 @@
 
 The full report needs the opening, which is in the store. If the store fails, the report is made
 from the end of the tape and the heartbeats.
+
+`HeartbeatMonitor` collects the heartbeats of a run for `status` and the exporter.
 """
 
 from __future__ import annotations
@@ -14,7 +16,12 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from typing import cast
 
 from decodiloco.config import TimesConfig
-from decodiloco.config.times import STATUS_CHECK_SECONDS, STATUS_STORE_SECONDS, listen_seconds
+from decodiloco.config.times import (
+    STATUS_CHECK_SECONDS,
+    STATUS_STORE_SECONDS,
+    listen_seconds,
+    silent_seconds,
+)
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import (
     RunAddress,
@@ -35,12 +42,10 @@ from decodiloco.errors import (
 )
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.problems import Problem, kind_of_wait
-from decodiloco.monitor.status.disks import DiskProbe
-from decodiloco.monitor.status.monitor import HeartbeatMonitor
+from decodiloco.monitor.status.probes import DiskProbe, TimedStore
 from decodiloco.monitor.status.report import StatusReport, partial_report, status_report
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.steering import ForkSource
-from decodiloco.monitor.status.timed_store import TimedStore
 from decodiloco.monitor.status.usage import ProbeResults
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.kept_states import KeptStates
@@ -48,6 +53,7 @@ from streams.address import strip_credentials
 from streams.envelope import Envelope
 from streams.errors import Failure, StreamMissing, Trouble
 from streams.events import RunOpened
+from streams.heartbeats import Heartbeat, Heartbeats
 from streams.nats.connection import Connection
 from streams.nats.stream_sizes import StreamSize, read_stream_sizes
 from streams.sanitize import sanitize
@@ -245,3 +251,31 @@ def _problem_of(failure: Failure) -> Problem:
         case _:
             kind = kind_of_wait("store", str(failure))
     return Problem(kind, sanitize(str(failure)).rpartition("the tape is an old copy. ")[2])
+
+
+class HeartbeatMonitor:
+    """The newest heartbeat of each process that still sends them."""
+
+    def __init__(self, times: TimesConfig) -> None:
+        self.times = times
+        self._began_seconds = time.monotonic()
+        self._heartbeats: dict[str, tuple[float, Heartbeat]] = {}
+
+    async def listen(self, source: Heartbeats) -> None:
+        """Listen until cancelled."""
+        self._began_seconds = time.monotonic()
+        async with aclosing(source.listen()) as heartbeats:
+            async for each in heartbeats:
+                self._heartbeats[f"{each.role}/{each.sender}"] = (time.monotonic(), each)
+
+    def listened_seconds(self) -> float:
+        return time.monotonic() - self._began_seconds
+
+    def recent(self) -> dict[str, Heartbeat]:
+        """The heartbeats that are recent enough, by `role/id`."""
+        since_seconds = time.monotonic() - silent_seconds(self.times)
+        return {
+            key: heartbeat
+            for key, (heard_seconds, heartbeat) in sorted(self._heartbeats.items())
+            if heard_seconds >= since_seconds
+        }

@@ -20,11 +20,10 @@ from decodiloco.health.diagnosis import (
 from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
 from decodiloco.health.problems import for_guest
 from decodiloco.health.relay import TEXT_BYTES_MAX
-from decodiloco.health.time_left import seconds_left
-from decodiloco.monitor.status.learner_time import total
+from decodiloco.health.token_rate import seconds_left
+from decodiloco.monitor.status.learner_usage import total, traffic_report
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
 from decodiloco.monitor.status.steering import ForkSource, spike_problems, steering_report
-from decodiloco.monitor.status.traffic import traffic_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.protocol.quorum import decide_window
 from decodiloco.protocol.rounds import offers_for_round

@@ -10,8 +10,14 @@ from dataclasses import dataclass, field
 
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.loss_spikes import SpikeDetector
-from decodiloco.monitor.status.learner_time import ActivePeriod, Periods, count_time, total
-from decodiloco.monitor.status.traffic import TrafficMeter, add_report
+from decodiloco.monitor.status.learner_usage import (
+    ActivePeriod,
+    Periods,
+    TrafficMeter,
+    add_report,
+    count_time,
+    total,
+)
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening

@@ -15,10 +15,10 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.health.merged_share import share_lines
 from decodiloco.health.problems import format_size, format_time_left
 from decodiloco.monitor.status.describe import change_text, format_bytes
+from decodiloco.monitor.status.learner_usage import KINDS
 from decodiloco.monitor.status.reader import open_reader
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.steering import spike_text
-from decodiloco.monitor.status.traffic import KINDS
 from streams.json_text import to_json
 
 VERSIONS_SHOWN_MAX = 32

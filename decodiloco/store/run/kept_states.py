@@ -2,6 +2,10 @@
 
 The state at merge N is each fragment's version right after that merge: parameters, momentum and
 residual. It is whole until a horizon releases one of them. The opening's state is never released.
+
+`OlderStates` decides which older states a horizon keeps: the pinned ones, the best, and a thinning
+series. It sees only the merges whose blobs are still stored, so it never chooses a state that is
+gone.
 """
 
 from __future__ import annotations
@@ -9,11 +13,18 @@ from __future__ import annotations
 import re
 from array import array
 from bisect import bisect_right
+from collections.abc import Collection, Iterable, Sequence
 
+from decodiloco.config.settings import RetentionConfig
+from decodiloco.store.keys import manifests_of
+from decodiloco.store.run.retention import PositionedBlobEvent
 from streams.envelope import Envelope
+from streams.event_parts import KEPT_MAX
 from streams.events import BuffersStored, FragmentMerged, HorizonRaised
 
 RANGES_SHOWN_MAX = 40
+
+STATES_BY_DEFAULT = 8
 
 
 class KeptStates:
@@ -83,3 +94,100 @@ def describe_ranges(ranges: list[tuple[int, int]]) -> str:
     if len(parts) > RANGES_SHOWN_MAX:
         parts[RANGES_SHOWN_MAX // 2 : -RANGES_SHOWN_MAX // 2] = ["..."]
     return " and ".join(filter(None, (", ".join(parts[:-1]), parts[-1])))
+
+
+class OlderStates:
+    """The whole states among the stored merges up to a horizon, given in tape order.
+
+    `first_versions` are the opening's. `steps` are the merges whose states are whole, without the
+    opening's and the horizon's, which stay anyway. `state_bytes` bounds the size of one state.
+    """
+
+    def __init__(
+        self, events: Iterable[PositionedBlobEvent], horizon: int, first_versions: Sequence[int]
+    ) -> None:
+        versions, sizes = list(first_versions), [0] * len(first_versions)
+        self._merges: list[list[tuple[int, int]]] = [[] for _ in versions]  # step and position
+        self._first_step = self._horizon_step = sum(versions)
+        self.steps: list[int] = []
+        self._statistics: dict[int, list[int]] = {}  # by step, the positions
+        self._known_at: dict[int, int] = {}  # by step, the newest that had statistics by then
+        newest = -1
+        for position, event in events:
+            if position <= horizon and isinstance(event, BuffersStored):
+                self._statistics.setdefault(event.step, []).append(position)
+                newest = max(newest, event.step)
+            if position <= horizon and isinstance(event, FragmentMerged):
+                self._merges[event.fragment].append((event.step, position))
+                versions[event.fragment], self._horizon_step = event.version, event.step
+                self._known_at[event.step] = newest
+                size_bytes = sum(each.bytes for each in manifests_of(event) if each)
+                sizes[event.fragment] = max(sizes[event.fragment], size_bytes)
+                if sum(versions) == event.step:  # it is less if a version is deleted
+                    self.steps.append(event.step)
+        del self.steps[bisect_right(self.steps, self._horizon_step - 1) :]
+        self.state_bytes = sum(sizes)
+
+    def room_bytes(self, retention: RetentionConfig) -> int:
+        """The most that the best state and the series take together."""
+        if retention.states_mb is None:
+            return STATES_BY_DEFAULT * self.state_bytes
+        return retention.states_mb * 10**6
+
+    def positions_of(self, steps: Iterable[int]) -> set[int]:
+        """The positions of the merges that make up these whole states."""
+        return {
+            merges[count - 1][1]
+            for step in steps
+            for merges in self._merges
+            if (count := bisect_right(merges, step, key=lambda merge: merge[0]))
+        }
+
+    def added_to(
+        self, needed: Collection[int], retention: RetentionConfig, best: int | None, step: int
+    ) -> tuple[int, ...]:
+        """The `needed` positions and those of the states to keep when the run is at merge `step`.
+
+        Only `needed` and the pins can make the result longer than KEPT_MAX.
+        """
+        fragments = len(self._merges)
+        pinned = [each for each in self.steps if each in retention.pins]
+        kept = {*needed, *self.positions_of(pinned)}
+        # A fork's learner may store the opening's statistics again, under the same key.
+        self._add_statistics(kept, [self._horizon_step, self._first_step, *pinned])
+        count = self.room_bytes(retention) // max(1, self.state_bytes)
+        count = max(0, min(count, (KEPT_MAX - len(kept)) // fragments))
+        others = [each for each in self.steps if each not in pinned]
+        chosen = [each for each in others if each == best][:count]
+        cycles = [each for each in others if each % fragments == 0 and each != best]
+        chosen += thinned(
+            [self._first_step, *cycles, self._horizon_step], count - len(chosen), step
+        )
+        kept |= self.positions_of(chosen)
+        self._add_statistics(kept, chosen)
+        return tuple(sorted(kept))
+
+    def _add_statistics(self, kept: set[int], steps: Iterable[int]) -> None:
+        """The running statistics for an export and a fork of each merge, while there is room."""
+        for step in steps:
+            last = max((each for each in self._statistics if each <= step), default=-1)
+            for each in (last, self._known_at.get(step, -1)):
+                kept.update(self._statistics.get(each, [])[: max(0, KEPT_MAX - len(kept))])
+
+
+def thinned(steps: Sequence[int], count: int, now: int) -> list[int]:
+    """At most `count` of the ascending `steps` between the first and the last.
+
+    Drops the step whose neighbours have the smallest ratio of ages, so the ages of the rest are
+    roughly geometric. That ratio only falls as the run goes on: no gap needs a dropped step later.
+    """
+
+    def ratio_around(index: int) -> float:
+        return (now + 1 - series[index - 1]) / (now + 1 - series[index + 1])
+
+    series = [steps[0], steps[-1]]
+    for step in steps[1:-1]:
+        series.insert(-1, step)
+        if len(series) - 2 > count:
+            del series[min(range(1, len(series) - 1), key=ratio_around)]
+    return series[1:-1]

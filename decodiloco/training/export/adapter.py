@@ -19,13 +19,28 @@ from torch import nn
 
 from decodiloco.errors import NotExportable
 from decodiloco.fragments.layout import UntrainedTensor
-from decodiloco.fragments.quantized import quantization_difference, quantization_like
-from decodiloco.fragments.untrained import checksums, frozen_difference
-from decodiloco.training.export.architecture import CAUSAL, Architecture, build_on_meta
-from decodiloco.training.export.matching import Trained, all_tensors, wrapper_prefix
+from decodiloco.fragments.untrained import (
+    checksums,
+    frozen_difference,
+    quantization_difference,
+    quantization_like,
+)
 from decodiloco.training.export.model import ExportedModel, Notify
-from decodiloco.training.export.template import Template, lazy_like, library_errors
-from decodiloco.training.export.transformers_model import serving_files, transformers_model
+from decodiloco.training.export.template import (
+    CAUSAL,
+    Architecture,
+    Template,
+    build_on_meta,
+    lazy_like,
+    library_errors,
+)
+from decodiloco.training.export.transformers_model import (
+    Trained,
+    all_tensors,
+    serving_files,
+    transformers_model,
+    wrapper_prefix,
+)
 from decodiloco.training.lora import INITS_THAT_KEEP_THE_BASE
 from decodiloco.training.qlora import check_bitsandbytes
 

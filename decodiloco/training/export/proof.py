@@ -14,11 +14,20 @@ import torch
 from decodiloco.errors import NotExportable
 from decodiloco.fragments.untrained import adapter_config
 from decodiloco.process.logs import get_logger
-from decodiloco.training.export.architecture import CAUSAL, Architecture, build_on_meta
-from decodiloco.training.export.matching import TensorMatcher, all_tensors
 from decodiloco.training.export.model import CONFIG, ExportedModel
-from decodiloco.training.export.template import Template, library_errors
-from decodiloco.training.export.transformers_model import transformers_model, untied_config
+from decodiloco.training.export.template import (
+    CAUSAL,
+    Architecture,
+    Template,
+    build_on_meta,
+    library_errors,
+)
+from decodiloco.training.export.transformers_model import (
+    TensorMatcher,
+    all_tensors,
+    transformers_model,
+    untied_config,
+)
 
 CONVERTED_BYTES_MAX = 2**28  # with more, as in a large mixture, only names and shapes are checked
 _SOURCE = "run.model.from"

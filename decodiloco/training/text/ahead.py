@@ -23,8 +23,13 @@ from decodiloco.process.signals import first_error
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.stored_opening import find_opening
-from decodiloco.training.text.blocks import TokenBlocks
-from decodiloco.training.text.order import first_in_block, parse_cursor, shard_at, start_of
+from decodiloco.training.text.blocks import (
+    TokenBlocks,
+    first_in_block,
+    parse_cursor,
+    shard_at,
+    start_of,
+)
 from streams.codec import unpack
 from streams.envelope import Envelope
 from streams.errors import Unreadable

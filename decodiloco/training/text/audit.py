@@ -2,6 +2,9 @@
 
 A field is unused if changing it changes nothing that is rendered. A text that has an effect, but
 is not all in the rendering, is unused in part.
+
+With `loss_lines` and `unused_lines`, `data`, `init`, the opening and learners report what is not
+trained as it stands.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -18,6 +21,7 @@ from decodiloco.training.text.forms import UNREAD, RecordFormat
 from decodiloco.training.text.records import NotText, decoded, is_blank
 from decodiloco.training.text.templates import MARK, Rendered, is_shown
 from streams.errors import AskedWrongly
+from streams.sanitize import sanitize
 
 DEPTH_MAX = 32
 NAMES_MAX = 1000
@@ -25,6 +29,22 @@ SHARED_DEPTH = 4  # deeper values that are in the text share a test, such as a t
 _OPPOSITE = {"true": "false", "false": "true", "1": "0", "0": "1"}
 
 _Path = tuple[str | int, ...]
+
+FIELDS_NAMED = 20
+LOSSES = {
+    "cut": "lose their end, since they are longer than model.context = {}",
+    "dropped": "are left out, since no answer begins within model.context = {}",
+    "unanswered": "are left out, since their answers are missing, empty or marked as untrained",
+    "empty": "have an empty answer, which is not trained",
+    "unasked": "have an answer to an empty question",
+    "omitted": "lose their tools, a message or a part of an answer, which the template omits",
+    "split": "become several sequences, since a later prompt does not repeat an answer's tokens",
+    "tagged": "are trained with their reasoning in <think> tags, since the template has no place "
+    "for it; training.columns.unused can leave out its field",
+    "nulls": "have a tool call with an argument that is null, as a table's export may add them",
+    "unknown": "have characters that the tokenizer turns into its unknown token",
+}
+COLUMNS_ADVICE = "training.columns gives a field a role"
 
 
 class _Leaf(NamedTuple):
@@ -145,3 +165,23 @@ def _changed(value: Any, paths: Collection[_Path]) -> Any:
     for key, rest in below.items():
         copy[key] = _changed(value[key], rest)
     return copy
+
+
+def loss_lines(counts: Mapping[str, int], context: int, of: str = "") -> Iterator[str]:
+    """How many chats are not trained on as they are, a line for each cause."""
+    for key, what in LOSSES.items():
+        if counts.get(key):
+            yield f"{counts[key]:,}{of} chats {what.format(context)}"
+
+
+def unused_lines(unused: Mapping[str, int], records: int) -> list[str]:
+    """Each unused field with its count of `records`, the most frequent first."""
+    names = sorted(unused, key=lambda name: -unused[name])
+    lines = [f"{sanitize(name)} ({unused[name]:,} of {records:,} records)" for name in names]
+    more = f"and {len(lines) - FIELDS_NAMED:,} more"
+    return lines[:FIELDS_NAMED] + [more] * (len(lines) > FIELDS_NAMED)
+
+
+def unused_warning(unused: Mapping[str, int], records: int) -> str:
+    """The same in one line."""
+    return f"not in the tokens: {', '.join(unused_lines(unused, records))}; {COLUMNS_ADVICE}"

@@ -2,43 +2,59 @@
 
 Any process computes the same bytes for a block, so writers need no lock, and a store that fails or
 refuses costs only time. An empty blob marks the end of a shard.
+
+`shard_at` gives the one order in which all learners go through the shards of tokenized text, pass
+after pass.
+
+`put_block` and `read_block` handle the blocks of training text in a run's store, for machines that
+lack the files. Each block is the one blob below its prefix, named by its digest.
 """
 
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Iterator
 from contextlib import closing
+from functools import lru_cache
 from itertools import islice
+from typing import Any
 
 import numpy as np
+from blake3 import blake3
 from rich.console import Console
 from rich.progress import track
 
 from decodiloco.config import Config
-from decodiloco.config.times import TRAINER_LOG_SECONDS
-from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.config.times import TOKENS_POLL_SECONDS, TRAINER_LOG_SECONDS
+from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable, TextLate
+from decodiloco.health.problems import format_size
+from decodiloco.learner.data_start import first_window
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.model_files import ModelFiles
-from decodiloco.training.text.audit import FieldAudit
+from decodiloco.training.text.audit import FieldAudit, unused_warning
+from decodiloco.training.text.corpus import Corpus, read_corpus
 from decodiloco.training.text.data_set import pinned_files, with_tables
 from decodiloco.training.text.documents import Document
-from decodiloco.training.text.downloads import wait_out
 from decodiloco.training.text.encoding import END_TOKEN_FILE, TOKENIZER_FILE, TokenIds
-from decodiloco.training.text.files import TextFile, split_choice, with_named
-from decodiloco.training.text.losses import unused_warning
-from decodiloco.training.text.order import shard_at, start_of
+from decodiloco.training.text.files import TextFile, split_choice, wait_out, with_named
 from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
 from decodiloco.training.text.sample import warn_of_losses
-from decodiloco.training.text.stored import await_block, put_block, read_block, store_corpus
+from decodiloco.training.text.shards import window_order
 from streams.errors import AskedWrongly, Failure
 from streams.sanitize import sanitize
 
 SLOTS_AHEAD = 8  # learners whose first shards `fill_cache` tokenizes first
 _STORE_ERRORS = (BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable)
+
+STARTS_PER_SHARD = 2**20
+
+_order = lru_cache(2)(window_order)
+
+CORPUS_BLOCK_BYTES = 16 * 2**20
 
 
 class TokenBlocks:
@@ -179,3 +195,101 @@ def _by_need(shards: int, learners_min: int) -> list[int]:
     starts = [start_of(slot, learners_min, shards)[0] for slot in slots]
     needed = ((start + read) % shards for read in range(shards) for start in starts)
     return [shard_at(each, shards) for each in dict.fromkeys(needed)]
+
+
+def shard_at(count: int, shards: int) -> int:
+    """The shard that comes after `count` others."""
+    passes, index = divmod(count, shards)
+    return int(_order(0, passes, shards)[index])
+
+
+def start_of(slot: int, learners_min: int, shards: int) -> tuple[int, int]:
+    """The shards before a slot's start, and its offset for `first_in_block`."""
+    return divmod(first_window(slot, learners_min, shards * STARTS_PER_SHARD), STARTS_PER_SHARD)
+
+
+def first_in_block(offset: int, windows: int) -> int:
+    """The window of its first block at which a slot starts."""
+    return offset * windows // STARTS_PER_SHARD
+
+
+def parse_cursor(cursor: Any) -> tuple[int, int, int] | None:
+    """The shards, blocks and windows before a learner's next batch; None for another cursor."""
+    match cursor:
+        case {"shard": int(shard), "block": int(block), "window": int(window)} if all(
+            0 <= each <= 2**53 for each in (shard, block, window)
+        ):
+            return shard, block, window
+    return None
+
+
+def put_block(store: BlobStore, prefix: str, payload: bytes) -> None:
+    """Any process stores the same bytes for a block, so writers need no lock."""
+    store.put(prefix + blake3(payload).hexdigest(8), [payload])
+
+
+def read_block(store: BlobStore, prefix: str) -> bytes | None:
+    """None if it is not stored. Raises BlobCorrupt."""
+    for key in store.keys_after(prefix, "", 1):
+        size = store.size(key)
+        payload = bytes(store.read(key, 0, size)) if size else b""
+        if key != prefix + blake3(payload).hexdigest(8):
+            raise BlobCorrupt(f"blob {key} in {store.url} does not match its digest; delete it")
+        return payload
+    return None
+
+
+def await_block(store: BlobStore, prefix: str, config: Config) -> bytes:
+    """Waits for `decodiloco tokenize`, and through an outage, for `orphan_seconds_max`."""
+    log_at_seconds = time.monotonic() + TOKENS_POLL_SECONDS
+    end_seconds = time.monotonic() + config.run.times.orphan_seconds_max
+    while True:
+        reason = f"{prefix} is not stored yet; `up --listen` or `decodiloco tokenize` stores it"
+        failure: type[Failure] = TextLate
+        try:
+            if (payload := read_block(store, prefix)) is not None:
+                return payload
+        except StoreUnreachable as error:
+            reason, failure = str(error), StoreUnreachable
+        if time.monotonic() > end_seconds:
+            raise failure(f"run {config.run.name} gives no more text: {reason}")
+        if time.monotonic() > log_at_seconds:
+            get_logger("trainer").info("waits for text", reason=reason)
+            log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
+        time.sleep(TOKENS_POLL_SECONDS)
+
+
+def store_corpus(config: Config) -> dict[str, int]:
+    """Stores the byte decoder's training text, unless it is there. Counts as `fill_cache` does.
+
+    The blocks are compressed. Their head, stored last, has held-out digest, text id and length.
+    """
+    corpus = read_corpus(config.run.training, config.run.model.context)
+    text, prefix, new = corpus.training.data, _corpus_prefix(config), 0
+    starts = range(0, len(text), CORPUS_BLOCK_BYTES)
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        if read_block(store, f"{prefix}head/") is None:
+            id_, new = corpus.text_id(), len(starts)
+            for start in starts:
+                block = zlib.compress(text[start : start + CORPUS_BLOCK_BYTES], 3)
+                put_block(store, f"{prefix}{id_}-{start}/", block)
+            put_block(store, f"{prefix}head/", corpus.digest + f"{id_} {len(text)}".encode())
+    return {"tokens": len(text), "blocks": len(starts), "new_blocks": new}
+
+
+def load_corpus(config: Config) -> Corpus:
+    """What `store_corpus` has stored: no held-out tokens, but their digest."""
+    prefix, log = _corpus_prefix(config), get_logger("trainer")
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        head = await_block(store, f"{prefix}head/", config)
+        id_, size = head[blake3.digest_size :].decode().split()
+        text = bytearray()
+        while len(text) < int(size):
+            done = f"{100 * len(text) // int(size)} %"
+            log.info("loading the text", size=format_size(int(size)), done=done)
+            text += zlib.decompress(await_block(store, f"{prefix}{id_}-{len(text)}/", config))
+    return Corpus(np.frombuffer(text, np.uint8), np.empty(0, np.uint8), head[: blake3.digest_size])
+
+
+def _corpus_prefix(config: Config) -> str:
+    return f"{prefixes_of(config.run.name)['tokens']}bytes/"

@@ -13,7 +13,7 @@ from functools import cached_property
 from string import ascii_uppercase
 from typing import Any
 
-from decodiloco.config.columns import ColumnsConfig
+from decodiloco.config.training import ColumnsConfig
 from decodiloco.training.text.records import (
     ANY_FIELD,
     CHAT_KEYS,

@@ -19,7 +19,7 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict, TypeAdapter
 
 from decodiloco.config import TrainingConfig
-from decodiloco.config.columns import ColumnsConfig
+from decodiloco.config.training import ColumnsConfig
 from decodiloco.training.text.chats import ChatEncoder, ChatFormat
 from decodiloco.training.text.corpus import STDLIB
 from decodiloco.training.text.documents import (

@@ -1,4 +1,7 @@
-"""Prepares the text when a run is opened: its plan, and the held-out tokens for the evaluator."""
+"""Prepares the text when a run is opened: its plan, and the held-out tokens for the evaluator.
+
+`with_stops` makes an export stop at the tokens with which training ends an answer.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -21,7 +24,7 @@ from decodiloco.process.logs import get_logger
 from decodiloco.store.run.model_files import FOLDER
 from decodiloco.training.evaluation import keeps_records_apart
 from decodiloco.training.fitted_defaults import fitted_defaults
-from decodiloco.training.text.audit import FieldAudit
+from decodiloco.training.text.audit import FieldAudit, loss_lines, unused_warning
 from decodiloco.training.text.chats import TEMPLATE_ADVICE, ChatEncoder, ChatFormat
 from decodiloco.training.text.data_set import DataSet
 from decodiloco.training.text.documents import Document
@@ -41,11 +44,9 @@ from decodiloco.training.text.hf_source import (
     refusing,
     training_tokenizer,
 )
-from decodiloco.training.text.losses import loss_lines, unused_warning
 from decodiloco.training.text.plan import PLAN_FILE, StoredPlan, TextPlan, plan_text
 from decodiloco.training.text.records import ANY_FIELD
 from decodiloco.training.text.shards import window_order
-from decodiloco.training.text.stops import GENERATION_CONFIG, with_stops
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize
 
@@ -55,6 +56,8 @@ SAMPLED_BLOCKS_MAX = 512
 COUNTED_BLOCKS = 4
 NAMES_LOGGED = 8
 _TODAY = re.compile(r"""strftime_now\s*\(\s*(?:"([^"]*)"|'([^']*)'|[^()]*)\s*\)""")
+
+GENERATION_CONFIG = "generation_config.json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,3 +332,23 @@ def _sample(
         if total >= wanted and number >= SAMPLED_SHARDS_MIN:
             break
     return np.concatenate(rows)
+
+
+def with_stops(files: Mapping[str, bytes], stops: Sequence[int]) -> bytes | None:
+    """The generation config with these stop tokens too; None if the model has them already."""
+    with refusing(f"the model's {GENERATION_CONFIG} cannot be read", "repair or remove it"):
+        if GENERATION_CONFIG in files:
+            values = {**json.loads(files[GENERATION_CONFIG])}
+        else:
+            config = json.loads(files["config.json"])
+            config = {**config, **(config.get("text_config") or {})}
+            values = {
+                key: config.get(key) for key in ("bos_token_id", "eos_token_id", "pad_token_id")
+            }
+    own = values.get("eos_token_id")
+    own = own if isinstance(own, list) else [own] * (own is not None)
+    if not (new := [each for each in stops if each not in own]):
+        return None
+    # A private key may mark the file as derived from config.json, whose values would then win.
+    values = {key: value for key, value in values.items() if not key.startswith("_")}
+    return json.dumps(values | {"eos_token_id": [*new, *own]}, indent=2).encode()

@@ -10,17 +10,16 @@ from rich.console import Console
 from rich.progress import track
 
 from decodiloco.config import Config
-from decodiloco.config.columns import ColumnsConfig
+from decodiloco.config.training import ColumnsConfig
 from decodiloco.training.hf_model import CONFIG_FILE, parse_model_config
 from decodiloco.training.hf_opening import find_source
-from decodiloco.training.text.audit import FieldAudit
+from decodiloco.training.text.audit import LOSSES, FieldAudit
 from decodiloco.training.text.corpus import STDLIB, read_corpus
 from decodiloco.training.text.data_set import find_data_set
 from decodiloco.training.text.documents import read_documents
 from decodiloco.training.text.encoding import UNTRAINED, TextEncoder
 from decodiloco.training.text.files import find_files
 from decodiloco.training.text.forms import RecordFormat
-from decodiloco.training.text.losses import LOSSES
 from decodiloco.training.text.sample import (
     COUNTED_BLOCKS,
     ChosenText,

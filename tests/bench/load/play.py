@@ -18,7 +18,7 @@ import psutil
 
 from decodiloco.config import load_config
 from decodiloco.connect.backends import Backends, open_backends
-from decodiloco.process.changes import ChangeNotifier
+from decodiloco.process.threads import ChangeNotifier
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams.events import DeltaOffered, DeltaRefused, FragmentMerged, RunOpened, learner_of

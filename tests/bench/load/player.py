@@ -37,7 +37,7 @@ from decodiloco.learner.machine.state import (
     OfferDelta,
     StoreCheckpoint,
 )
-from decodiloco.process.changes import ChangeNotifier
+from decodiloco.process.threads import ChangeNotifier
 from decodiloco.store.keys import delta_key
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope

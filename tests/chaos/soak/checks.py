@@ -13,8 +13,7 @@ from replay.invariants.checker import InvariantChecker
 from replay.progress import ignore_progress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.source import TapeSource
-from replay.verify.report import COLUMNS
-from replay.verify.verification import VerificationResult, verify_run
+from replay.verify.verification import COLUMNS, VerificationResult, verify_run
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,

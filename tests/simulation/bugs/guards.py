@@ -3,11 +3,11 @@
 import asyncio
 from dataclasses import replace
 
-from decodiloco.connect import evidence, tape_check
+from decodiloco.connect import tape_check
 from decodiloco.health.waits import DenialLimit
 from decodiloco.merge import limits
-from decodiloco.merge.norms import WindowNorms
-from decodiloco.protocol import commands, offer_gates, penalties
+from decodiloco.merge.limits import WindowNorms
+from decodiloco.protocol import commands, offer_gates, rounds
 from decodiloco.syncer import leader_term, service
 from streams.errors import Trouble
 from tests.simulation.bugs.registry import after, around, bug, constant
@@ -36,7 +36,7 @@ def empty_log_is_new():
 @bug(EXITS)
 def opening_is_evidence():
     """Restart: the blobs of an unfinished opening count as a lost run."""
-    yield evidence, "KINDS_AFTER_OPENING", ("opening",)
+    yield tape_check, "KINDS_AFTER_OPENING", ("opening",)
 
 
 @bug(EXITS)
@@ -83,7 +83,7 @@ def loss_is_judged():
 @bug("state as told", reference_fold=False)
 def same_work_struck_again():
     """Strikes: each offer of one bad stretch is another strike."""
-    yield constant(penalties, "_is_new_stretch", True)
+    yield constant(rounds, "_is_new_stretch", True)
 
 
 @bug(STRIKES, reference_fold=False)

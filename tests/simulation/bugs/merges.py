@@ -7,12 +7,11 @@ import numpy as np
 
 from decodiloco.merge import direction, gates, merge_pass, tensor_compiled
 from decodiloco.merge.order import MergedFragment
-from decodiloco.merger import messages
 from decodiloco.merger import request as merge_request
 from decodiloco.merger import service as jobs
 from decodiloco.protocol import commands, machine
 from decodiloco.protocol import commands as merge_inputs
-from decodiloco.protocol.penalties import STRIKE_POINTS
+from decodiloco.protocol.rounds import STRIKE_POINTS
 from tests.simulation.bugs.registry import after, around, bug, constant, given
 
 WRONG_RESULT = "merged from these bytes"
@@ -97,7 +96,7 @@ def answer_of_another_order():
     """A merger identifies a job by its fragment alone, and the leader records any answer."""
 
     def wrong(digest, request):
-        return digest(str(messages.decode_order(request).fragment).encode())
+        return digest(str(merge_request.decode_order(request).fragment).encode())
 
     yield around(jobs, "blake3", wrong)
     yield constant(merge_request, "result_error", None)

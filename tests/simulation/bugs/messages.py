@@ -7,7 +7,7 @@ from decodiloco.learner.machine import rounds as versions
 from decodiloco.learner.machine.state import FragmentCopy
 from decodiloco.protocol import admission, draft_events, machine, offer_gates
 from decodiloco.protocol.admission import Admitted
-from decodiloco.syncer import stored_snapshot
+from decodiloco.syncer import follower
 from tests.simulation.bugs.registry import after, around, bug, constant, given, updated
 
 
@@ -49,7 +49,7 @@ def cursor_before_append():
 @bug("digest of the state")
 def cursor_back_at_takeover():
     """A syncer that starts from a snapshot reads its inboxes from the start."""
-    yield after(stored_snapshot, "decode_state", without_cursors)
+    yield after(follower, "decode_state", without_cursors)
 
 
 @bug("words once")

@@ -9,8 +9,8 @@ from decodiloco.learner.machine import checkpoints, rounds, traffic
 from decodiloco.learner.tensors import model
 from decodiloco.learner.tensors.version_part import VersionPart
 from decodiloco.merge import fragment
+from decodiloco.merge.fragment import WrittenVersions
 from decodiloco.merge.patch import PatchedTensor
-from decodiloco.merge.written_versions import WrittenVersions
 from decodiloco.protocol import admission
 from decodiloco.store.formats.blob_builder import BlobBuilder
 from tests.simulation.bugs.merges import WRONG_RESULT

@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 from decodiloco.learner.core import LearnerCore
-from decodiloco.protocol import batches, draft_events, machine
+from decodiloco.protocol import draft_events, machine
 from decodiloco.protocol.token_accounts import FragmentAccount
-from decodiloco.syncer import follower, service, stored_snapshot
+from decodiloco.syncer import follower, service
 from replay.invariants import checker
 from replay.invariants import state as state_invariants
 from replay.tape.file_writer import TapeFileWriter
-from replay.world.server import WorldServer
+from replay.world.ports import WorldServer
 from streams.tape import Appended
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
 
@@ -29,7 +29,7 @@ def momentum_lost_at_takeover():
         wrong = (replace(old, momentum=old.momentum and old.parameters) for old in state.fragments)
         return replace(state, fragments=tuple(wrong))
 
-    yield after(stored_snapshot, "decode_state", change)
+    yield after(follower, "decode_state", change)
 
 
 @bug("digest of the state")
@@ -51,7 +51,7 @@ def clock_in_the_fold():
         timings = replace(state.timings, merge_seconds=float(envelope.time_seconds % 2 < 1))
         return replace(state, timings=timings)
 
-    for module in (batches, follower, checker, state_invariants):
+    for module in (draft_events, follower, checker, state_invariants):
         yield around(module, "fold", wrong)
 
 

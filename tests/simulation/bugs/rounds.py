@@ -17,10 +17,9 @@ from decodiloco.protocol import (
     quorum,
     rounds,
 )
-from decodiloco.protocol.batches import EventDraft
-from decodiloco.protocol.pending_offers import PendingOffers
+from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.quorum import WindowDecision
-from decodiloco.protocol.state import RunState
+from decodiloco.protocol.state import PendingOffers, RunState
 from streams.event_parts import ChangedSetting
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
 

@@ -13,7 +13,7 @@ from decodiloco import open_run
 from decodiloco.config import load_config
 from decodiloco.config.changes import parse_assignments, with_chosen_limits, with_texts
 from decodiloco.config.resolving import first_difference, with_values
-from decodiloco.connect.evidence import key_after_opening
+from decodiloco.connect.tape_check import key_after_opening
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.joining import checkpoint_candidates
 from decodiloco.learner.machine.fold import begin
@@ -25,7 +25,7 @@ from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, admitted_c
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import initial_blobs
-from decodiloco.store.run.parent import ParentCheckpoint
+from decodiloco.store.run.opening import ParentCheckpoint
 from decodiloco.store.run.stored_opening import find_opening, read_opening
 from replay import open_tape, state_at
 from replay.cli import app

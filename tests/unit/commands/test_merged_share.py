@@ -12,8 +12,7 @@ from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.state import Timings
 from decodiloco.protocol.token_accounts import TOKEN_FATES, FragmentAccount
-from replay.page.history import RunHistory
-from replay.page.keyframes import decode_view, encode_view
+from replay.page.history import RunHistory, decode_view, encode_view
 from replay.page.moments import plain_moment, recorded_status
 from streams.event_parts import ChangedSetting, LineRates
 from streams.events import SettingsChanged

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.monitor.status.learner_time import total
+from decodiloco.monitor.status.learner_usage import total
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.watch import format_report

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config.settings import EndConfig
-from decodiloco.health.time_left import seconds_left
+from decodiloco.health.token_rate import seconds_left
 from decodiloco.local.display import progress_line
 from decodiloco.local.progress import RunProgress
 from decodiloco.monitor.status.report import status_report

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from decodiloco.config import RunConfig
-from decodiloco.fragments.pruning import is_pruned
+from decodiloco.fragments.model_identity import is_pruned
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.local.cluster import logged_warnings
 from decodiloco.open_run import KEEP_ZEROS, store_opening

@@ -7,7 +7,7 @@ import math
 import pytest
 
 from replay.goodput import draws
-from replay.goodput.barrier import Timeline
+from replay.goodput.baselines import Timeline
 from replay.goodput.experiments import simulate_barrier, simulate_rounds
 from replay.goodput.learner import SteppingIntervals
 from replay.goodput.paper import QUORUM_ALL_GOODPUT, QUORUM_ONE_GOODPUT

@@ -10,14 +10,14 @@ from decodiloco.config.availability import Availability
 from replay.goodput import draws
 from replay.goodput.learner import LearnerHistory, SteppingIntervals, simulate_learner
 from replay.goodput.settings import parse_scenario
-from replay.goodput.synthetic_learner import batch_with_share
-from replay.goodput.synthetic_schedule import (
+from replay.goodput.synthetic_context import (
     Lifetime,
     StepSchedule,
     from_availability,
     uninterrupted,
     with_failures,
 )
+from replay.goodput.synthetic_learner import batch_with_share
 from tests.study.data_parallel import data_parallel_steps
 
 PAUSED = StepSchedule(

@@ -9,7 +9,7 @@ import torch
 from decodiloco.config import RunConfig
 from decodiloco.config.rate_schedule import learning_rate, outer_cooldown
 from decodiloco.learner.inner_rate import InnerRate
-from decodiloco.merger.messages import decode_order, encode_order
+from decodiloco.merger.request import decode_order, encode_order
 from streams.events import DeltaOffered
 from tests.support.learner_cluster import MemoryCluster
 from tests.support.merge_orders import digests, isotropic_merge

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.learner.machine.error_feedback import decode_residual, encode_residual
+from decodiloco.learner.machine.residuals import decode_residual, encode_residual
 from decodiloco.learner.tensors import delta
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.store.formats import rotated_loading

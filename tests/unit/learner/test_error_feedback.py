@@ -6,7 +6,7 @@ import pytest
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchCheckpointJob
-from decodiloco.learner.machine.error_feedback import (
+from decodiloco.learner.machine.residuals import (
     CodedResidual,
     decode_residual,
     residuals_from_arrays,

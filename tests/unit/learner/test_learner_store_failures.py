@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from decodiloco.errors import LifeEnded, StoreDenied, StoreUnreachable
 from decodiloco.health import waits as denied_start
-from decodiloco.learner import disk_watch, retries, transfers
+from decodiloco.learner import retries, transfers
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import CallProgress
 from streams.errors import PermissionDenied, ServerUnreachable
@@ -184,7 +184,7 @@ def hanging_disk():
 
 
 def test_a_learner_whose_disk_hangs_finishes_the_run_and_names_the_disk(monkeypatch):
-    monkeypatch.setattr(disk_watch, "DISK_SILENCE_SECONDS_MAX", 0.03)
+    monkeypatch.setattr("decodiloco.learner.disk.DISK_SILENCE_SECONDS_MAX", 0.03)
     cluster = MemoryCluster(end={"steps": 4})
     with cluster.syncer(), hanging_disk() as disk, capture_logs() as lines:
         cluster.join(disk=disk).train_to_end()
@@ -194,7 +194,7 @@ def test_a_learner_whose_disk_hangs_finishes_the_run_and_names_the_disk(monkeypa
 
 
 def test_a_learner_whose_disk_hangs_leaves_with_a_checkpoint_in_the_store(cluster, monkeypatch):
-    monkeypatch.setattr(disk_watch, "DISK_SILENCE_SECONDS_MAX", 0.03)
+    monkeypatch.setattr("decodiloco.learner.disk.DISK_SILENCE_SECONDS_MAX", 0.03)
     with hanging_disk() as disk:
         loop = cluster.join(disk=disk)
         loop.train_until(lambda: cluster.events_of(FragmentMerged))

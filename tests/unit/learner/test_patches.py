@@ -13,7 +13,7 @@ from decodiloco.errors import BlobCorrupt, StoreUnreachable
 from decodiloco.learner import disk
 from decodiloco.learner.machine.rounds import start_healing
 from decodiloco.learner.tensors import version_part
-from decodiloco.store.backends.disk import DiskStore
+from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import LazyParts
 from decodiloco.store.formats.header import CHUNK_BYTES

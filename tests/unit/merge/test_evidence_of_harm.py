@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from decodiloco.merge.sign_pattern import looks_trained, sampled_matrix
+from decodiloco.merge.direction_gate import looks_trained, sampled_matrix
 from decodiloco.store.formats.codecs import CODECS
 from decodiloco.store.formats.tensors import encode_tensors
 from replay.invariants.blobs import _merge

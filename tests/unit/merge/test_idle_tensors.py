@@ -7,9 +7,13 @@ import pytest
 import torch
 
 from decodiloco.learner.device_link import HostTensors
-from decodiloco.learner.tensors.active_elements import active_elements, add_growth, measure_growth
 from decodiloco.learner.tensors.anchors import HostCopy
-from decodiloco.learner.tensors.delta import encode_delta
+from decodiloco.learner.tensors.delta import (
+    active_elements,
+    add_growth,
+    encode_delta,
+    measure_growth,
+)
 from decodiloco.merge.fragment import MergedFragment, merge_fragment
 from replay.retrain.merged_model import tensors_of
 from tests.support.merge_orders import FragmentBench, report_of, tensor

@@ -7,14 +7,13 @@ from torch import nn
 from decodiloco.config import ModelConfig, OuterConfig, RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.merge import kernel_loading
-from decodiloco.merge.exact_matrices import product
-from decodiloco.merge.outer_steps.isotropic import Flattening, flatten_spectrum
-from decodiloco.merger.messages import decode_order, encode_order
+from decodiloco.merge.outer_steps.isotropic import Flattening, flatten_spectrum, product
+from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.store import byte_buffer
 from decodiloco.store.formats.codecs import decode, encode
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.training.gpt import build_gpt
-from replay.invariants.outer_steps import rounding_error, stepped_gradient
+from replay.invariants.reference_merge import rounding_error, stepped_gradient
 from replay.retrain.merged_model import tensors_of
 from tests.support.merge_orders import (
     ISOTROPIC_SETTINGS,

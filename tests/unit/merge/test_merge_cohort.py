@@ -8,8 +8,8 @@ import pytest
 from decodiloco.config import GatesConfig
 from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
 from decodiloco.store.formats.tensors import encode_tensors
-from replay.invariants import outliers
-from replay.invariants.clipping import NormHistory, ReferenceWindow
+from replay.invariants import reference_merge
+from replay.invariants.reference_merge import NormHistory, ReferenceWindow
 from streams.event_parts import LeftOut
 from tests.support.invalid_offers import with_squares
 from tests.support.merge_orders import TENSORS, digests, report_of
@@ -155,7 +155,9 @@ def test_a_merge_that_was_settled_before_leaves_nobody_out(bench):
 
 
 def find_outlier(deltas, steps, gates, left_out):
-    return outliers.find_outlier(ReferenceWindow(1, deltas, steps, NormHistory()), gates, left_out)
+    return reference_merge.find_outlier(
+        ReferenceWindow(1, deltas, steps, NormHistory()), gates, left_out
+    )
 
 
 def test_the_invariant_checker_finds_the_same_outliers():

@@ -8,9 +8,8 @@ import pytest
 from decodiloco.errors import BlobMissing
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge import kernels, patch
-from decodiloco.merge.fragment import merge_and_store, merge_fragment
-from decodiloco.merge.written_versions import WrittenVersions
-from decodiloco.merger.messages import MergeDone, decode_answer, encode_answer, result_error
+from decodiloco.merge.fragment import WrittenVersions, merge_and_store, merge_fragment
+from decodiloco.merger.request import MergeDone, decode_answer, encode_answer, result_error
 from decodiloco.store import byte_buffer
 from decodiloco.store.formats.bf16 import to_bf16
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors

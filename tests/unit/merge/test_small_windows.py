@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.merge.fragment import merge_fragment
-from decodiloco.merge.norms import WindowNorms
+from decodiloco.merge.limits import WindowNorms
 from tests.support.merge_orders import FragmentBench, filled, report_of, tensor
 
 TENSORS = (tensor("matrix", (16, 16)),)

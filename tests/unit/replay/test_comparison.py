@@ -5,8 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.store.run.opening import run_opened_event
-from decodiloco.store.run.parent import Parent, ParentFragment
+from decodiloco.store.run.opening import Parent, ParentFragment, run_opened_event
 from replay.page.comparison import compare_runs
 from replay.page.history import RunHistory, TrainingClock
 from streams.events import FragmentMerged

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from fractions import Fraction
 
-from replay.diff.comparison import ComparedTape, Comparison, compare, summarize_state
-from replay.diff.fields import FieldChange, field_changes, format_value
+from replay.diff.comparison import (
+    ComparedTape,
+    Comparison,
+    FieldChange,
+    compare,
+    field_changes,
+    format_value,
+    summarize_state,
+)
 from replay.diff.merges import MergeCollector
 from replay.diff.report import comparison_as_json, report_lines, side_by_side
 from streams.codec import make_envelope

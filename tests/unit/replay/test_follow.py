@@ -11,11 +11,10 @@ import pytest
 from decodiloco.errors import RulesUnknown, StoreUnreachable
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
-from decodiloco.syncer.stored_snapshot import UNUSABLE
+from decodiloco.syncer.follower import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
 from replay.verify.live_verifier import FollowOutput, LiveVerifier
-from replay.verify.shadow import ShadowSyncer
-from replay.verify.startup import parse_first, start_shadow
+from replay.verify.shadow import ShadowSyncer, parse_first, start_shadow
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import Trouble

@@ -10,9 +10,9 @@ from decodiloco.protocol.state import RunState
 from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker, checker
 from replay.invariants.recorded_run import check_recorded_run
+from replay.invariants.rounds import RefusalsHaveReasons
 from replay.invariants.state import BoundedState
 from replay.invariants.tape import DataCursorContinues
-from replay.invariants.tokens import RefusalsHaveReasons
 from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, LearnerJoined, WindowClosed

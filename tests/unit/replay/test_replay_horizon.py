@@ -16,8 +16,7 @@ from replay.progress import ignore_progress
 from replay.state.rebuild import state_at
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import find_source
-from replay.verify.report import report_lines, result_as_json
-from replay.verify.verification import verify_run
+from replay.verify.verification import report_lines, result_as_json, verify_run
 from streams.events import FragmentMerged, HorizonRaised
 from tests.support.builders import horizon_raised, opened, sealed, tape_of
 from tests.support.forged_tapes import (

@@ -24,7 +24,7 @@ def data_in(path):
 @pytest.fixture
 def report(replay, own_run, tmp_path, monkeypatch):
     """Reports `own_run`, whose tape is long enough for an index. Returns the data and stderr."""
-    monkeypatch.setattr("replay.page.index_file.UNSAVED_EVENTS_MAX", 5)
+    monkeypatch.setattr("replay.page.indexed_run.UNSAVED_EVENTS_MAX", 5)
 
     def call(*options):
         done = replay("report", tmp_path, "-o", tmp_path / "run.html", *options)

@@ -13,10 +13,22 @@ from decodiloco.monitor.status.run_view import empty_view
 from decodiloco.monitor.track.tracker import flat_settings
 from decodiloco.store.run.opening import run_opened_event
 from replay.page.columns import COLUMNS_MAX, EvaluationCurve
-from replay.page.history import CELLS_MAX, LEARNER_LANES_MAX, SPANS_MAX, RunHistory, TimeAxis
-from replay.page.index_file import IndexFile, decode_index, encode_saved, with_checksum
-from replay.page.indexed_run import open_indexed_run
-from replay.page.keyframes import decode_view, encode_view
+from replay.page.history import (
+    CELLS_MAX,
+    LEARNER_LANES_MAX,
+    SPANS_MAX,
+    RunHistory,
+    TimeAxis,
+    decode_view,
+    encode_view,
+)
+from replay.page.indexed_run import (
+    IndexFile,
+    decode_index,
+    encode_saved,
+    open_indexed_run,
+    with_checksum,
+)
 from replay.page.moments import plain_moment, recorded_status
 from replay.tape.source import find_source
 from streams.events import DeltaOffered
@@ -45,7 +57,7 @@ def history_of_driver(driver):
     ["live", *(pytest.param(each, marks=pytest.mark.long) for each in ("world", "verdicts-2"))],
 )
 def test_a_rewound_moment_is_that_of_a_plain_fold(name, tmp_path, monkeypatch):
-    monkeypatch.setattr("replay.page.keyframes.SPACING_EVENTS", 20)
+    monkeypatch.setattr("replay.page.history.SPACING_EVENTS", 20)
     source = find_source(shutil.copy(FOLDER / f"{name}.tape", tmp_path / "run.tape"))
     with zipfile.ZipFile(FOLDER / f"{name}.zip") as archive:
         archive.extractall(tmp_path)
@@ -144,7 +156,7 @@ def test_learners_beyond_the_lanes_are_still_listed():
 
 
 def test_keyframes_above_their_limit_are_thinned(monkeypatch):
-    monkeypatch.setattr("replay.page.keyframes.KEYFRAMES_BYTES_MAX", 10_000)
+    monkeypatch.setattr("replay.page.history.KEYFRAMES_BYTES_MAX", 10_000)
     tape = SteadyTape(2)
 
     keyframes = history_of(tape.opening, islice(tape.records(), 800)).index.keyframes

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from streams.nats.client import TolerantClient
+from streams.nats.link import TolerantClient
 
 
 async def headers_of(raw):

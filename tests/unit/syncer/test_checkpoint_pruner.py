@@ -14,9 +14,8 @@ from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.retention import checkpoint_keys, split_superseded, superseded_positions
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from replay.tape.source import find_source
-from replay.verify.report import report_lines
 from replay.verify.shadow import ShadowSyncer
-from replay.verify.verification import verify_run
+from replay.verify.verification import report_lines, verify_run
 from streams.events import CheckpointStored
 from tests.support.builders import checkpointed
 from tests.support.sample_run import SampleRun

@@ -8,8 +8,15 @@ from dataclasses import replace
 from decodiloco.config.times import MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import StoredMerge
-from decodiloco.merger.messages import MergeDone, MergeFailed, MergeRunning, encode_answer
-from decodiloco.merger.request import UNANSWERED_MAX, AskLater, MergeRequest
+from decodiloco.merger.request import (
+    UNANSWERED_MAX,
+    AskLater,
+    MergeDone,
+    MergeFailed,
+    MergeRequest,
+    MergeRunning,
+    encode_answer,
+)
 from tests.support.merge_orders import FragmentBench, filled
 
 TAKEOVER_SECONDS = 2.0

@@ -15,7 +15,8 @@ from decodiloco.config import TimesConfig
 from decodiloco.health.liveness import Liveness
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
-from decodiloco.merger.messages import (
+from decodiloco.merger.request import (
+    UNANSWERED_MAX,
     MergeDone,
     MergeFailed,
     MergeRunning,
@@ -23,7 +24,6 @@ from decodiloco.merger.messages import (
     encode_answer,
     encode_order,
 )
-from decodiloco.merger.request import UNANSWERED_MAX
 from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs, ThreadedMergeExecutor
 from decodiloco.process.host import Host
 from decodiloco.syncer.merger_client import MergerClient

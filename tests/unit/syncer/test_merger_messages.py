@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import AbandonedMerge, MergedFragment, StoredMerge
-from decodiloco.merger.messages import (
+from decodiloco.merger.request import (
     MergeDone,
     MergeFailed,
     MergeRunning,

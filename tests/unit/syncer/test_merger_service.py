@@ -9,7 +9,7 @@ import pytest
 
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
-from decodiloco.merger.messages import MergeFailed, decode_answer
+from decodiloco.merger.request import MergeFailed, decode_answer
 from decodiloco.merger.service import Merger
 from streams.heartbeats import Heartbeat
 from streams.memory import MemoryCalls

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decodiloco.protocol.machine import TRANSITIONS
-from decodiloco.protocol.pending_offers import PendingOffer, PendingOffers
+from decodiloco.protocol.state import PendingOffer, PendingOffers
 from streams.events import EVENTS
 from tests.support.builders import manifest
 

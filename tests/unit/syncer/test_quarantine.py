@@ -9,7 +9,7 @@ import pytest
 from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.admission import Ignored
 from decodiloco.protocol.commands import CloseWindow, DeclareLost, merge_order
-from decodiloco.protocol.penalties import STRIKE_POINTS, is_distrusted
+from decodiloco.protocol.rounds import STRIKE_POINTS, is_distrusted
 from replay.errors import InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes

@@ -7,16 +7,16 @@ import math
 
 import pytest
 
-from decodiloco.merger.messages import decode_order, encode_order
+from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.monitor.status.describe import describe
 from decodiloco.protocol.commands import ChangeQuorum, merge_order
 from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
 from decodiloco.protocol.snapshot import decode_state, encode_state
-from replay.diff.fields import field_changes
+from replay.diff.comparison import field_changes
 from replay.errors import Differs, InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
-from replay.verify.decision_checks import check_decision
+from replay.verify.event_checks import check_decision
 from streams.codec import decode_envelope, encode_envelope
 from streams.errors import ChainBroken
 from streams.event_parts import PARTS_MAX, LeftOut

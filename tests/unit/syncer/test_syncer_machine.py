@@ -8,8 +8,8 @@ from itertools import accumulate
 
 import pytest
 
-from decodiloco.protocol.batches import EventDraft
 from decodiloco.protocol.commands import CloseRun, CloseWindow
+from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.offers import UNREPORTED_MAX
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest

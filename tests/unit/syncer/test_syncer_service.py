@@ -12,7 +12,7 @@ from decodiloco.config import Config
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
 from decodiloco.health.liveness import Liveness
-from decodiloco.protocol.batches import EventDraft, PlannedRecord, TapeWriter, plan_batch
+from decodiloco.protocol.draft_events import EventDraft, PlannedRecord, TapeWriter, plan_batch
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.keys import global_key

@@ -14,7 +14,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.ahead import Needs, await_room
-from decodiloco.training.text.order import shard_at
+from decodiloco.training.text.blocks import shard_at
 from streams.codec import pack
 from streams.heartbeats import Heartbeat
 from tests.support.builders import closed, joined, offered, sealed

@@ -22,10 +22,10 @@ from decodiloco.training.gpt import build_gpt
 from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
+from decodiloco.training.text.audit import LOSSES
 from decodiloco.training.text.blocks import TokenBlocks, fill_cache
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED
-from decodiloco.training.text.losses import LOSSES
 from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.records import chat_of
 from decodiloco.training.text.survey import survey_data

@@ -1,6 +1,7 @@
 """Remote files are read through a bounded cache, and an outage of their server is waited out."""
 
 import gzip
+import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -13,13 +14,18 @@ import pytest
 from fsspec import AbstractFileSystem
 from structlog.testing import capture_logs
 
-from decodiloco.training.text import downloads
+from decodiloco.training.text.blocks import start_of
 from decodiloco.training.text.data_set import find_data_set
 from decodiloco.training.text.documents import read_documents
-from decodiloco.training.text.downloads import RemoteFile, wait_out
-from decodiloco.training.text.files import SourceAway, TextFile, find_files, split_choice
+from decodiloco.training.text.files import (
+    RemoteFile,
+    SourceAway,
+    TextFile,
+    find_files,
+    split_choice,
+    wait_out,
+)
 from decodiloco.training.text.forms import RecordFormat
-from decodiloco.training.text.order import start_of
 from decodiloco.training.text.plan import PlannedFile, TextPlan, plan_text
 from streams.errors import AskedWrongly
 from tests.support.hub import parquet_of
@@ -78,12 +84,12 @@ def test_another_version_of_a_file_is_downloaded_again():
 
 
 def test_a_full_cache_drops_what_was_used_least_recently(cache, monkeypatch):
-    monkeypatch.setattr(downloads, "CACHE_BYTES_MAX", 3.5 * len(PAYLOAD))
+    monkeypatch.setattr("decodiloco.training.text.files.CACHE_BYTES_MAX", 3.5 * len(PAYLOAD))
     files = [remote(name=name) for name in "abcd"]
 
     for index in (0, 1, 2, 0, 3, 0, 1):
         for path in cache.glob("*/*"):  # the clock of a file system is coarse
-            downloads.os.utime(path, (0, path.stat().st_mtime - 1))
+            os.utime(path, (0, path.stat().st_mtime - 1))
         assert read(files[index]) == PAYLOAD
         assert len([*cache.glob("*/*")]) == len([*cache.iterdir()]) <= 3
 
@@ -146,7 +152,7 @@ def test_an_outage_is_not_taken_for_a_damaged_file(form, error, raised):
 
 
 def test_an_outage_is_waited_out_within_a_limit(monkeypatch):
-    monkeypatch.setattr(downloads, "SOURCE_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("decodiloco.training.text.files.SOURCE_RETRY_SECONDS", 0.001)
     failures = [SourceAway("away")] * 3
 
     def attempt():

@@ -11,9 +11,8 @@ import pytest
 
 from decodiloco.config import parse_config
 from decodiloco.errors import ConfigInvalid
-from decodiloco.training.text.audit import NAMES_MAX, FieldAudit
+from decodiloco.training.text.audit import LOSSES, NAMES_MAX, FieldAudit
 from decodiloco.training.text.encoding import UNTRAINED, TextEncoder
-from decodiloco.training.text.losses import LOSSES
 from streams.errors import AskedWrongly
 from tests.fuzz.mutation import Mutator, as_json
 from tests.support.tiny_chats import (

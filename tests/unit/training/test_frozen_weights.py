@@ -7,14 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from decodiloco.learner import disk_watch
+from decodiloco.learner import disk
 from decodiloco.training.frozen_weights import base_folder
 from streams.errors import Trouble
 
 
 def test_a_disk_that_hangs_ends_the_copy_and_is_named(tmp_path, monkeypatch):
     files, repaired = SimpleNamespace(read=lambda _: json.dumps({"pieces": {}}).encode()), Event()
-    monkeypatch.setattr(disk_watch, "DISK_SILENCE_SECONDS_MAX", 0.03)
+    monkeypatch.setattr(disk, "DISK_SILENCE_SECONDS_MAX", 0.03)
     monkeypatch.setattr(Path, "mkdir", lambda *_, **__: repaired.wait(60))
 
     with pytest.raises(Trouble, match=f"disk {tmp_path.as_uri()}.* has not answered"):

@@ -9,8 +9,7 @@ from torch.distributed.tensor import DTensor
 from decodiloco.config import ModelConfig, TrainingConfig
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.muon import MuonWithAdamW, orthogonalize
-from decodiloco.training.optimizer import build_optimizer
+from decodiloco.training.optimizer import MuonWithAdamW, build_optimizer, orthogonalize
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.trainer import train_on_batch
 from replay.retrain.retraining import retrain_tape

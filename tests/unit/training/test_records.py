@@ -8,7 +8,7 @@ import json
 import pytest
 
 from decodiloco.config import TrainingConfig
-from decodiloco.config.columns import ColumnsConfig
+from decodiloco.config.training import ColumnsConfig
 from decodiloco.training.text import records
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.text.data_set import at_revision, select_files, with_tables

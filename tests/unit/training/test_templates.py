@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED, TextEncoder
-from decodiloco.training.text.stops import with_stops
+from decodiloco.training.text.sample import with_stops
 from decodiloco.training.text.templates import split_reasoning
 from tests.support.tiny_chats import (
     AGENT,

@@ -1,20 +1,30 @@
-"""A reference version of what norms are compared with and clipped to, in float64.
+"""The decisions and the arithmetic of a merge once more, in float64, to check stored results.
 
+`ReferenceWindow` is a reference version of what norms are compared with and clipped to, in float64.
 It follows docs/explanation/gates.md, independently of `decodiloco.merge`.
+
+`find_outlier`, `trimmed_mean` and `geometric_median` are reference versions of the outlier gates
+and the robust merge rules, in float64. They are independent of `decodiloco.merge`; directions are
+compared among three deltas or more.
+
+`stepped_gradient` is what each outer step makes of a gradient, in float64 and independently of
+`decodiloco.merge`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
 import numpy as np
 import numpy.typing as npt
 
+from decodiloco.config import GatesConfig, OuterConfig
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.report import Report
+from streams.event_parts import LeftOut
 
 COHORT_MIN = 3
 HISTORY_VERSIONS = 8
@@ -23,6 +33,10 @@ WHOLE = ""  # in place of a tensor's name
 
 Tensors = dict[str, npt.NDArray[np.float32]]
 Deltas = Sequence[Tensors]
+
+TOLERANCE = 1e-3  # absolute for cosines, relative for norms: closer to a limit is rounding
+
+Float64s = npt.NDArray[np.float64]
 
 
 @dataclass(slots=True)
@@ -182,3 +196,153 @@ def positive_median(values: Sequence[float]) -> float:
 
 def _norm(*arrays: npt.NDArray[np.float32]) -> float:
     return math.sqrt(sum(float(np.square(each, dtype=np.float64).sum()) for each in arrays))
+
+
+def _vectors(deltas: Deltas) -> list[Float64s]:
+    return [
+        np.concatenate([delta[name].reshape(-1) for name in sorted(delta)]).astype(np.float64)
+        for delta in deltas
+    ]
+
+
+def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence[LeftOut]) -> str:
+    """Returns why one of these merged deltas should have been left out, or "".
+
+    Under rules 1 fewer than three deltas are not checked.
+    """
+    deltas = window.deltas
+    if window.rules == 1 and len(deltas) < COHORT_MIN:
+        return ""
+    if gates.norm_extreme != "none":
+        for index, norm in enumerate(window.norms):
+            middle = window.reference(index)
+            if middle and norm > gates.norm_extreme * middle * (1 + TOLERANCE):
+                return f"merges a delta of norm {norm:.3g} per step; the median is {middle:.3g}"
+    if positive_median(list(window.working.values())) < 0.05 * window.history.peak * (
+        1 + TOLERANCE
+    ):
+        return ""
+    least = positive_median(list(window.working.values())) / 8 or math.inf
+    judged = (at for at, norm in enumerate(window.norms) if at in window.working or norm > least)
+    vectors = _vectors([deltas[at] for at in judged])
+    norms = [float(np.linalg.norm(vector)) for vector in vectors]
+    removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
+    if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
+        return ""
+    pairs = zip(vectors, norms, strict=True)
+    units = [vector / norm for vector, norm in pairs if norm >= NORM_MIN]
+    is_only_doubted = window.rules >= 4 and all(each.ndim < 2 for each in deltas[0].values())
+    if len(units) < COHORT_MIN or is_only_doubted:
+        return ""
+    cosines = np.array([[unit @ other for other in units] for unit in units])
+    agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
+    gap = 0.4 + 8.0 / math.sqrt(vectors[0].size) if window.rules >= 4 else 0.0
+    for index in range(len(units)):
+        others = np.delete(np.delete(cosines, index, 0), index, 1)
+        rest = float(np.mean(others[np.triu_indices(len(others), 1)]))
+        own = float(np.mean(np.delete(cosines[index], index)))
+        if rest >= agreement_min and own < min(rest - gap, -gates.direction * rest) - TOLERANCE:
+            return f"merges a delta of mean cosine {own:.3f} to the others, which have {rest:.3f}"
+    return ""
+
+
+def fades_min(deltas: Deltas) -> Float64s:
+    """The share of its weight that each delta keeps, however much a tensor of it is clipped."""
+    lengths = np.array([np.linalg.norm(vector) for vector in _vectors(deltas)])
+    far = 8 * np.quantile(lengths[lengths > 0], 0.5, method="lower") if lengths.any() else 1.0
+    return np.asarray(far / np.maximum(far, lengths))
+
+
+def trimmed_mean(deltas: Sequence[Float64s], shares: Sequence[float]) -> Float64s:
+    """The weighted mean per element, without the (n + 1) // 4 smallest and largest values."""
+    table = np.stack(deltas)
+    order = np.argsort(table, axis=0, kind="stable")
+    cut = (len(deltas) + 1) // 4
+    kept = slice(cut, len(deltas) - cut)
+    values = np.take_along_axis(table, order, axis=0)[kept]
+    weights = np.array(shares)[order][kept]
+    mean: Float64s = (weights * values).sum(axis=0) / weights.sum(axis=0)
+    return mean
+
+
+def geometric_median(deltas: Sequence[Float64s], shares: Sequence[float]) -> Float64s:
+    """The geometric median by 32 steps of Weiszfeld's algorithm."""
+    distance_min = 2.0**-20 * max(float(np.linalg.norm(delta)) for delta in deltas)
+    middle: Float64s = np.sum([w * delta for w, delta in zip(shares, deltas, strict=True)], axis=0)
+    for _ in range(32 if distance_min > 0.0 else 0):
+        weights = [
+            w / max(float(np.linalg.norm(delta - middle)), distance_min)
+            for w, delta in zip(shares, deltas, strict=True)
+        ]
+        middle = np.sum([w * delta for w, delta in zip(weights, deltas, strict=True)], axis=0)
+        middle = middle / sum(weights)
+    return middle
+
+
+ROBUST_RULES: dict[str, Callable[[Sequence[Float64s], Sequence[float]], Float64s]] = {
+    "trimmed": trimmed_mean,
+    "median": geometric_median,
+}
+
+
+def stepped_gradient(
+    outer: OuterConfig, tensor: LayoutTensor, version: int, gradient: Float64s, momentum: Float64s
+) -> Float64s | None:
+    """What enters Nesterov's formula; None for a step that only `replay verify` can check."""
+    if outer.method != "isotropic":
+        return gradient if outer.method == "nesterov" else None
+    scale = outer.options["plain_scale"]
+    if not tensor.is_hidden:
+        return scale * gradient
+    is_stacked = gradient.ndim == 3 and gradient.shape[2] >= 32
+    matrices = gradient if is_stacked else gradient.reshape(1, len(gradient), -1)
+    _, rows, columns = matrices.shape
+    if min(rows, columns) == 1 or columns > 65_536:
+        return scale * gradient
+    count = max(1, rows // (4096 if columns < 128 else 64))
+    borders = np.arange(1, count) * rows // count
+    sample = slice(0, 2**18, min(gradient.size, 2**18) // 2**15 * 2 + 1)
+    now, before = gradient.ravel()[sample], momentum.ravel()[sample]
+    cosine = float(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1))
+    strips = [
+        _flattened(strip, version, cosine, scale)
+        for each in matrices
+        for strip in np.split(each, borders)
+    ]
+    return np.concatenate(strips).reshape(gradient.shape)
+
+
+def by_work(
+    gradient: Float64s,
+    mean: Float64s,
+    momentum: Float64s,
+    mu: float,
+    attendance: float,
+    work: float,
+) -> tuple[Float64s, Float64s]:
+    """The step before its rate, and the new momentum. For a full window they are Nesterov's."""
+    stepped, spent = min(1, (1.25 / work) ** 0.5), min(1, work)
+    share = min(1, 1.25 * attendance, 1.25 * work) ** 0.5
+    gradient = stepped * share * gradient + (1 - stepped) * attendance * mean / 2
+    step = (1 + mu) * gradient + spent * mu**2 * momentum
+    return step, momentum - spent * (1 - mu) * momentum + gradient
+
+
+def rounding_error(tensor: LayoutTensor, gradient: Float64s) -> float:
+    """A strip is rounded at 2^-18 of its largest element; flattening mixes and amplifies that."""
+    return 2.0**-12 * float(np.abs(gradient).max()) if tensor.is_hidden else 0.0
+
+
+def _flattened(strip: Float64s, version: int, cosine: float, scale: float) -> Float64s:
+    """By singular value decomposition; the formula is in docs/explanation/outer-step.md."""
+    if not strip.any():
+        return strip
+    left, values, right = np.linalg.svd(strip, full_matrices=False)
+    squares = values**2 / np.mean(values**2)
+    shifted = squares + 1 / 64
+    gains = squares**2 / shifted**3 + 1.6 / np.sqrt(len(values)) + max(0, 3 * cosine - 0.75)
+    gains /= max(1, np.sqrt(np.mean(squares * gains**2)))
+    share = np.clip(8 * np.mean(squares**14 / shifted**15) - 1, 0, 1)
+    share *= max(0, 1 - 16 / len(values) / version)
+    result: Float64s = (left * (values * (share * gains + (1 - share) * scale))) @ right
+    return result
