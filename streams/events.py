@@ -492,7 +492,6 @@ LearnerMessage = (
 
 EVENTS: tuple[type[EventBase], ...] = get_args(Event)
 LEARNER_MESSAGES: tuple[type[EventBase], ...] = get_args(LearnerMessage)
-LEARNER_EVENTS: tuple[type[EventBase], ...] = get_args(LearnerEvent)
 EVENT_BY_KIND: dict[str, type[EventBase]] = {event.kind: event for event in EVENTS}
 
 for _event in (EventBase, *EVENTS):

@@ -1,4 +1,4 @@
-"""Tape, inbox, heartbeats and calls in memory: the reference implementations of the ports.
+"""Tape, inbox and heartbeats in memory: the reference implementations of the ports.
 
 One object can be used from several threads and event loops, like a server.
 """
@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Sequence, Sized
 from contextlib import suppress
 
-from streams.calls import CALL_BYTES_MAX, CallHandler
 from streams.codec import decode_envelope, encode_envelope, encode_event
 from streams.envelope import Envelope, Source
 from streams.events import LearnerMessage, learner_of, sender_of
@@ -134,34 +133,6 @@ class MemoryHeartbeats:
 
     async def close(self) -> None:
         """Does nothing."""
-
-
-class MemoryCalls:
-    """Requests and replies within one process."""
-
-    def __init__(self, run: str) -> None:
-        self.run = check_name(run, "run")
-        self._handlers: dict[str, tuple[asyncio.AbstractEventLoop, CallHandler]] = {}
-
-    async def call(self, name: str, request: bytes) -> bytes | None:
-        assert len(request) <= CALL_BYTES_MAX
-        found = self._handlers.get(check_name(name, "merger"))
-        if found is None or found[0].is_closed():
-            return None
-
-        async def reply() -> bytes:
-            return found[1](request)
-
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(reply(), found[0]))
-
-    async def serve(self, name: str, handler: CallHandler) -> None:
-        registration = asyncio.get_running_loop(), handler
-        self._handlers[check_name(name, "merger")] = registration
-        try:
-            await asyncio.get_running_loop().create_future()  # until cancelled
-        finally:
-            if self._handlers.get(name) is registration:
-                del self._handlers[name]
 
 
 class _Notifier:

@@ -9,7 +9,8 @@ The session drives it with a training thread and a network thread. A test can dr
     while True:
         ...one optimizer step...
         core.step(tokens, loss)                 # count, copy, adopt
-        core.run_jobs(store)                    # upload deltas, download merged versions
+        for job in core.take_jobs():            # upload deltas, download merged versions
+            core.complete_job(job, job.run_on(store), 0.0)
         while (message := core.take_message()): ...  # one at a time, folded before the next
         core.adopt()                            # only to simulate zero latency
 
@@ -371,12 +372,6 @@ class LearnerCore:
             self.fold(local.CheckpointUploadEnded(job.checkpoint, False))
         elif not isinstance(job, PruneJob):
             self.fold(local.CheckpointFailed())
-
-    def run_jobs(self, store: BlobStore) -> None:
-        """Runs all jobs in this thread, as if they took no time."""
-        while jobs := self.take_jobs():
-            for job in jobs:
-                self.complete_job(job, job.run_on(store), 0.0)
 
     def _copy(self, fragments: tuple[int, ...], is_refreshing: bool) -> None:
         step = self.state.learner_step

@@ -23,10 +23,8 @@ from decodiloco.merge import gates
 from decodiloco.merge.merge_pass import MergePass, PreviousVersion, UnfitDeltas, check_this_thread
 from decodiloco.merge.order import (
     AbandonedMerge,
-    Contribution,
     MergedFragment,
     MergeOrder,
-    MergeSettings,
     StoredMerge,
 )
 from decodiloco.merge.outer_steps.registry import outer_step_named
@@ -48,15 +46,6 @@ from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key, residual_key
 from streams.event_parts import LeftOut
-
-__all__ = [
-    "AbandonedMerge",
-    "Contribution",
-    "MergeOrder",
-    "MergeSettings",
-    "MergedFragment",
-    "merge_fragment",
-]
 
 THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
 STAGED_BYTES_MIN = 8 * 1024 * 1024  # a larger blob is built in the store, if that is a folder

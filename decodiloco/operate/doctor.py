@@ -18,7 +18,7 @@ from decodiloco.config import Config, ModelConfig, RunConfig
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_values
 from decodiloco.config.settings import INNER_STEPS_MAX
-from decodiloco.config.time_constraints import time_warnings
+from decodiloco.config.time_warnings import time_warnings
 from decodiloco.connect.backends import disk_folder
 from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in

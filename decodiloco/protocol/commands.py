@@ -16,7 +16,7 @@ from typing import Literal
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.merge.fragment import Contribution, MergeOrder, MergeSettings
+from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol import horizon
 from decodiloco.protocol.attendance import cycle_steps_of
 from decodiloco.protocol.lines import wanted_change
@@ -27,28 +27,19 @@ from decodiloco.protocol.state import PendingOffer, Round, RunState
 from decodiloco.store.keys import delta_key
 from streams.event_parts import ChangedSetting
 
-__all__ = [
-    "BeginClosing",
-    "ChangeQuorum",
-    "ChangeSettings",
-    "CloseRun",
-    "CloseWindow",
-    "Command",
-    "DeclareLost",
-    "MergeFragment",
-    "OpenRound",
-    "RaiseHorizon",
-    "StoreSnapshot",
-    "SweepStore",
-    "merge_order",
-    "pending_commands",
-]
-
 INCARNATIONS_CACHED_MAX = 4096  # at most 1,024 learners are live at the same time
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Due:
+    """When a command is due; by default, at once."""
+
+    since: int = 0
+    after_seconds: float = 0.0
+
+
 @dataclass(frozen=True, slots=True)
-class OpenRound:
+class OpenRound(_Due):
     """Open the next round."""
 
     round: int
@@ -56,8 +47,6 @@ class OpenRound:
     version: int
     pace_seconds: float
     grace_seconds_max: float
-    since: int
-    after_seconds: float
 
     @property
     def key(self) -> str:
@@ -65,14 +54,12 @@ class OpenRound:
 
 
 @dataclass(frozen=True, slots=True)
-class CloseWindow:
+class CloseWindow(_Due):
     """Close a round's window with the offers that are on the tape by then."""
 
     round: int
     reason: str
     quorum_at: int  # position of the K-th offer, to measure how long the quorum took
-    since: int
-    after_seconds: float
 
     @property
     def key(self) -> str:
@@ -80,13 +67,11 @@ class CloseWindow:
 
 
 @dataclass(frozen=True, slots=True)
-class MergeFragment:
+class MergeFragment(_Due):
     """Merge a closed round from the stored deltas."""
 
     round: int
     closed_at: int  # in the key, since a reopened round needs another merge
-    since: int = 0
-    after_seconds: float = 0.0
 
     @property
     def key(self) -> str:
@@ -94,13 +79,11 @@ class MergeFragment:
 
 
 @dataclass(frozen=True, slots=True)
-class DeclareLost:
+class DeclareLost(_Due):
     """Declare a learner lost after `after_seconds` without a heartbeat, or quarantine it now."""
 
     learner: str
     incarnation: int
-    since: int
-    after_seconds: float
     reason: Literal["silent", "quarantined"] = "silent"
     why: str = ""
 
@@ -110,12 +93,10 @@ class DeclareLost:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeQuorum:
+class ChangeQuorum(_Due):
     """Lower the quorum after a quarantine, or raise it again."""
 
     quorum: int
-    since: int = 0
-    after_seconds: float = 0.0
 
     @property
     def key(self) -> str:
@@ -123,13 +104,11 @@ class ChangeQuorum:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeSettings:
+class ChangeSettings(_Due):
     """Fit the run to its lines, from the next round on."""
 
     values: tuple[ChangedSetting, ...]
     reason: str
-    since: int = 0
-    after_seconds: float = 0.0
 
     @property
     def key(self) -> str:
@@ -137,12 +116,10 @@ class ChangeSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class StoreSnapshot:
+class StoreSnapshot(_Due):
     """Store a snapshot of the state; the last one was recorded at `last_step`."""
 
     last_step: int
-    since: int = 0
-    after_seconds: float = 0.0
 
     @property
     def key(self) -> str:
@@ -150,12 +127,10 @@ class StoreSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class RaiseHorizon:
+class RaiseHorizon(_Due):
     """Raise the retention horizon to the snapshot of this position."""
 
     position: int
-    since: int = 0
-    after_seconds: float = 0.0
     pins: tuple[int, ...] = ()  # in the key, so that a new pin cancels a list made without it
 
     @property
@@ -164,12 +139,10 @@ class RaiseHorizon:
 
 
 @dataclass(frozen=True, slots=True)
-class SweepStore:
+class SweepStore(_Due):
     """Delete the blobs below the horizon at this position."""
 
     position: int
-    since: int = 0
-    after_seconds: float = 0.0
 
     @property
     def key(self) -> str:
@@ -177,12 +150,10 @@ class SweepStore:
 
 
 @dataclass(frozen=True, slots=True)
-class BeginClosing:
+class BeginClosing(_Due):
     """Begin to close the run: its configured end is reached."""
 
     reason: Literal["steps", "tokens"]
-    since: int = 0
-    after_seconds: float = 0.0
 
     @property
     def key(self) -> str:
@@ -190,12 +161,10 @@ class BeginClosing:
 
 
 @dataclass(frozen=True, slots=True)
-class CloseRun:
+class CloseRun(_Due):
     """Close the run with the versions of this step."""
 
     step: int
-    since: int
-    after_seconds: float
 
     @property
     def key(self) -> str:
@@ -273,7 +242,14 @@ def _learner_commands(state: RunState) -> Iterator[Command]:
             continue
         if learner.marks and state.closed is None and is_due_for_quarantine(state, learner):
             why = learner.marked_for
-            yield DeclareLost(name, incarnation, incarnation, 0.0, "quarantined", why)
+            yield DeclareLost(
+                name,
+                incarnation,
+                since=incarnation,
+                after_seconds=0.0,
+                reason="quarantined",
+                why=why,
+            )
         elif learner.status == "live":
             yield _declare_lost_when_silent(name, incarnation, lost_seconds)
 
@@ -281,7 +257,7 @@ def _learner_commands(state: RunState) -> Iterator[Command]:
 @lru_cache(INCARNATIONS_CACHED_MAX)
 def _declare_lost_when_silent(name: str, incarnation: int, lost_seconds: float) -> DeclareLost:
     """Cached, because every state has the same command for every live learner."""
-    return DeclareLost(name, incarnation, incarnation, lost_seconds)
+    return DeclareLost(name, incarnation, since=incarnation, after_seconds=lost_seconds)
 
 
 def _round_commands(state: RunState, number: int) -> Iterator[Command]:
@@ -291,10 +267,16 @@ def _round_commands(state: RunState, number: int) -> Iterator[Command]:
         return
     found = decide_window(state, round_)
     if found.action == "close":
-        yield CloseWindow(number, found.reason, found.quorum_at, round_.since, 0.0)
+        yield CloseWindow(
+            number, found.reason, found.quorum_at, since=round_.since, after_seconds=0.0
+        )
     elif found.action == "later":
         yield CloseWindow(
-            number, found.reason, found.quorum_at, round_.since, round_.grace_seconds_max
+            number,
+            found.reason,
+            found.quorum_at,
+            since=round_.since,
+            after_seconds=round_.grace_seconds_max,
         )
 
 
@@ -327,13 +309,13 @@ def _closing_commands(state: RunState) -> Iterator[Command]:
     """
     more = state.next_round <= state.closing_rounds[-1]
     if not more and not state.rounds:
-        yield CloseRun(state.step, state.closing_at, 0.0)
+        yield CloseRun(state.step, since=state.closing_at, after_seconds=0.0)
     elif len(state.live_learners) >= state.quorum:
         if more:
             yield from _open_next_round(state, pace_of(state), 0.0)
     elif not any(_needs_no_more_offers(state, round_) for round_ in state.rounds.values()):
         since = max(state.closing_at, state.liveness_changed)
-        yield CloseRun(state.step, since, state.config.times.lost_seconds)
+        yield CloseRun(state.step, since=since, after_seconds=state.config.times.lost_seconds)
 
 
 def _needs_no_more_offers(state: RunState, round_: Round) -> bool:

@@ -32,7 +32,7 @@ from decodiloco.protocol.commands import (
     SweepStore,
     pending_commands,
 )
-from decodiloco.protocol.machine import apply_event, fold
+from decodiloco.protocol.machine import fold
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from streams.chain import Chain
@@ -55,7 +55,6 @@ from streams.events import (
     SyncerTookOver,
     WindowClosed,
 )
-from streams.fast_dataclass import replace
 from streams.inbox import InboxMessage
 from streams.manifest import Manifest
 from streams.tape import BATCH_MAX
@@ -354,8 +353,3 @@ def plan_batch(
         state = fold(state, envelope)
         batch.append(PlannedRecord(envelope, state))
     return batch
-
-
-def state_after(state: RunState, event: Event) -> RunState:
-    """The state if this event were next on the tape, without checking chain and source."""
-    return apply_event(replace(state, position=state.position + 1), event)

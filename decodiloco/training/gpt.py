@@ -97,9 +97,3 @@ def build_gpt(model: ModelConfig) -> Gpt:
             scale = 1 / math.sqrt(2 * model.layers) if writes else 1.0
             parameter.normal_(0.0, INIT_DEVIATION * scale, generator=generator)
     return gpt
-
-
-def batch_loss(gpt: nn.Module, windows: Tensor) -> Tensor:
-    """Mean cross-entropy (nats per token) over windows (batch, context + 1; int64)."""
-    logits = gpt(windows[:, :-1])
-    return functional.cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())

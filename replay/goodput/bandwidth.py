@@ -49,12 +49,3 @@ def gigabits_needed(traffic: Payload, utilisation: float, step_seconds: float, s
     exposed = (1.0 - utilisation) / utilisation
     window_seconds = (traffic.hidden + traffic.spread * exposed) * step_seconds
     return traffic.payload_gigabits * ring_factor(sites) / window_seconds
-
-
-def utilisation_at(
-    traffic: Payload, gigabits_per_second: float, step_seconds: float, sites: int
-) -> float:
-    """The inverse: the compute utilisation that a link allows; 1 when all traffic is overlapped."""
-    window = traffic.payload_gigabits * ring_factor(sites) / (gigabits_per_second * step_seconds)
-    exposed = max(0.0, window - traffic.hidden) / traffic.spread
-    return 1.0 / (1.0 + exposed)

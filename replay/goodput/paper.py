@@ -36,15 +36,6 @@ TABLE_1 = (
     PaperRow(16, True, (99, 98, 96, 93, 86), (100, 100, 100, 100, 99)),
 )
 
-# Table 4: relative time to 128 B tokens, by extra capacity available for half of the work.
-SCAVENGING_EXTRA = (0.0, 0.25, 0.5, 1.0, 3.0)
-SCAVENGING_DECOUPLED = (1.00, 0.90, 0.83, 0.75, 0.62)
-SCAVENGING_DATA_PARALLEL = (1.00, 1.07, 1.09, 1.02, 0.80)
-
-# Table 5: slowest 18 % behind the fastest, 10 % variance on all; percent.
-QUORUM_ALL_GOODPUT = 84
-QUORUM_ONE_GOODPUT = 100
-
 # Table 13: (step seconds, sites) -> Gbit/s by method for each compute utilisation.
 UTILISATIONS = (0.50, 0.75, 0.90, 0.95, 0.99)
 TABLE_13 = {

@@ -40,16 +40,6 @@ def extra_by_clock(extra: float, period_seconds: float, share: float) -> Availab
     return Availability(((period_seconds * (1 - share), 0.0), (period_seconds * share, extra)))
 
 
-def ideal_time_by_work(base: float, extra: float) -> float:
-    """0.5 + 0.5/(1 + s), s = extra/base: what the paper's table 4 shows for its own method."""
-    return 0.5 + 0.5 / (1.0 + extra / base)
-
-
-def ideal_time_by_clock(base: float, extra: float, share: float) -> float:
-    """1/(1 + f s): the mean capacity over a period."""
-    return 1.0 / (1.0 + share * extra / base)
-
-
 def simulate_decoupled(
     base: float, availability: Availability, budget_seconds: float, join_seconds: float
 ) -> ScavengingOutcome:

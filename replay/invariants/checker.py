@@ -47,7 +47,7 @@ class NoInternalErrors(Invariant):
     name = "no machine stumbles"
 
 
-_EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
+EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     tape.OneChain,
     tape.FencesIncrease,
     tape.InboxMessagesOnce,
@@ -73,29 +73,6 @@ _EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     run_end.ClosedWithCurrentState,
     run_end.FinishedWithFinalModel,
 )
-
-
-def invariant_classes() -> tuple[type[Invariant], ...]:
-    """The classes of all invariants, in the order of `InvariantChecker.all`."""
-    return (
-        *_EVENT_INVARIANTS,
-        run_end.SelfTestPassed,
-        blobs.BlobsBeforeEvents,
-        blobs.MergeMatchesDeltas,
-        EventsApply,
-        state.StateDigestMatches,
-        state.StateMatchesLedger,
-        rounds.TokensAddUp,
-        state.BoundedState,
-        state.SnapshotRoundTrip,
-        state.FoldIgnoresTime,
-        retention.DeletesOnlyBelowHorizon,
-        NoInternalErrors,
-        run_end.AcknowledgedIsRecorded,
-        run_end.TornRecordingContinues,
-        run_end.MergesAreReproducible,
-        run_end.RunRecovers,
-    )
 
 
 class InvariantChecker:
@@ -124,7 +101,7 @@ class InvariantChecker:
         self._reference_fold = reference
         self._digests: list[bytes] = []
         self._event_invariants: list[Invariant] = [
-            *(kind() for kind in _EVENT_INVARIANTS),
+            *(kind() for kind in EVENT_INVARIANTS),
             run_end.SelfTestPassed(expected_self_test()),
         ]
         if store is not None:
@@ -141,7 +118,7 @@ class InvariantChecker:
 
     @property
     def all(self) -> tuple[Invariant, ...]:
-        """All invariants, in the order of `invariant_classes`."""
+        """All invariants, in the order of the reference page."""
         return (
             *self._event_invariants,
             self._events_apply,

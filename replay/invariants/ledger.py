@@ -91,7 +91,6 @@ class UnmergedRound:
 
     fragment: int
     version: int
-    opened_at: int
     grace_seconds: float
     config: RunConfig
     window: tuple[int, ...] | None = None
@@ -342,7 +341,6 @@ class Ledger:
                 self.rounds[event.round] = UnmergedRound(
                     event.fragment,
                     event.version,
-                    self.position,
                     event.grace_seconds_max,
                     self.config,
                     inner_steps=self.settings.inner_steps,
@@ -361,7 +359,7 @@ class Ledger:
             case MergeAbandoned():
                 round_ = self.rounds[event.round]
                 self._add_strikes(event.left_out, self._excused_offers(event.round))
-                round_.window, round_.opened_at = None, self.position
+                round_.window = None
                 for each in event.left_out:
                     del self.offers[each.position]
                 self._keep_newest_offers(round_.fragment)

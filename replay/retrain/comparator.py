@@ -14,7 +14,7 @@ import numpy as np
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.learner.checkpoint.format import MOMENT_PREFIX, RawArrays
 from decodiloco.learner.machine.residuals import RESIDUAL_PREFIX
-from decodiloco.merge.fragment import MergedFragment, MergeOrder
+from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.formats.tensors import read_raw, read_tensors
 from decodiloco.store.keys import (

@@ -14,13 +14,8 @@ import numpy.typing as npt
 from decodiloco.config.changes import settings_at
 from decodiloco.exact import Floats
 from decodiloco.learner.tensors.anchors import Arrays
-from decodiloco.merge.fragment import (
-    AbandonedMerge,
-    Contribution,
-    MergedFragment,
-    MergeOrder,
-    merge_fragment,
-)
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import AbandonedMerge, Contribution, MergedFragment, MergeOrder
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.store.blobs import BlobStore, Part, check_range
 from decodiloco.store.formats.tensors import PreparedBlob, read_tensors

@@ -40,12 +40,6 @@ class VectorClock:
     seen: int
     steps: Steps
 
-    def is_before(self, other: VectorClock) -> bool:
-        """Whether the other sender had seen everything that this one had."""
-        return self.seen <= other.seen and all(
-            step <= other.steps.get(name, 0) for name, step in self.steps.items()
-        )
-
     def __str__(self) -> str:
         steps = " ".join(f"{name}:{self.steps[name]}" for name in sorted(self.steps))
         return f"@{self.seen} {steps}".rstrip()

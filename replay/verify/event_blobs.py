@@ -8,9 +8,10 @@ from functools import partial
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.exact import Floats
-from decodiloco.merge.fragment import AbandonedMerge, MergedFragment, MergeOrder, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.gates import CORRUPT, MISSING, STORE_REASONS, UNREACHABLE
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.order import AbandonedMerge, MergedFragment, MergeOrder
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.draft_events import LEFT_OUT_MAX
 from decodiloco.protocol.snapshot import decode_state, encode_state

@@ -13,7 +13,6 @@ from collections import Counter
 from decodiloco.store.run.opening import Opening
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.world.steering import SettingsFollowTheRound
 from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,
@@ -260,22 +259,3 @@ class ForkContinuesParent(Invariant):
             "tokens": ledger.tokens,
             "cursors": {name: each.cursor for name, each in ledger.learners.items()},
         }
-
-
-WORLD_INVARIANTS = (
-    QuietWithoutFaults,
-    StaleVerdictsAreRare,
-    ExitsAreExpected,
-    MessagesAreRecorded,
-    ModelStaysBounded,
-    LossIsNoVerdict,
-    HonestNormsPass,
-    OffersAreWellFormed,
-    ResidualsMergedOnce,
-    DisksSpareDownloads,
-    CheckpointsWithinBudget,
-    TrafficIsCounted,
-    RestoresWhatItNames,
-    SettingsFollowTheRound,
-    ForkContinuesParent,
-)

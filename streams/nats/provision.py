@@ -33,8 +33,6 @@ NAME_IN_USE = 10058
 SUBJECTS_OVERLAP = 10065
 TOO_FEW_SERVERS = (10074, 10005)  # a server by itself; a cluster with too few peers
 
-_TAPE_PREFIX = "TAPE_"
-
 
 async def provision(
     connection: Connection, run: str, regions: Sequence[str], replicas: int = 1
@@ -92,22 +90,6 @@ async def has_mirror(connection: Connection, run: str) -> bool:
     """Whether the connected server has a mirror of the run's tape instead of the tape."""
     info = await find_stream(connection, tape_stream(run))
     return info is not None and bool(info["config"].get("mirror"))
-
-
-async def list_runs(connection: Connection) -> list[str]:
-    """Names of the runs that have a tape on this server, sorted."""
-    names: list[str] = []
-    while True:
-        answer = await connection.link.api_request(
-            "STREAM.NAMES", {"subject": "tape.>", "offset": len(names)}
-        )
-        page = answer.get("streams") or []
-        names.extend(page)
-        if not page or len(names) >= int(answer["total"]):
-            break
-    return sorted(
-        name.removeprefix(_TAPE_PREFIX) for name in names if name.startswith(_TAPE_PREFIX)
-    )
 
 
 def tape_settings(run: str, replicas: int = 1) -> dict[str, Any]:

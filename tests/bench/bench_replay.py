@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.self_test import self_test
 from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.commands import merge_order

@@ -15,7 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from decodiloco.merge.fragment import MergedFragment, MergeOrder, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.read_ahead import READ_THREADS
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.store.backends.open_store import open_store

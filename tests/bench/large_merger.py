@@ -17,8 +17,8 @@ from typing import Any
 from threadpoolctl import threadpool_limits
 
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.merge.fragment import Contribution, MergeOrder, MergeSettings, merge_and_store
-from decodiloco.merge.order import StoredMerge
+from decodiloco.merge.fragment import merge_and_store
+from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings, StoredMerge
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats import rotated_loading
 from streams.manifest import Manifest

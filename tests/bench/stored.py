@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.merge.fragment import Contribution, MergeOrder
+from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.rules_versions import RULE_SETS
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import BlobStore

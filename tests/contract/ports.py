@@ -14,12 +14,13 @@ from streams.calls import Calls
 from streams.envelope import Envelope
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
-from streams.memory import MemoryCalls, MemoryHeartbeats, MemoryInbox, MemoryTape
+from streams.memory import MemoryHeartbeats, MemoryInbox, MemoryTape
 from streams.nats.connection import Connection, connect
 from streams.nats.link import Link
 from streams.nats.provision import provision
 from streams.tape import BATCH_MAX, Tape
 from tests.support.builders import opened, round_opened, tape_of
+from tests.support.memory_calls import MemoryCalls
 
 _numbers = itertools.count(1)
 

@@ -19,7 +19,6 @@ from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.local.run_folder import write_config
 from decodiloco.local.settings import explicit_settings
-from decodiloco.monitor.status.watch import read_status
 from decodiloco.operate.keys import ACCOUNTS_FILE, KeyRequest, make_keys, store_policies
 from decodiloco.process.threads import NetworkThread
 from decodiloco.store.backends.open_store import open_store
@@ -36,6 +35,7 @@ from tests.contract.test_s3_policies import client_of
 from tests.support.connections import only_connections_to
 from tests.support.progress import Progress
 from tests.support.sample_run import SampleRun
+from tests.support.status_now import read_status
 
 pytestmark = pytest.mark.long
 

@@ -17,7 +17,6 @@ from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.learner.session import Session
 from decodiloco.merger.service import run_merger
-from decodiloco.monitor.status.watch import read_status
 from decodiloco.operate.keys import read_roster
 from decodiloco.process.logs import configure_logging
 from decodiloco.process.threads import NetworkThread
@@ -37,6 +36,7 @@ from streams.events import (
     RunClosing,
 )
 from tests.contract.secured_run import MODEL, SecuredRun, secured_run
+from tests.support.status_now import read_status
 
 LIMIT_SECONDS = 60.0
 

@@ -18,7 +18,8 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import UPLOADS_MAX
 from decodiloco.local import invitations
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.backends.s3 import Credentials, S3Store
+from decodiloco.store.backends.s3 import S3Store
+from decodiloco.store.backends.s3_client import Credentials
 from streams.access.invitation import read_invitation
 from streams.errors import InvitationRevoked, PermissionDenied, ServerUnreachable
 from streams.nats.connection import connect

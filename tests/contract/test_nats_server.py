@@ -11,11 +11,11 @@ import psutil
 import pytest
 
 from streams.errors import AskedWrongly, Trouble
-from streams.nats.provision import list_runs
 from streams.nats.server import NatsServer, find_binary
 from tests.contract.nats_faults import port_of
 from tests.contract.ports import connected, opened_run
 from tests.support.builders import opened, tape_of
+from tests.support.listed_runs import list_runs
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])

@@ -17,11 +17,12 @@ from streams.errors import (
     Trouble,
 )
 from streams.nats.connection import connect
-from streams.nats.provision import inbox_settings, list_runs, provision, tape_settings
+from streams.nats.provision import inbox_settings, provision, tape_settings
 from streams.nats.server import NatsServer
 from tests.contract.nats_faults import raises_within
 from tests.contract.ports import connected, new_run, opened_run
 from tests.support.builders import joined, offered, opened, tape_of
+from tests.support.listed_runs import list_runs
 
 
 @pytest.fixture

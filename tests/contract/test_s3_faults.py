@@ -13,7 +13,8 @@ from structlog.testing import capture_logs
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
 from decodiloco.process.logs import configure_logging
 from decodiloco.store.backends import s3
-from decodiloco.store.backends.s3 import Credentials, S3Store
+from decodiloco.store.backends.s3 import S3Store
+from decodiloco.store.backends.s3_client import Credentials
 from decodiloco.store.blobs import put_small, read_small
 from streams.manifest import Manifest
 from tests.contract.proxy import ReplyFault, error_reply

@@ -16,7 +16,8 @@ from botocore.exceptions import ClientError
 
 from decodiloco.errors import StoreDenied
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.backends.s3 import Credentials, S3Store
+from decodiloco.store.backends.s3 import S3Store
+from decodiloco.store.backends.s3_client import Credentials
 from decodiloco.store.run.policies import policy_of
 from decodiloco.training.text.blocks import TokenBlocks, fill_cache
 from streams.access.permissions import Identity, Role

@@ -18,7 +18,8 @@ import pytest
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.backends import s3
-from decodiloco.store.backends.s3 import Credentials, S3Store
+from decodiloco.store.backends.s3 import S3Store
+from decodiloco.store.backends.s3_client import Credentials
 from decodiloco.store.formats.header import CHUNK_BYTES
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from streams.manifest import Manifest

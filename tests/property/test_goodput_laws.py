@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from replay.goodput import draws
-from replay.goodput.bandwidth import gigabits_needed, traffics, utilisation_at
+from replay.goodput.bandwidth import gigabits_needed, traffics
 from replay.goodput.baselines import (
     CheckpointedJob,
     daly_efficiency,
@@ -32,6 +32,7 @@ from replay.goodput.learner import summarize_learners
 from replay.goodput.paper import TABLE_13, UTILISATIONS
 from replay.goodput.settings import YEAR_SECONDS, Scenario
 from replay.progress import ignore_progress
+from tests.support.goodput_formulas import utilisation_at
 from tests.support.goodput_scenarios import NO_FAILURES, digest, outcome, scenario
 
 DAY = 86_400.0

@@ -5,13 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from replay.invariants.checker import invariant_classes
 from replay.progress import ignore_progress
 from replay.world import campaign
-from replay.world.invariants import WORLD_INVARIANTS
 from replay.world.world import World
 from tests.simulation.planted_bugs import BUGS, planted
 from tests.simulation.stored import how_to_find, stored
+from tests.support.invariant_lists import WORLD_INVARIANTS, invariant_classes
 from tests.support.reference_fold import ReferenceFold
 
 # The state machine asserts these before an event is written; unit tests break them directly.

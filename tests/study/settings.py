@@ -17,10 +17,10 @@ from decodiloco.config import (
     RunConfig,
     TrainingConfig,
 )
-from replay.goodput.scavenging import ideal_time_by_work
 from streams.codec import pack
 from tests.study.cases import StudyCase
 from tests.study.clusters import Trial, heterogeneous, homogeneous, scavenging
+from tests.support.goodput_formulas import ideal_time_by_work
 
 
 class Study(ConfigTable):

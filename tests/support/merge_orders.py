@@ -14,13 +14,8 @@ import numpy.typing as npt
 from blake3 import blake3
 
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.merge.fragment import (
-    Contribution,
-    MergedFragment,
-    MergeOrder,
-    MergeSettings,
-    merge_fragment,
-)
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import Contribution, MergedFragment, MergeOrder, MergeSettings
 from decodiloco.merge.report import Report, decode_report
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, Part

@@ -110,7 +110,8 @@ class S3Server:
 
     def store(self, prefix: str, limit_seconds: float) -> S3Store:
         """A store under a prefix of the bucket, opened with the server's own keys."""
-        from decodiloco.store.backends.s3 import Credentials, S3Store
+        from decodiloco.store.backends.s3 import S3Store
+        from decodiloco.store.backends.s3_client import Credentials
 
         access = Credentials(self.key, self.secret)
         return S3Store(f"{self.url}/{prefix}", self.endpoint, access, limit_seconds)

@@ -15,8 +15,9 @@ import numpy as np
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.merge.fragment import AbandonedMerge, merge_and_store
+from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.order import AbandonedMerge
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (

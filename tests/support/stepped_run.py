@@ -203,7 +203,7 @@ class SteppedRun:
 
     def work(self, core: LearnerCore) -> None:
         """A learner's transfers, as if they took no time."""
-        core.run_jobs(self.store)
+        run_jobs(core, self.store)
 
     def commands(self, kind: type[Command]) -> Iterator[Command]:
         """The syncer's pending commands of one kind, whether or not they are due."""
@@ -287,3 +287,10 @@ def train_plainly(model: nn.Module, optimizer: torch.optim.Optimizer, seed: int)
     loss.backward()
     optimizer.step()
     return float(loss.detach())
+
+
+def run_jobs(core, store) -> None:
+    """Runs all jobs of a learner in this thread, as if they took no time."""
+    while jobs := core.take_jobs():
+        for job in jobs:
+            core.complete_job(job, job.run_on(store), 0.0)

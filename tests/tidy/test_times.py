@@ -8,10 +8,11 @@ import pytest
 
 from decodiloco.config import TimesConfig
 from decodiloco.config import times as run_times
-from decodiloco.config.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS, TIMEOUTS
+from decodiloco.config.run_times import SETTING_CONSTRAINTS
 from replay import times as replay_times
 from streams import times as streams_times
 from streams.times import Timeout, timeouts_in
+from tests.support.time_constraints import FIXED_CONSTRAINTS, TIMEOUTS
 from tests.tidy.repository import PACKAGES, nodes_of, python_files, text_of, tree_of
 
 TABLES = {
@@ -118,7 +119,7 @@ def test_timeout_names_are_unique():
 
 
 def test_every_timeout_is_used():
-    paths = set(python_files(*PACKAGES)) - {"decodiloco/config/time_constraints.py"}
+    paths = set(python_files(*PACKAGES)) - {"decodiloco/config/time_warnings.py"}
     names = re.findall(r"\b[A-Z][A-Z0-9_]+\b", "\n".join(map(text_of, paths)))
     for module in TABLES.values():
         for name in timeouts_in(vars(module)):

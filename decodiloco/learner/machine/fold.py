@@ -28,7 +28,6 @@ from streams import events
 from streams.envelope import Envelope
 from streams.fast_dataclass import replace
 
-NOT_FINITE = rounds.NOT_FINITE
 PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps contains a pause
 
 

@@ -8,7 +8,6 @@ from math import isfinite
 
 from decodiloco.config.times import (
     STATUS_REFRESH_SECONDS,
-    STATUS_SLOW_STORE_SECONDS,
     STATUS_STORE_SECONDS,
 )
 from decodiloco.connect.run_connection import RunAddress
@@ -23,12 +22,6 @@ from streams.json_text import to_json
 
 VERSIONS_SHOWN_MAX = 32
 SLOW_PACE_RATIO = 1.25  # rounds this much slower than their pace are reported
-
-
-async def read_status(address: RunAddress) -> StatusReport:
-    """The status of a run now."""
-    async with open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader:
-        return await reader.read()
 
 
 async def print_status(address: RunAddress, as_json: bool, wait_seconds: float | None) -> None:

@@ -33,8 +33,6 @@ from decodiloco.store.blobs import (
 )
 from streams.errors import Failure
 
-__all__ = ["Credentials", "S3Store", "parse_s3_url"]
-
 PART_BYTES = 16 * 1024 * 1024
 SINGLE_PUT_BYTES_MAX = 2 * PART_BYTES
 BACKGROUND_PART_BYTES = 5 * 1024 * 1024  # the least that S3 allows

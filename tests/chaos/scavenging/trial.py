@@ -18,7 +18,7 @@ from pathlib import Path
 from decodiloco.config.availability import Availability
 from decodiloco.local.plan import learner_ids
 from decodiloco.local.spot_learners import run_spot_learners
-from replay.goodput.scavenging import extra_by_work, ideal_time_by_work, simulate_decoupled
+from replay.goodput.scavenging import extra_by_work, simulate_decoupled
 from streams.events import LearnerLeft, RunClosed, RunClosing
 from tests.chaos.cluster import (
     ForkedCluster,
@@ -26,6 +26,7 @@ from tests.chaos.cluster import (
 )
 from tests.chaos.scavenging.machines import SpotMachines, learner_command, step_times
 from tests.chaos.soak.stepping import gaps_of, stepping
+from tests.support.goodput_formulas import ideal_time_by_work
 from tests.support.hostile_learner import RunObserver
 from tests.support.process_cluster import until
 

@@ -4,7 +4,7 @@ import pytest
 
 from decodiloco.config import RunConfig, TimesConfig, WindowConfig
 from decodiloco.config.run_times import violated_constraints
-from decodiloco.config.time_constraints import time_warnings
+from decodiloco.config.time_warnings import time_warnings
 from decodiloco.config.times import DERIVED_TIMEOUTS
 from streams.times import Timeout, timeouts_in
 

@@ -10,9 +10,9 @@ from replay.goodput import draws
 from replay.goodput.baselines import Timeline
 from replay.goodput.experiments import simulate_barrier, simulate_rounds
 from replay.goodput.learner import SteppingIntervals
-from replay.goodput.paper import QUORUM_ALL_GOODPUT, QUORUM_ONE_GOODPUT
 from replay.goodput.rounds import RoundsOutcome, _draw_outages
 from replay.goodput.settings import DAY_SECONDS, Scenario
+from tests.support.goodput_formulas import QUORUM_ALL_GOODPUT, QUORUM_ONE_GOODPUT
 from tests.support.goodput_scenarios import NO_FAILURES, scenario
 
 OVERWRITE = "sync.carry=false"

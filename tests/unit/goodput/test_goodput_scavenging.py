@@ -9,14 +9,17 @@ import pytest
 from decodiloco.config.availability import Availability
 from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
-from replay.goodput.paper import SCAVENGING_DECOUPLED, SCAVENGING_EXTRA
 from replay.goodput.scavenging import (
     extra_by_clock,
     extra_by_work,
-    ideal_time_by_clock,
-    ideal_time_by_work,
     simulate_data_parallel,
     simulate_decoupled,
+)
+from tests.support.goodput_formulas import (
+    SCAVENGING_DECOUPLED,
+    SCAVENGING_EXTRA,
+    ideal_time_by_clock,
+    ideal_time_by_work,
 )
 
 DAY = 86_400.0

@@ -24,7 +24,7 @@ from streams.events import (
 )
 from tests.support.builders import lost
 from tests.support.copies import difference
-from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
+from tests.support.stepped_run import SteppedRun, plain_run, run_jobs, small_model, train
 from tests.unit.learner.learner_driver import refusal
 
 
@@ -100,7 +100,7 @@ def test_an_adoption_is_reported_with_the_next_offer():
     run, core, model = single_learner(quorum=1)
     offer_first_round(run, core, model)
     run.merge()
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     train(model, core, 1)
     run.open_round()
     train(model, core, 2)
@@ -116,17 +116,17 @@ def test_a_refused_offer_is_repeated_from_a_newer_copy_with_its_adoptions():
     run, core, model = single_learner()
     offer_first_round(run, core, model)
     run.merge()
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     train(model, core, 1)
     run.open_round()
     core.step(tokens=8, loss=1.0)
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     message = core.take_message()
     assert isinstance(message, DeltaOffered) and len(message.adopted) == 1
     run.write(refusal(message, "any reason"))
     assert not core.has_jobs()
     core.step(tokens=8, loss=1.0)
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     again = core.take_message()
     assert isinstance(again, DeltaOffered)
     assert (again.round, again.said, again.learner_step) == (
@@ -198,7 +198,7 @@ def test_a_blend_keeps_its_share_and_the_anchor_is_what_was_written():
     offer_first_round(run, core, model)
     run.merge()
     merged = run.merged(0)
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     before = {name: trained_tensors(model).tensors[name].detach().numpy().copy() for name in merged}
     core.adopt()
     for name, array in merged.items():
@@ -214,7 +214,7 @@ def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry):
     core = run.join("a", model)
     offer_first_round(run, core, model)
     run.merge()
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     core.adopt()
     run.open_round()
     core.step(tokens=8, loss=1.0)
@@ -275,7 +275,7 @@ def test_learner_left_is_sent_after_the_queued_messages_and_last():
     run, core, model = single_learner()
     run.open_round()
     train(model, core, 0)
-    core.run_jobs(run.store)
+    run_jobs(core, run.store)
     core.request_leave("preempted")
     run.exchange()
     kinds = [envelope.event.kind for envelope in run.tape[-2:]]
@@ -313,7 +313,7 @@ def test_only_the_newest_checkpoint_is_queued():
     )
     for step in range(4):
         train(model, core, step)
-        core.run_jobs(run.store)
+        run_jobs(core, run.store)
     assert [draft.learner_step for draft in core.state.drafts] == [4]
 
 

@@ -7,7 +7,14 @@ import torch
 from torch import nn
 
 from decodiloco.fragments.trained_tensors import trained_tensors
-from tests.support.stepped_run import SteppedRun, plain_run, small_model, train, train_plainly
+from tests.support.stepped_run import (
+    SteppedRun,
+    plain_run,
+    run_jobs,
+    small_model,
+    train,
+    train_plainly,
+)
 
 STEPS = 30
 
@@ -27,7 +34,7 @@ def trained_in_a_run(model: nn.Module) -> SteppedRun:
         train(model, core, seed=step)
         run.exchange()
         run.merge()
-        core.run_jobs(run.store)
+        run_jobs(core, run.store)
         core.adopt()
     assert run.state.step == STEPS
     return run

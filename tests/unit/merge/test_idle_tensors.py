@@ -14,7 +14,8 @@ from decodiloco.learner.tensors.delta import (
     encode_delta,
     measure_growth,
 )
-from decodiloco.merge.fragment import MergedFragment, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import MergedFragment
 from replay.retrain.merged_model import tensors_of
 from tests.support.merge_orders import FragmentBench, report_of, tensor
 

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from decodiloco.config import GatesConfig
-from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import AbandonedMerge
 from decodiloco.store.formats.tensors import encode_tensors
 from replay.invariants import reference_merge
 from replay.invariants.reference_merge import NormHistory, ReferenceWindow

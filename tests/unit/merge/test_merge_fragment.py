@@ -11,7 +11,8 @@ from blake3 import blake3
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge import merge_pass, merge_tensor, outer_step
-from decodiloco.merge.fragment import AbandonedMerge, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import AbandonedMerge
 from decodiloco.store.formats.codecs import decode, encode, encoded_bytes
 from decodiloco.store.formats.header import CHUNK_BYTES, parse_header
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors, read_tensors

@@ -17,12 +17,13 @@ from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, LearnerJoined, WindowClosed
 from tests.support.builders import refused
+from tests.support.invariant_lists import invariant_classes
 
 
 def test_every_invariant_of_events_and_blobs_is_checked_on_a_recorded_run(tape):
     invariants, broken = check_recorded_run(find_source(tape), ignore_progress)
     assert broken is None
-    assert tuple(map(type, invariants.all)) == checker.invariant_classes()
+    assert tuple(map(type, invariants.all)) == invariant_classes()
     unchecked = {invariant.name for invariant in invariants.all if not invariant.checked}
     assert unchecked == {
         "no machine stumbles", "acknowledged stands", "recording goes on", "same bytes from all",

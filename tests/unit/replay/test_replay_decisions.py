@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.merge.fragment import MergeOrder, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.order import MergeOrder
 from decodiloco.protocol.draft_events import LEFT_OUT_MAX
 from replay.errors import Differs
 from replay.verify.event_blobs import check_abandoned_merge, check_merge, readable_offers

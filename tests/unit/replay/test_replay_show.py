@@ -52,6 +52,13 @@ EVENTS = (
 )
 
 
+def is_before(clock: VectorClock, other: VectorClock) -> bool:
+    """Whether the other sender had seen everything that this one had."""
+    return clock.seen <= other.seen and all(
+        step <= other.steps.get(name, 0) for name, step in clock.steps.items()
+    )
+
+
 def table(events: Iterable[Event], **wanted: object) -> list[str]:
     lines = TableBuilder(TableFilter(**wanted)).rows(tape_of(events))
     return [format_row(line, ("a", "b"), ColumnWidths()) for line in lines]
@@ -128,8 +135,8 @@ def test_messages_sent_without_seeing_each_other_are_concurrent():
 
     assert stamps[3] == VectorClock(3, {"a": 4, "b": 0})
     assert stamps[4] == VectorClock(3, {"a": 0, "b": 4})
-    assert not stamps[3].is_before(stamps[4]) and not stamps[4].is_before(stamps[3])
-    assert stamps[1].is_before(stamps[3]) and stamps[2].is_before(stamps[4])
+    assert not is_before(stamps[3], stamps[4]) and not is_before(stamps[4], stamps[3])
+    assert is_before(stamps[1], stamps[3]) and is_before(stamps[2], stamps[4])
 
 
 def test_a_later_message_includes_its_senders_earlier_clock():
@@ -145,7 +152,7 @@ def test_a_later_message_includes_its_senders_earlier_clock():
     stamps = [clocks.add(envelope) for envelope in tape]
 
     assert stamps[4] == VectorClock(4, {"a": 4, "b": 6})
-    assert stamps[4].is_before(VectorClock(stamps[5].seen + 1, stamps[5].steps))
+    assert is_before(stamps[4], VectorClock(stamps[5].seen + 1, stamps[5].steps))
 
 
 def test_every_kind_of_event_has_a_text():

@@ -8,7 +8,7 @@ from decodiloco.store.backends.open_store import open_store
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import RunOpened
-from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
+from tests.support.stepped_run import SteppedRun, plain_run, run_jobs, small_model, train
 
 
 def test_a_run_from_before_carry_is_joined_and_verified(tmp_path):
@@ -20,7 +20,7 @@ def test_a_run_from_before_carry_is_joined_and_verified(tmp_path):
         train(model, core, seed=step)
         run.exchange()
         run.merge()
-        core.run_jobs(run.store)
+        run_jobs(core, run.store)
         core.adopt()
     (opened,) = run.events_of(RunOpened)
     assert isinstance(opened, RunOpened) and opened.config_digest != run.opening.run.digest

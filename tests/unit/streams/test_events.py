@@ -10,9 +10,9 @@ from pydantic import ValidationError
 from streams.events import (
     EVENT_BY_KIND,
     EVENTS,
-    LEARNER_EVENTS,
     LEARNER_MESSAGES,
     EventBase,
+    LearnerEvent,
     RunEvent,
     learner_of,
     sender_of,
@@ -34,7 +34,7 @@ from tests.support.builders import (
 
 def test_the_union_contains_every_event_class():
     assert set(EVENTS) == set(EventBase.__subclasses__())
-    assert set(EVENTS) == set(LEARNER_EVENTS) | set(get_args(RunEvent))
+    assert set(EVENTS) == set(get_args(LearnerEvent)) | set(get_args(RunEvent))
     assert set(LEARNER_MESSAGES) <= set(EVENTS)
 
 

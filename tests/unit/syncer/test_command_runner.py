@@ -20,7 +20,7 @@ from tests.support.builders import manifest
 from tests.support.process_cluster import until
 from tests.support.scripted_run import async_test, config_of, memory_backends, open_scripted_run
 
-CLOSE = CloseRun(0, 1, 0.0)
+CLOSE = CloseRun(0, since=1, after_seconds=0.0)
 SNAPSHOT = StoreSnapshot(0)
 
 

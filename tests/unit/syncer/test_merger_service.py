@@ -12,7 +12,7 @@ from decodiloco.errors import Orphaned
 from decodiloco.merger.request import MergeFailed, decode_answer
 from decodiloco.merger.service import Merger
 from streams.heartbeats import Heartbeat
-from streams.memory import MemoryCalls
+from tests.support.memory_calls import MemoryCalls
 from tests.support.scripted_run import async_test, config_of, memory_backends
 
 

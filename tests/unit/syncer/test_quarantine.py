@@ -91,7 +91,14 @@ def test_three_strikes_make_a_quarantine_pending_at_once():
     play(run)
     incarnation = run.state.learners["c"].incarnation
     assert due(run) == [
-        DeclareLost("c", incarnation, incarnation, 0.0, "quarantined", WRONG_DIRECTION)
+        DeclareLost(
+            "c",
+            incarnation,
+            since=incarnation,
+            after_seconds=0.0,
+            reason="quarantined",
+            why=WRONG_DIRECTION,
+        )
     ]
 
 

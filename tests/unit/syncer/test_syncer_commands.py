@@ -27,12 +27,12 @@ def test_no_command_is_pending_before_a_learner_joins():
 
 def test_rounds_begin_when_enough_learners_have_joined():
     driver = with_learners("a", learners_min=2)
-    assert pending_commands(driver.state) == (DeclareLost("a", 3, 3, 10.0),)
+    assert pending_commands(driver.state) == (DeclareLost("a", 3, since=3, after_seconds=10.0),)
     driver.join("b")
     assert pending_commands(driver.state) == (
-        DeclareLost("a", 3, 3, 10.0),
-        DeclareLost("b", 4, 4, 10.0),
-        OpenRound(1, 0, 1, 1.0, 2.5, 0, 0.0),
+        DeclareLost("a", 3, since=3, after_seconds=10.0),
+        DeclareLost("b", 4, since=4, after_seconds=10.0),
+        OpenRound(1, 0, 1, 1.0, 2.5, since=0, after_seconds=0.0),
     )
 
 
@@ -41,16 +41,22 @@ def test_a_window_closes_only_with_a_quorum():
     driver.answer("a", 1)
     assert driver.commands(CloseWindow) == []
     driver.answer("b", 1)
-    assert driver.commands(CloseWindow) == [CloseWindow(1, "grace ended", 8, 6, 2.5)]
+    assert driver.commands(CloseWindow) == [
+        CloseWindow(1, "grace ended", 8, since=6, after_seconds=2.5)
+    ]
     driver.answer("c", 1)
-    assert driver.commands(CloseWindow) == [CloseWindow(1, "all answered", 8, 6, 0.0)]
+    assert driver.commands(CloseWindow) == [
+        CloseWindow(1, "all answered", 8, since=6, after_seconds=0.0)
+    ]
 
 
 def test_a_lost_learner_is_not_waited_for():
     driver = with_open_round("ab")
     driver.answer("a", 1)
     driver.lose("b")
-    assert driver.commands(CloseWindow) == [CloseWindow(1, "all answered", 6, 5, 0.0)]
+    assert driver.commands(CloseWindow) == [
+        CloseWindow(1, "all answered", 6, since=5, after_seconds=0.0)
+    ]
 
 
 def test_a_merge_is_pending_until_it_is_recorded():
@@ -63,7 +69,7 @@ def test_a_merge_is_pending_until_it_is_recorded():
 
 def test_the_next_round_waits_for_pace_overlap_and_its_fragment():
     driver = with_open_round("a", window={"overlap": 2})
-    assert driver.commands(OpenRound) == [OpenRound(2, 1, 1, 1.0, 2.5, 4, 1.0)]
+    assert driver.commands(OpenRound) == [OpenRound(2, 1, 1, 1.0, 2.5, since=4, after_seconds=1.0)]
     driver.open_round()
     assert driver.commands(OpenRound) == [], "two rounds are open"
     alone = with_open_round("a", fragments=1, window={"overlap": 1})
@@ -97,7 +103,7 @@ def test_a_closing_run_below_its_quorum_waits_for_the_lost_and_closes():
     driver = with_learners("ab", quorum=2)
     driver.send(closing())
     driver.lose("b")
-    assert driver.commands(CloseRun) == [CloseRun(0, 6, 10.0)]
+    assert driver.commands(CloseRun) == [CloseRun(0, since=6, after_seconds=10.0)]
     assert driver.commands(OpenRound) == []
 
 

@@ -214,7 +214,7 @@ def test_the_closing_pass_opens_each_fragment_once():
         driver.close_and_merge(number)
     assert driver.state.versions == (2, 1, 1, 1)
     (command,) = driver.commands(CloseRun)
-    assert command == CloseRun(5, driver.state.closing_at, 0.0)
+    assert command == CloseRun(5, since=driver.state.closing_at, after_seconds=0.0)
 
 
 def test_what_waits_when_the_run_is_closed_is_left_out():

@@ -8,8 +8,9 @@ from blake3 import blake3
 from decodiloco.config import ModelConfig
 from decodiloco.errors import LayoutDiffers
 from decodiloco.training.evaluation import held_out_loss, load_parameters
-from decodiloco.training.gpt import batch_loss, build_gpt
+from decodiloco.training.gpt import build_gpt
 from decodiloco.training.text.corpus import Corpus
+from tests.support.gpt_loss import batch_loss
 
 SMALL = ModelConfig(layers=1, width=16, heads=2, context=8)
 

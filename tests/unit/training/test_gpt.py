@@ -4,7 +4,8 @@ import pytest
 import torch
 
 from decodiloco.config import ModelConfig
-from decodiloco.training.gpt import VOCABULARY_SIZE, Gpt, batch_loss, build_gpt
+from decodiloco.training.gpt import VOCABULARY_SIZE, Gpt, build_gpt
+from tests.support.gpt_loss import batch_loss
 
 SMALL = ModelConfig(layers=2, width=16, heads=2, context=16)
 

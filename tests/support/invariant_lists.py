@@ -1,0 +1,48 @@
+"""The classes of all invariants, for the reference page and for the planted bugs."""
+
+from replay.invariants import blobs, retention, rounds, run_end, state
+from replay.invariants.checker import EVENT_INVARIANTS, EventsApply, NoInternalErrors
+from replay.invariants.invariant import Invariant
+from replay.world import invariants as world
+from replay.world.steering import SettingsFollowTheRound
+
+WORLD_INVARIANTS = (
+    world.QuietWithoutFaults,
+    world.StaleVerdictsAreRare,
+    world.ExitsAreExpected,
+    world.MessagesAreRecorded,
+    world.ModelStaysBounded,
+    world.LossIsNoVerdict,
+    world.HonestNormsPass,
+    world.OffersAreWellFormed,
+    world.ResidualsMergedOnce,
+    world.DisksSpareDownloads,
+    world.CheckpointsWithinBudget,
+    world.TrafficIsCounted,
+    world.RestoresWhatItNames,
+    SettingsFollowTheRound,
+    world.ForkContinuesParent,
+)
+
+
+def invariant_classes() -> tuple[type[Invariant], ...]:
+    """The classes of all invariants, in the order of `InvariantChecker.all`."""
+    return (
+        *EVENT_INVARIANTS,
+        run_end.SelfTestPassed,
+        blobs.BlobsBeforeEvents,
+        blobs.MergeMatchesDeltas,
+        EventsApply,
+        state.StateDigestMatches,
+        state.StateMatchesLedger,
+        rounds.TokensAddUp,
+        state.BoundedState,
+        state.SnapshotRoundTrip,
+        state.FoldIgnoresTime,
+        retention.DeletesOnlyBelowHorizon,
+        NoInternalErrors,
+        run_end.AcknowledgedIsRecorded,
+        run_end.TornRecordingContinues,
+        run_end.MergesAreReproducible,
+        run_end.RunRecovers,
+    )
