@@ -14,7 +14,7 @@ from streams.chain import truncated_error
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable, Trouble
 from streams.full_disk import ONLY_READS
-from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS
+from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS, doubling_pauses
 
 BATCH_MAX = 200
 END_CHECKS_MAX = 5
@@ -91,7 +91,7 @@ async def append_confirmed(
     assert 1 <= len(batch) <= BATCH_MAX
     loop = asyncio.get_running_loop()
     deadline = loop.time() + patience_seconds
-    pause_seconds, checks, unstored = 0.05, 0, 0
+    pauses, checks, unstored = doubling_pauses(0.05, 2.0), 0, 0
     while True:
         outcome = await tape.append(batch)
         if isinstance(outcome, Appended):
@@ -117,8 +117,7 @@ async def append_confirmed(
                 f"after {patience_seconds:.0f} s ({why}); check the NATS server"
             )
         on_retry(why)
-        await asyncio.sleep(pause_seconds)
-        pause_seconds = min(2 * pause_seconds, 2.0)
+        await asyncio.sleep(next(pauses))
 
 
 async def read_existing(tape: Tape, after: int, limit: int = BATCH_MAX) -> list[Envelope]:

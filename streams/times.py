@@ -5,7 +5,7 @@ Time-outs of a run are in `decodiloco.config.times`. docs/reference/times.md is 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 
 class Timeout(float):
@@ -27,6 +27,14 @@ class Timeout(float):
     def nanoseconds(self) -> int:
         """The unit of JetStream."""
         return round(self * 1_000_000_000)
+
+
+def doubling_pauses(first_seconds: float, seconds_max: float) -> Iterator[float]:
+    """The pauses of an exponential back-off, without end: each twice the last, up to a limit."""
+    pause_seconds = float(first_seconds)
+    while True:
+        yield pause_seconds
+        pause_seconds = min(2 * pause_seconds, float(seconds_max))
 
 
 def timeouts_in(names: Mapping[str, object]) -> dict[str, Timeout]:

@@ -46,6 +46,7 @@ from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key, residual_key
 from streams.event_parts import LeftOut
+from streams.times import doubling_pauses
 
 THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
 STAGED_BYTES_MIN = 8 * 1024 * 1024  # a larger blob is built in the store, if that is a folder
@@ -190,14 +191,13 @@ class RetryingStore:
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         """Return `stop - start` bytes, or raise the last BlobMissing or StoreUnreachable."""
-        pause_seconds: float = MERGE_FETCH_PAUSE_SECONDS
+        pauses = doubling_pauses(MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE_SECONDS_MAX)
         while True:
             try:
                 return self._store.read(key, start, stop, bypass_cache)
             except (BlobMissing, StoreUnreachable):
-                if not self._sleep_within_limit(pause_seconds):
+                if not self._sleep_within_limit(next(pauses)):
                     raise
-            pause_seconds = min(2 * pause_seconds, MERGE_FETCH_PAUSE_SECONDS_MAX)
 
     def _sleep_within_limit(self, pause_seconds: float) -> bool:
         with self._lock:

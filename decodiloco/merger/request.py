@@ -27,6 +27,7 @@ from streams.calls import CALL_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.sanitize import describe_first_error, sanitize
+from streams.times import doubling_pauses
 
 UNANSWERED_MAX = 2  # time alone proves nothing: the leader itself may have been paused
 
@@ -203,7 +204,7 @@ class MergeRequest:
         self._merger = ""
         self._heard_at = 0.0
         self._unanswered = 0
-        self._pause_seconds = 0.0
+        self._pauses = doubling_pauses(MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX)
 
     @property
     def is_too_large(self) -> bool:
@@ -223,7 +224,7 @@ class MergeRequest:
         self.tried_mergers.append(name)
         self._load[name] += 1
         self._merger, self._heard_at, self._unanswered = name, now, 0
-        self._pause_seconds = float(MERGER_POLL_SECONDS)
+        self._pauses = doubling_pauses(MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX)
         return name
 
     def handle_answer(
@@ -242,9 +243,7 @@ class MergeRequest:
             silent_seconds = now - self._heard_at
             if silent_seconds > self._takeover_seconds and self._unanswered > UNANSWERED_MAX:
                 return MergeFailed(f"no answer for {silent_seconds:.1f} s")
-        pause_seconds = self._pause_seconds
-        self._pause_seconds = min(2 * pause_seconds, float(MERGER_POLL_SECONDS_MAX))
-        return AskLater(pause_seconds)
+        return AskLater(next(self._pauses))
 
     def release_merger(self) -> None:
         """Removes this request from the current merger's load."""

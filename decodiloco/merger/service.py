@@ -19,7 +19,6 @@ from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
-from decodiloco.merge import kernel_loading
 from decodiloco.merge.compute_slots import (
     CONCURRENT_MERGES_MAX,
     WAITING_JOBS_MAX,
@@ -38,6 +37,7 @@ from decodiloco.merger.request import (
     decode_order,
     encode_answer,
 )
+from decodiloco.process import kernel_loading
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.blobs import BlobStore
 from streams.errors import Failure, Unreadable

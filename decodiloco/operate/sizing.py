@@ -35,13 +35,13 @@ from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import Contribution, MergeOrder, StoredMerge
 from decodiloco.merge.outer_steps.isotropic import STRIP_ROWS
 from decodiloco.operate.run_outline import RunOutline
+from decodiloco.process import kernel_loading
 from decodiloco.process.logs import get_logger
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore, LocalStore
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import (
     PreparedBlob,
@@ -224,9 +224,9 @@ def _time_fragment(
 
 def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob, float]:
     """The delta, and the CPU seconds of coding it with an earlier one's residual."""
-    if max(each.size for each in live.values()) >= rotated_loading.LARGE_ELEMENTS_MIN:
+    if max(each.size for each in live.values()) >= kernel_loading.LARGE_ELEMENTS_MIN:
         with suppress(Exception):  # a learner then codes without the compiled loops, too
-            rotated_loading.load()
+            kernel_loading.load_codecs()
     copy, codec = HostCopy(_tensors(anchor), _tensors(live)), run.codecs.delta
     _, residual = encode_delta(copy, codec, [] if run.codecs.feeds_back else None, True)
     began_seconds = time.process_time()

@@ -59,6 +59,7 @@ from decodiloco.syncer.merger_client import MergerClient
 from streams.errors import Failure, ServerUnreachable
 from streams.event_parts import KEPT_MAX
 from streams.manifest import Manifest
+from streams.times import doubling_pauses
 
 RetentionCommand = RaiseHorizon | SweepStore
 ComputeCommand = MergeFragment | StoreSnapshot | CloseRun
@@ -245,7 +246,7 @@ class CommandRunner:
     async def _retry(self, state: RunState, command: LongCommand) -> EventDraft:
         """Retries while a server fails; a denial that stalls the run, for `orphan_seconds_max`."""
         denial = DenialLimit(self._backends.host.monotonic, state.config.times.orphan_seconds_max)
-        pause_seconds, was_denied = 0.2, False
+        pauses, was_denied = doubling_pauses(0.2, STORE_RETRY_SECONDS_MAX), False
         while True:
             try:
                 return await self._attempt(state, command)
@@ -260,8 +261,7 @@ class CommandRunner:
                     denial.check(error)
                     what = "tape" if isinstance(error, ServerUnreachable) else "store"
                     self._waits.begin(what, str(error), command.key)
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(2 * pause_seconds, STORE_RETRY_SECONDS_MAX)
+            await asyncio.sleep(next(pauses))
 
     async def _attempt(self, state: RunState, command: LongCommand) -> EventDraft:
         if isinstance(command, RetentionCommand):

@@ -28,9 +28,9 @@ from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.problems import Problem
 from decodiloco.health.relay import FINAL_EVALUATION, is_leading, problem_values
 from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
-from decodiloco.merge import kernel_loading
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.self_test import self_test
+from decodiloco.process import kernel_loading
 from decodiloco.process.host import Host
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.rounds import offers_for_round

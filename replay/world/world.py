@@ -28,14 +28,13 @@ from blake3 import blake3
 
 from decodiloco.config.changes import parse_assignments
 from decodiloco.learner.disk import disk_name, inherited_keys
-from decodiloco.merge import kernel_loading
 from decodiloco.open_run import store_opening
 from decodiloco.operate.fork import ForkStores, fork_settings, store_fork
+from decodiloco.process import kernel_loading
 from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.formats import rotated_loading
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening, run_opened_event
@@ -140,7 +139,7 @@ class World:
     def _play_own(self, until_seconds: float) -> WorldOutcome:
         kernel_loading.are_ready()
         kernel_loading.load_in_background(lambda: None)  # else a leader logs from a real thread
-        rotated_loading.load()  # no tensor here is large enough to start that
+        kernel_loading.load_codecs()  # no tensor here is large enough to start that
         checks, broken, self._until_seconds = self.checks, None, until_seconds
         with seeded_global_generators():
             try:

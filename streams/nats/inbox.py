@@ -27,7 +27,7 @@ from streams.nats.link import (
 )
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.subjects import check_name, inbox_stream, inbox_subject
-from streams.times import API_RETRY_SECONDS, SEND_ATTEMPT_SECONDS, SEND_SECONDS
+from streams.times import API_RETRY_SECONDS, SEND_ATTEMPT_SECONDS, SEND_SECONDS, doubling_pauses
 
 
 class JetStreamInbox:
@@ -110,7 +110,7 @@ class JetStreamInbox:
         message = Message(subject, payload, {"Nats-Msg-Id": message_id})
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEND_SECONDS
-        pause_seconds, first_link = 0.02, self._link.live_link_now()
+        pauses, first_link = doubling_pauses(0.02, 0.5), self._link.live_link_now()
         while True:
             left_seconds = max(0.05, deadline - loop.time())
             try:
@@ -129,8 +129,7 @@ class JetStreamInbox:
                     f"within {SEND_SECONDS:.0f} s; the message may be sent again"
                     f"{await self._explain_silence(first_link)}"
                 )
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(2 * pause_seconds, 0.5)
+            await asyncio.sleep(next(pauses))
 
     async def _explain_silence(self, link: Link | None) -> str:
         """A hint if the link has lasted through all attempts and the stream answers a read."""

@@ -19,6 +19,7 @@ from streams.times import (
     PING_SECONDS,
     PONG_SECONDS_MAX,
     RECONNECT_PAUSE_SECONDS_MAX,
+    doubling_pauses,
 )
 
 
@@ -157,7 +158,7 @@ class ReconnectingLink:
             self._last_error = await self._watch(link)
             link.end(self._last_error)
             await link.close()
-            pause_seconds = 0.02
+            pauses = doubling_pauses(0.02, RECONNECT_PAUSE_SECONDS_MAX)
             while not self._closed:
                 try:
                     self._use_link(await self._open_link())
@@ -167,8 +168,7 @@ class ReconnectingLink:
                 except Trouble as error:
                     if not isinstance(error, ServerUnreachable):
                         self._last_error = str(error)
-                await asyncio.sleep(pause_seconds * SystemRandom().uniform(0.5, 1.5))
-                pause_seconds = min(2 * pause_seconds, RECONNECT_PAUSE_SECONDS_MAX)
+                await asyncio.sleep(next(pauses) * SystemRandom().uniform(0.5, 1.5))
             if self._closed:
                 return
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.store.formats import rotated_loading
+from decodiloco.process import kernel_loading
 from decodiloco.store.formats.codecs import decode, encoded_view
 from tests.bench.figures import Figure, interleaved
 
@@ -21,7 +21,7 @@ CODECS = ("bf16", "int8", "int4", "q4", "q2")
 
 
 def figures(quick: bool) -> Iterator[Figure]:
-    rotated_loading.load()
+    kernel_loading.load_codecs()
     values = np.random.default_rng(0).standard_normal((16 if quick else 128, TILE_ELEMENTS), "f4")
     tiles = list(values)
     works = {"memory copy": partial(_for_each, np.copy, tiles)}

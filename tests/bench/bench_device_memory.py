@@ -30,7 +30,7 @@ from torch.nn.parallel import DistributedDataParallel
 import decodiloco
 from decodiloco.fragments.part import local_tensor
 from decodiloco.local.run_folder import write_config
-from decodiloco.store.formats import rotated_loading
+from decodiloco.process import kernel_loading
 from streams.nats.server import NatsServer
 from tests.bench.figures import Figure, at_most
 from tests.devices import processes
@@ -102,7 +102,7 @@ def _train(folder: Path, kind: str, dtype: torch.dtype) -> tuple[int, int]:
             model = DistributedDataParallel(model, init_sync=False)
             model.reducer = None  # its buckets are as large as the model, and nothing is reduced
         optimizer = torch.optim.SGD(model.parameters())
-        rotated_loading.load()
+        kernel_loading.load_codecs()
         mmap.mmap = _CountedMapping
         with decodiloco.join(folder / "run.toml", "a", model, optimizer) as session:
             tracemalloc.start()

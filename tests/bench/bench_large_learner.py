@@ -24,9 +24,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
+from decodiloco.process import kernel_loading
 from decodiloco.process.host import REAL_HOST
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.formats import rotated_loading
 from tests.bench import large_learner as large
 from tests.bench.figures import Figure, Timings, at_least, at_most
 from tests.bench.large_fragment import (
@@ -114,7 +114,7 @@ def _rank_figures(
 
 
 def _measure_rank(folder: Path, shapes: Shapes, kind: str) -> list[dict[str, Any]]:
-    rotated_loading.load()
+    kernel_loading.load_codecs()
     fragment = None if dist.get_rank() else large.OneFragment(folder, shapes)
     model = large.Weights(shapes)
     model = fully_shard(model) if kind == "FSDP2" else DistributedDataParallel(model)

@@ -29,10 +29,10 @@ from blake3 import blake3
 
 from decodiloco.config import RunConfig
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.process import kernel_loading
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import LocalStore
-from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
 from tests.bench.figures import Figure, Target, Timings, at_least, at_most, interleaved
@@ -121,7 +121,7 @@ def _take_turns(shapes: Shapes, cases: Sequence[str], parent: Path | None) -> di
 
 def store_inputs(store: LocalStore, shapes: Shapes) -> dict[str, Any]:
     """Stores version 0 and deltas that agree in part. Returns the input of `large_merger`."""
-    rotated_loading.load()
+    kernel_loading.load_codecs()
     draws = np.random.default_rng(0)
     shared = {name: draws.standard_normal(shape, np.float32) for name, shape in shapes.items()}
 

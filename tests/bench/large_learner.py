@@ -24,9 +24,9 @@ from decodiloco.learner.jobs import FetchJob
 from decodiloco.learner.machine.state import FetchVersion, Patch
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.process import kernel_loading
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.local import DiskStore, LocalStore
-from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.tensors import encode_tensors, open_tensors
 from decodiloco.store.keys import patch_key
 from tests.support.stepped_run import SteppedRun, plain_run
@@ -65,7 +65,7 @@ class OneFragment:
     """A store with version 0 and a patch. `measure` times a learner that has a residual."""
 
     def __init__(self, folder: Path, shapes: Shapes) -> None:
-        rotated_loading.load()
+        kernel_loading.load_codecs()
         self.store, model = LocalStore(folder / "store"), add_noise(Weights(shapes), 0, 0.02, 0)
         run = plain_run(fragments=1, codecs={"delta": "q4"}, adoption={"carry": True})
         self.opening = SteppedRun(run, model, self.store).opening

@@ -19,8 +19,8 @@ from threadpoolctl import threadpool_limits
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings, StoredMerge
+from decodiloco.process import kernel_loading
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.formats import rotated_loading
 from streams.manifest import Manifest
 
 
@@ -62,7 +62,7 @@ def peak_bytes() -> int:
 def main() -> None:
     given = json.loads(sys.stdin.readline())
     threadpool_limits(1, user_api="blas")  # as a syncer does
-    rotated_loading.load()
+    kernel_loading.load_codecs()
     store, first = open_store(given["store"]), first_order(given)
     made = merge_and_store(first, store)
     assert isinstance(made, StoredMerge), made

@@ -32,10 +32,10 @@ from decodiloco.learner.machine.residuals import (
 )
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, split_range
+from decodiloco.process import kernel_loading
 from decodiloco.process.threads import SharedWork
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import Bytes, allocate_bytes
-from decodiloco.store.formats import rotated_loading
 from decodiloco.store.formats.codecs import (
     QUANTIZERS,
     byte_range,
@@ -164,7 +164,7 @@ def _code(difference: Uncoded, result: Coded, tile: range) -> Growth:
     )
     quantizer = QUANTIZERS.get(codec)
     is_fused = isinstance(quantizer, RotatedQuantizer) and not len(tile) % BLOCK_ELEMENTS
-    if quantizer and is_fused and (kernels := rotated_loading.kernels_for(len(tile))):
+    if quantizer and is_fused and (kernels := kernel_loading.codec_kernels_for(len(tile))):
         tables = np.frombuffer(held[0] if len(held) == 1 else b"".join(held), np.uint8)
         growth = kernels.code_differences(
             base.reshape(-1, BLOCK),

@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
-from importlib import import_module
 from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
@@ -38,6 +37,7 @@ from decodiloco.monitor.track.tracker import (
     locked_cursor,
     save_cursor,
 )
+from decodiloco.monitor.track.trackers import TRACKERS
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
@@ -50,12 +50,6 @@ from streams.sanitize import sanitize
 from streams.tape import BATCH_MAX
 
 T = TypeVar("T")
-CLASS_NAMES = {
-    "tensorboard": "TensorBoardTracker",
-    "wandb": "WandbTracker",
-    "mlflow": "MlflowTracker",
-    "trackio": "TrackioTracker",
-}
 
 ROLE = "track"
 
@@ -183,12 +177,7 @@ class TrackerThread:
         self._executor = ThreadPoolExecutor(1, name)
 
     async def open(self, run: TrackedRun, cursor: TrackCursor) -> Tracker:
-        def construct() -> Tracker:
-            module = import_module(f"decodiloco.monitor.track.to_{self.name}")
-            kind: type[Tracker] = getattr(module, CLASS_NAMES[self.name])
-            return kind(run, cursor)
-
-        return await self.call(construct)
+        return await self.call(partial(TRACKERS[self.name], run, cursor))
 
     async def call(self, work: Callable[[], T]) -> T:
         """Raises Trouble for any error: each package has its own exception classes."""

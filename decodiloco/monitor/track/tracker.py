@@ -1,4 +1,4 @@
-"""The interface of a tracker. The module `to_NAME` implements it for the package NAME.
+"""The interface of a tracker. `trackers` implements it for each package.
 
 How far a tape was sent to it is kept in a file that one process at a time may use.
 """

@@ -48,6 +48,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, is_answer, to_store_error
 from decodiloco.store.blobs import CallProgress, hide_credentials
 from streams.access.invitation import Invitation, read_invitation
+from streams.times import doubling_pauses
 
 T = TypeVar("T")
 
@@ -191,7 +192,7 @@ class S3Client:
         A denied request is repeated once, and only with other credentials.
         """
         deadline = math.inf
-        wait_seconds: float = S3_PAUSE_SECONDS_MIN
+        pauses = doubling_pauses(S3_PAUSE_SECONDS_MIN, S3_PAUSE_SECONDS_MAX)
         may_reload = self._credentials is None
         while True:
             files = self._files
@@ -202,13 +203,12 @@ class S3Client:
                 if kind is ErrorKind.DENIED and may_reload and self._reload_credentials(files):
                     may_reload = False
                     continue
-                pause_seconds = SystemRandom().uniform(0.5, 1.0) * wait_seconds
+                pause_seconds = SystemRandom().uniform(0.5, 1.0) * next(pauses)
                 deadline = min(deadline, moved_at() + self._limit_seconds)
                 expired = time.monotonic() + pause_seconds > deadline
                 if kind is not ErrorKind.RETRY or expired:
                     raise to_store_error(error, kind, where, self.hosted) from error
             time.sleep(pause_seconds)
-            wait_seconds = min(2 * wait_seconds, S3_PAUSE_SECONDS_MAX)
 
     def _reload_credentials(self, denied: S3FileSystem) -> bool:
         """Whether there are newer credentials. botocore itself reads a key file only once.

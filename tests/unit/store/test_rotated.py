@@ -8,7 +8,7 @@ import pytest
 import torch
 from blake3 import blake3
 
-from decodiloco.store.formats import rotated_loading
+from decodiloco.process import kernel_loading
 from decodiloco.store.formats.codecs import QUANTIZERS, decode, encode, encoded_bytes
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
@@ -24,8 +24,8 @@ def codec(request):
 
 @pytest.fixture(autouse=True, params=["numpy", "kernels"])
 def loops(request, monkeypatch):
-    kernels = rotated_loading.load() if request.param == "kernels" else None
-    monkeypatch.setattr(rotated_loading, "kernels_for", lambda _: kernels)
+    kernels = kernel_loading.load_codecs() if request.param == "kernels" else None
+    monkeypatch.setattr(kernel_loading, "codec_kernels_for", lambda _: kernels)
 
 
 def coded(values, codec):
@@ -163,14 +163,15 @@ def test_bits_are_those_of_the_definition_even_if_subnormals_are_flushed(codec, 
 LOADING = """
 import sys, threading
 import numpy as np
-from decodiloco.store.formats import codecs, rotated_loading
+from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codecs
 
 codecs.encode(np.ones(65_535, np.float32), "q4")
 assert "numba" not in sys.modules and threading.active_count() == 1
 codecs.encode(np.ones(65_536, np.float32), "q4")
 for thread in threading.enumerate()[1:]:
     thread.join()
-assert rotated_loading.kernels_for(1) is not None
+assert kernel_loading.codec_kernels_for(1) is not None
 """
 
 
