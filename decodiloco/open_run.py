@@ -36,9 +36,8 @@ from decodiloco.fragments.untrained import (
 )
 from decodiloco.health.budget import StoreBudget
 from decodiloco.learner.joining import as_config, read_opening
-from decodiloco.learner.ranks.rendezvous import find_group, prefixed
 from decodiloco.learner.ranks.sharding import open_on_root
-from decodiloco.learner.ranks.wire import Wire
+from decodiloco.learner.ranks.wire import Wire, find_group, prefixed
 from decodiloco.merge.outer_steps.registry import check_outer, with_chosen_outer
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.threads import run_blocking

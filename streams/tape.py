@@ -1,6 +1,10 @@
 """Port for the tape: an append-only event log in one total order, with one writer and a hash chain.
 
 Every implementation (memory, JetStream) passes the same contract tests.
+
+`explain_full` recognizes a NATS server without space, and says what to do about it. Freeing space
+is not enough. A stream stays frozen after a failed write, and the default of `max_file_store` is
+computed from the free space when the server starts.
 """
 
 from __future__ import annotations
@@ -13,12 +17,22 @@ from typing import Protocol
 from streams.chain import truncated_error
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable, Trouble
-from streams.full_disk import ONLY_READS
 from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS, doubling_pauses
 
 BATCH_MAX = 200
 END_CHECKS_MAX = 5
 UNSTORED_APPENDS_MIN = 3  # in a row, each followed by a successful read, that suggest a full disk
+
+ACCOUNT_LIMIT = 10002
+INSUFFICIENT_RESOURCES = 10023
+INSUFFICIENT_STORAGE = 10047
+STREAM_NOT_CREATED = 10049
+STORE_FAILED = 10077
+
+_REMEDY = "free space or raise max_file_store, then restart nats-server"
+HOST_FULL = "The host answers but stores nothing. Likeliest cause: its disk is full"
+ONLY_READS = f"NATS answers reads but stores nothing. Likeliest cause: disk full; {_REMEDY}"
+"""A server whose disk fills while it runs sends no error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,3 +158,16 @@ async def _check_not_shorter(tape: Tape, position: int, checks: int) -> None:
     last = await tape.last()
     if last < position and checks >= END_CHECKS_MAX:
         raise truncated_error(f"the tape of run {tape.run}", position, last)
+
+
+def explain_full(code: int, description: str) -> str:
+    """Cause and remedy of a JetStream error that means a lack of space; empty for any other."""
+    if code in (INSUFFICIENT_RESOURCES, INSUFFICIENT_STORAGE) or "no space left" in description:
+        return f"disk full: {_REMEDY}"
+    if code == ACCOUNT_LIMIT:
+        return "the account's storage is full: raise its max_file, then reload nats-server"
+    if code == STORE_FAILED and "maximum" in description:
+        return "the stream is full: raise its size limit (`nats stream edit`)"
+    if code == STREAM_NOT_CREATED and "creating store" in description:
+        return f"likeliest cause: disk full; {_REMEDY}"
+    return ""

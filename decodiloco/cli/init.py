@@ -181,7 +181,7 @@ def _survey(path: Path) -> Survey:
     """Prints what is not trained. A refusal says where to follow its advice."""
     from decodiloco.config.loading import read_tables
     from decodiloco.local.local_config import local_config
-    from decodiloco.training.qlora import check_bitsandbytes
+    from decodiloco.training.hf_model import check_bitsandbytes
     from decodiloco.training.text.audit import unused_warning
     from decodiloco.training.text.survey import survey_data
 

@@ -1,12 +1,14 @@
 """What a service waits for while a server fails, and how long it waits for access to the store.
 
 A process can also start while the store denies access for some seconds, or its server restarts.
+
+`ProblemLog` logs each problem once when it begins and once when it ends, in the words of `status`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 from decodiloco.config.times import (
@@ -15,7 +17,7 @@ from decodiloco.config.times import (
     START_DENIED_SECONDS_MAX,
 )
 from decodiloco.errors import StoreDenied
-from decodiloco.health.problems import kind_of_wait
+from decodiloco.health.problems import KINDS, Problem, kind_of_wait
 from decodiloco.health.relay import wait_values
 from decodiloco.process.host import REAL_HOST, Host
 from streams.errors import ServerUnreachable
@@ -118,3 +120,23 @@ async def retry_unreachable(call: Callable[[], Awaitable[T]], log: Any, seconds_
             if clock() - since_seconds >= seconds_max:
                 raise
         await asyncio.sleep(OPEN_POLL_SECONDS)
+
+
+class ProblemLog:
+    """The problems that one process has logged and that still exist."""
+
+    def __init__(self, logger: Any) -> None:
+        self._log = logger
+        self._logged: dict[str, Problem] = {}
+
+    def update(self, problems: Sequence[Problem], is_complete: bool = True) -> None:
+        """Takes the current problems. Only a complete list shows that another one has ended."""
+        for problem in problems:
+            known = self._logged.get(problem.kind)
+            if known is None or known.subject != problem.subject:
+                self._logged[problem.kind] = problem
+                self._log.warning(problem.text, problem=problem.kind, advice=problem.advice)
+        if is_complete:
+            for kind in sorted(self._logged.keys() - {each.kind for each in problems}):
+                headline = self._logged.pop(kind).headline or KINDS[kind].headline
+                self._log.info(f"resolved: {headline}", problem=kind)

@@ -7,6 +7,8 @@ A disk that hangs can be neither written nor read.
 `DiskWatch` limits the wait for a disk that hangs, such as a network mount whose server is gone. A
 system call cannot be interrupted, so each call runs in a daemon thread that may be left behind. The
 limit counts from the call's last progress: a slow disk may take any time.
+
+`checked_parts` reads a blob of tensors for copying, between the store and a learner's disk.
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
+
+from blake3 import blake3
 
 from decodiloco.config import Config
 from decodiloco.config.times import DISK_SILENCE_SECONDS_MAX
@@ -24,12 +28,14 @@ from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.backends.local import DiskStore
-from decodiloco.store.blobs import BlobStore, JoinedParts, LazyParts, Part, sizes_of
-from decodiloco.store.formats.header import CHUNK_BYTES
+from decodiloco.store.blobs import BlobStore, JoinedParts, LazyPart, LazyParts, Part, sizes_of
+from decodiloco.store.formats.header import CHUNK_BYTES, LENGTH_BYTES
+from decodiloco.store.formats.tensors import RangeReader, open_tensors
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.sweep import StagingStore
 from streams.errors import Failure, Trouble
+from streams.manifest import Manifest
 
 T = TypeVar("T")
 
@@ -343,3 +349,46 @@ class DiskWatch:
             f"disk {self._url} has not answered for {DISK_SILENCE_SECONDS_MAX:.0f} s; "
             "check its device or mount"
         )
+
+
+class Prefetched:
+    """A reader of one blob, whose first `size_bytes` are read in one request."""
+
+    def __init__(self, store: RangeReader, key: str, size_bytes: int) -> None:
+        self._store = store
+        self._head = memoryview(store.read(key, 0, size_bytes))
+
+    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """See `BlobStore.read`."""
+        head = self._head
+        if bypass_cache or start >= len(head):
+            return self._store.read(key, start, stop, bypass_cache)
+        if stop <= len(head):
+            return head[start:stop]
+        return b"".join((head[start:], self._store.read(key, len(head), stop)))
+
+
+def checked_parts(source: RangeReader, key: str, manifest: Manifest) -> list[LazyPart]:
+    """Header and chunks of a blob. Each chunk is read and checked when it is loaded.
+
+    Raises BlobMissing or BlobCorrupt, as loading does.
+    """
+    reader = Prefetched(source, key, min(manifest.bytes, CHUNK_BYTES))
+    blob, header = open_tensors(reader, key, manifest), _read_header(reader, key, manifest)
+    read_chunk = lru_cache(maxsize=1)(blob.read_chunk)  # a store's parts need not align with them
+    starts = range(len(header), manifest.bytes, CHUNK_BYTES)
+    chunks = [
+        (min(CHUNK_BYTES, manifest.bytes - start), partial(read_chunk, index))
+        for index, start in enumerate(starts)
+    ]
+    return [(len(header), lambda: header), *chunks]
+
+
+def _read_header(reader: RangeReader, key: str, manifest: Manifest) -> bytes:
+    for bypass_cache in (False, True):
+        length = int.from_bytes(reader.read(key, 0, LENGTH_BYTES, bypass_cache), "little")
+        stop = min(LENGTH_BYTES + length, manifest.bytes)
+        header = bytes(reader.read(key, 0, stop, bypass_cache))
+        if blake3(header).digest() == manifest.digest:
+            return header
+    raise BlobCorrupt(f"blob {key}: its header does not match {manifest.digest.hex()[:16]}")

@@ -13,12 +13,11 @@ from functools import partial
 from typing import Any
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.learner.blob_copies import Prefetched, checked_parts
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
-from decodiloco.learner.disk import Disk
+from decodiloco.learner.disk import Disk, Prefetched, checked_parts
 from decodiloco.learner.machine.residuals import CodedResidual, residuals_to_arrays
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
 from decodiloco.learner.tensors.anchors import HostCopy

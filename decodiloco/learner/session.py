@@ -39,8 +39,7 @@ from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.members import join_as_rank
 from decodiloco.learner.membership import Member, Membership, StepReport
-from decodiloco.learner.ranks.rendezvous import find_group
-from decodiloco.learner.ranks.wire import Wire
+from decodiloco.learner.ranks.wire import Wire, find_group
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.model import LearnerTensors

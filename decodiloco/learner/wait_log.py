@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from decodiloco.config.times import DIAGNOSIS_SECONDS, DOWNLOAD_LOG_SECONDS
-from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.problems import (
     MISSING_LEARNERS,
     Problem,
@@ -16,6 +15,7 @@ from decodiloco.health.problems import (
 )
 from decodiloco.health.relay import is_leading, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
+from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import REAL_HOST, Host
 from streams.access.invitation import Invitation
 from streams.heartbeats import Heartbeat, HeartbeatValue

@@ -30,8 +30,7 @@ from streams.events import HardshipInjected, RunClosing
 from streams.nats.connection import Connection, connect
 from streams.nats.endpoint import Endpoint
 from streams.nats.link import VERSION_NEEDED, ApiError, Message, is_older, parse_api_reply
-from streams.nats.mirror import Mirror, find_mirror
-from streams.nats.provision import provision
+from streams.nats.provision import Mirror, find_mirror, provision
 from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
 
 APPENDS = 5

@@ -1,35 +1,63 @@
-"""Stores a fork: copies of the parent's state under the new run's keys, then its opening.
+"""`decodiloco fork`: gives a fork its folder and config, stores it, and says how it starts.
 
-The fork needs nothing of its parent afterwards. `decodiloco open` and `up` find the opening in the
+`store_fork` stores copies of the parent's state under the new run's keys, then its opening. The
+fork needs nothing of its parent afterwards. `decodiloco open` and `up` find the opening in the
 store and write its first event.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import shutil
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
-from decodiloco.config import RunConfig
-from decodiloco.config.changes import as_text, with_checked_values, with_chosen_limits
+from decodiloco.config import Config, RetentionConfig, RunConfig, parse_config
+from decodiloco.config.changes import (
+    as_text,
+    parse_assignments,
+    with_checked_values,
+    with_chosen_limits,
+)
+from decodiloco.config.overrides import apply_override
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS
 from decodiloco.config.resolving import flatten, with_values
+from decodiloco.connect.backends import disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing
-from decodiloco.learner.blob_copies import checked_parts
-from decodiloco.learner.disk import disk_name
+from decodiloco.gateway.access import AccessFolder
+from decodiloco.health.budget import MB, StoreBudget
+from decodiloco.health.problems import format_size, format_some
+from decodiloco.learner.disk import checked_parts, disk_name
+from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
+from decodiloco.local.run_folder import (
+    COMMAND_FILE,
+    OPTIONS_FILE,
+    TEXT_ID_FILE,
+    holds_tape,
+    is_run_folder,
+    lock_folder,
+    repeated_options,
+    write_config,
+)
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
 from decodiloco.operate.set_settings import (
     ChangedValues,
     asked_values,
+    change_lines,
     changed_values,
     with_budget_values,
 )
-from decodiloco.protocol.fork_point import ForkPoint
+from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
+    BUDGET,
     KEEP_MERGES,
+    STATES_MB,
     STORED_TEXT_KEYS,
     TEXT_KEYS,
     check_end,
@@ -38,6 +66,7 @@ from decodiloco.protocol.steering import (
     with_implied_values,
 )
 from decodiloco.store.backends.local import DiskStore
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, LazyParts
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.keys import checkpoint_key, initial_blobs, opening_key, prefixes_of
@@ -49,10 +78,225 @@ from decodiloco.store.run.opening import (
     ParentLearner,
     encode_opening,
 )
+from decodiloco.training.text.corpus import check_data_exists
+from streams.envelope import Envelope
 from streams.errors import AskedWrongly
 from streams.manifest import Manifest
 
 COPY_THREADS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class ForkRequest:
+    """The options of the command. `data_step` is the merge whose cursors the learners get."""
+
+    name: str
+    step: int = NEWEST
+    data_step: int | None = None
+    settings: Sequence[str] = ()
+    folder: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ParentRun:
+    """The run to fork. `place` names it, and `here` is where this machine finds it."""
+
+    opening: Opening
+    envelopes: Iterable[Envelope]
+    store: BlobStore
+    place: str
+    here: Mapping[str, Any]
+    folder: Path | None
+
+
+@dataclass(frozen=True, slots=True)
+class ForkReport:
+    """The fields are `--json` keys. `learners` says where each optimizer's state comes from."""
+
+    run: str
+    dir: str
+    parent: str
+    position: int
+    step: int
+    tokens: int
+    data_step: int | None
+    bytes: int
+    seconds: float
+    values: ChangedValues
+    learners: dict[str, str]
+    next: tuple[str, ...]
+    guests: tuple[str, ...] = ()
+
+    def as_plain(self) -> dict[str, Any]:
+        """The fields that --json prints."""
+        return asdict(self)
+
+    def lines(self) -> Iterator[str]:
+        """The fork as text."""
+        yield (
+            f"run {self.run} continues {self.parent} from merge {self.step} (position "
+            f"{self.position}, {self.tokens:,} tokens); copied {format_size(self.bytes)} in "
+            f"{self.seconds:.1f} s"
+        )
+        yield from change_lines(self.values)
+        if self.data_step is None:
+            yield "the text is another one, so learners begin at its start"
+        elif self.data_step > self.step:
+            yield (
+                f"learners skip the data that they read until merge {self.data_step}; steps and "
+                "rates go back, unless a loop takes them from a cursor of its own"
+            )
+        yield from (f"  learner {name}: {text}" for name, text in self.learners.items())
+        yield f"{self.parent} is unchanged. To train {self.run}:"
+        yield from (f"  {line}" for line in self.next)
+        if self.guests:
+            yield (
+                f"invitations stay valid ({format_some(self.guests)}): a `join` that is running "
+                "follows by itself, and one that has exited needs only the same command"
+            )
+
+
+def fork_run(
+    parent: ParentRun, request: ForkRequest, report_progress: Callable[[int, int], None]
+) -> ForkReport:
+    """Raises AskedWrongly before it writes anything, if the request does not fit the parent."""
+    began_seconds, name = time.monotonic(), request.name
+    local = [each for each in request.settings if each.startswith("here.")]
+    values = parse_assignments([each for each in request.settings if each not in local])
+    if name == parent.opening.run.name:
+        raise AskedWrongly(f"--name {name} is the parent's name; choose another")
+    data_step = request.step if request.data_step is None else request.data_step
+    point = find_fork_point(parent.opening, parent.envelopes, request.step, data_step)
+    run, _ = fork_settings(point.state, name, values)
+    folder = request.folder or _default_folder(parent, name)
+    if (folder / "run.toml").exists():
+        raise AskedWrongly(f"folder {folder} holds a run; choose another --name or --dir")
+    tables = {"run": _stated(run), "here": _fork_here(parent, folder)}
+    for each in local:
+        apply_override(tables, each)
+    config = parse_config(tables, "fork")
+    run, changed = _fitted_to_disk(point.state, config, values)
+    config = parse_config(tables := {**tables, "run": _stated(run)}, "fork")
+    disks = disk_folder(parse_config({"run": {"name": name}, "here": parent.here}, parent.place))
+    here, is_same_text = config.here, not has_other_text(point.state.config, run)
+    if not is_same_text:
+        check_data_exists(run.training.data)
+    with lock_folder(folder), closing(open_store(here.store, here.store_endpoint)) as store:
+        stores = ForkStores(parent.store, store, disks)
+        opening = store_fork(point, run, parent.place, stores, report_progress)
+        for file in (COMMAND_FILE, OPTIONS_FILE, *[TEXT_ID_FILE] * is_same_text):
+            if parent.folder and (parent.folder / file).exists():
+                shutil.copy(parent.folder / file, folder)
+        if parent.folder and (access := AccessFolder(parent.folder)).exists():
+            AccessFolder(folder).inherit(access, name, run.regions)
+        write_config(folder, tables)
+    commands = _open(config, folder, opening)
+    return ForkReport(
+        run=name,
+        dir=str(folder),
+        parent=point.state.run,
+        position=point.state.position,
+        step=opening.step,
+        tokens=opening.tokens,
+        data_step=point.data_state.step if is_same_text else None,
+        bytes=sum(manifest.bytes for _, manifest in initial_blobs(opening)),
+        seconds=round(time.monotonic() - began_seconds, 2),
+        values=changed,
+        learners={each.id: _describe(each) for each in opening.inherited.values()},
+        next=commands,
+        guests=tuple(key.identity.id for key in AccessFolder(folder).guests()),
+    )
+
+
+def _fitted_to_disk(
+    state: RunState, config: Config, values: Mapping[str, Any]
+) -> tuple[RunConfig, ChangedValues]:
+    """Lowers an inherited budget to the room in the fork's store, unless retention was stated."""
+    run, changed = fork_settings(state, config.run.name, values)
+    budget, kept = StoreBudget.of(run, state.layout, len(state.learners)), run.retention
+    room_mb = budget.room_bytes(config.here.store, disk_folder(config)) / MB
+    # A larger `keep_merges` may have overruled the budget since.
+    peak_mb = StoreBudget.of(run, state.layout).peak_bytes(kept) / MB
+    if room_mb < peak_mb <= (kept.budget_mb or 0) and not any("retention" in x for x in values):
+        pins = state.config.retention.pins  # the budget is fitted before the fork drops them
+        least_mb = budget.least_mb(
+            RetentionConfig(keep_checkpoints=kept.checkpoints_kept, pins=pins)
+        )
+        lowered = {BUDGET: int(max(room_mb, least_mb))} | (
+            {STATES_MB: 0} if kept.states_mb == 0 else {}
+        )
+        run, changed = fork_settings(state, run.name, {**values, **lowered})
+    budget.warn_of_shortage(run, config.here.store, disk_folder(config))
+    return run, changed
+
+
+def _default_folder(parent: ParentRun, name: str) -> Path:
+    """Beside a run folder, else where `up` would put it."""
+    folder = parent.folder
+    if folder is None or not ((folder / "run.tape").exists() or is_run_folder(folder)):
+        return Path("runs") / name
+    return (folder.resolve() if folder.name in ("", "..") else folder).parent / name
+
+
+def _fork_here(parent: ParentRun, folder: Path) -> dict[str, Any]:
+    """What the parent has in its folder, the fork gets in its own. Keys belong to one run."""
+    here, old = {**parent.here, "fork_of": parent.opening.run.name}, parent.folder
+    is_own_store = old is not None and parent.store.url == folder_store(old)
+    here["store"] = folder_store(folder) if is_own_store else here["store"]
+    if "nats" not in here or (old and (holds_tape(old) or (old / "summary.json").exists())):
+        here = {key: value for key, value in here.items() if key not in ("nats_key", "nats_ca")}
+        here["nats"] = EMBEDDED_NATS_URL
+    if "nats_key" in here:
+        here["nats_key"] = str(folder.resolve() / "keys" / "operator.nk")
+    if old and Path(here.get("disk", "/")).is_relative_to(old.resolve()):
+        here["disk"] = str(folder.resolve() / Path(here["disk"]).relative_to(old.resolve()))
+    return here
+
+
+def _stated(run: RunConfig) -> dict[str, Any]:
+    """The tables of a config with all that is not a default."""
+
+    def differing(table: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            key: differing(value, defaults.get(key) or {}) if isinstance(value, dict) else value
+            for key, value in table.items()
+            if value is not None and value != defaults.get(key)
+        }
+
+    defaults = RunConfig(name=run.name).model_dump(mode="json") | {"name": ""}
+    return differing(run.model_dump(mode="json"), defaults)
+
+
+def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
+    """Opens the run on a server that runs already and needs no new keys. The next commands."""
+    here, place = config.here, quote(str(folder))
+    if here.nats == EMBEDDED_NATS_URL:
+        access = AccessFolder(folder)
+        guests = {key.identity.id for key in (*access.guests(), *access.revoked())}
+        learners = len(opening.inherited.keys() - guests)
+        options = f" --learners {learners}" if learners or access.address else ""
+        if access.address:
+            options += f" --listen {quote(access.address)}"
+        return (f"decodiloco up {place}{options}{repeated_options(folder)}",)
+    start = f"start syncers and learners, under their old ids, with {place}/run.toml"
+    if here.nats_key is not None:
+        ids = "".join(f" --learner {name}" for name in opening.inherited)
+        keys = f"decodiloco keys {place} --out {place}/keys"
+        reload = "give the servers its accounts file (docs/how-to/secure-a-run.md)"
+        return f"{keys}{ids}", reload, f"decodiloco open {place}", f"{keys} --apply", start
+    from decodiloco.open_run import open_fork  # it loads torch
+
+    open_fork(config)
+    return (start,)
+
+
+def _describe(learner: ParentLearner) -> str:
+    stored = learner.stored and f"optimizer state of merge {learner.stored.step}"
+    if learner.on_disk is None:
+        none = "no checkpoint that fits and is from before that merge"
+        return stored or f"{none}; it takes another learner's, or a fresh optimizer state"
+    on_disk = f"optimizer state of merge {learner.on_disk.step}, if its own disk still has it"
+    return f"{on_disk}; else {stored}" if stored else on_disk
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,8 +28,8 @@ from decodiloco.store.run.retention import (
     positions_kept,
     superseded_positions,
 )
-from decodiloco.syncer.checkpoint_pruner import checkpoints_to_keep
 from decodiloco.syncer.command_runner import with_older_states
+from decodiloco.syncer.leader_term import checkpoints_to_keep
 from streams.errors import AskedWrongly
 from streams.events import RetentionAsked
 

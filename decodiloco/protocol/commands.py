@@ -18,11 +18,10 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol import horizon
-from decodiloco.protocol.attendance import cycle_steps_of
 from decodiloco.protocol.lines import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
-from decodiloco.protocol.rounds import is_due_for_quarantine
+from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine
 from decodiloco.protocol.state import PendingOffer, Round, RunState
 from decodiloco.store.keys import delta_key
 from streams.event_parts import ChangedSetting

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
 from decodiloco.protocol.admission import Admitted, InvalidMessage, admit
-from decodiloco.protocol.attendance import cycle_steps_of
 from decodiloco.protocol.commands import (
     BeginClosing,
     ChangeQuorum,
@@ -33,6 +32,7 @@ from decodiloco.protocol.commands import (
     pending_commands,
 )
 from decodiloco.protocol.machine import fold
+from decodiloco.protocol.rounds import cycle_steps_of
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from streams.chain import Chain

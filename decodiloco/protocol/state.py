@@ -176,7 +176,7 @@ class Round:
     # points or quorum, so later events cannot change the result of a merge that is under way.
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
-    attendance: float = 1.0  # see `decodiloco.protocol.attendance`
+    attendance: float = 1.0  # see `decodiloco.protocol.rounds`
     closed_at: int = 0  # tells two windows of the same round apart; 0 while open
     lowered_quorum: int = 0  # the quorum, if quarantines or an operator have changed it
 

@@ -2,25 +2,35 @@
 
 Each returns an event draft once its blobs are durable. Transient store errors are retried, and a
 command that is no longer pending is cancelled. A merge that waits for a blob blocks no other.
+
+`MergerClient` is the leader's client for mergers: the I/O around `MergeRequest`. Mergers are
+discovered by their heartbeats and polled until they finish. If one fails or falls silent, the next
+is tried; if none is left, the syncer merges locally. The tape does not record who merged, because
+the result is bit-identical.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import nullcontext
 from functools import partial
 
 import numpy as np
 
-from decodiloco.config import HereConfig
+from decodiloco.config import HereConfig, TimesConfig
 from decodiloco.config.times import STORE_RETRY_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.health.liveness import Liveness
 from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots, merge_threads
 from decodiloco.merge.fragment import WrittenVersions, cache_bytes, merge_and_store
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.order import MergeOrder
+from decodiloco.merger.request import AskLater, MergeFailed, MergeRequest, MergeResult
+from decodiloco.process.host import Host
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
     CloseRun,
@@ -55,8 +65,8 @@ from decodiloco.store.run.retention import (
 )
 from decodiloco.store.run.sweep import delete_blobs, read_blob_events
 from decodiloco.syncer.follower import read_snapshot
-from decodiloco.syncer.merger_client import MergerClient
-from streams.errors import Failure, ServerUnreachable
+from streams.calls import CALL_BYTES_MAX, Calls
+from streams.errors import Failure, ServerUnreachable, Trouble
 from streams.event_parts import KEPT_MAX
 from streams.manifest import Manifest
 from streams.times import doubling_pauses
@@ -343,3 +353,67 @@ def newest_tensors(backends: Backends, state: RunState) -> Iterator[tuple[str, n
         blob = open_tensors(backends.store, key, merged.parameters)
         for name in blob.names:
             yield name, blob.read(name)
+
+
+class MergerClient:
+    """Distributes merges over the live mergers of a run."""
+
+    def __init__(self, calls: Calls, liveness: Liveness, times: TimesConfig, host: Host) -> None:
+        self._calls = calls
+        self._liveness = liveness
+        self._times = times
+        self._clock = host.monotonic
+        self._log = host.logger("syncer")
+        self._load: Counter[str] = Counter()
+
+    async def merge(self, order: MergeOrder) -> MergeResult | None:
+        """Returns a merger's result, or None if the caller must merge locally."""
+        if not self._available():
+            return None
+        request = MergeRequest(order, self._load, self._times.takeover_seconds)
+        if request.is_too_large:
+            self._log.warning(
+                "merge request too large; merging locally",
+                round=order.round,
+                bytes=len(request.payload),
+                bytes_max=CALL_BYTES_MAX,
+            )
+            return None
+        try:
+            while name := request.next_merger(self._available(), self._clock()):
+                result = await self._poll(name, request)
+                if result is not None:
+                    return result
+        finally:
+            request.release_merger()
+        if request.tried_mergers:
+            self._log.warning(
+                "all mergers failed; merging locally",
+                round=order.round,
+                asked=sorted(request.tried_mergers),
+            )
+        return None
+
+    def _available(self) -> set[str]:
+        return self._liveness.heard_ids("merger", self._times.takeover_seconds)
+
+    async def _poll(self, name: str, request: MergeRequest) -> MergeResult | None:
+        """Polls one merger until it finishes; None if it fails or stays silent."""
+        while True:
+            try:
+                payload = await self._calls.call(name, request.payload)
+                outcome = request.handle_answer(payload, self._clock())
+            except Trouble as error:  # only the call failed; a local merge may still work
+                outcome = MergeFailed(str(error))
+            if isinstance(outcome, AskLater):
+                await asyncio.sleep(outcome.after_seconds)
+            elif isinstance(outcome, MergeFailed):
+                self._log.warning(
+                    "a merger does not merge",
+                    merger=name,
+                    round=request.order.round,
+                    why=outcome.why,
+                )
+                return None
+            else:
+                return outcome

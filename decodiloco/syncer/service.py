@@ -24,10 +24,9 @@ from decodiloco.health.activity import Presence, RoundProgress, RunActivity
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
 from decodiloco.health.merged_share import low_share_problems, merged_shares
-from decodiloco.health.problem_log import ProblemLog
 from decodiloco.health.problems import Problem
 from decodiloco.health.relay import FINAL_EVALUATION, is_leading, problem_values
-from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
+from decodiloco.health.waits import ProblemLog, Waits, retry_denied, retry_unreachable
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.self_test import self_test
 from decodiloco.process import kernel_loading

@@ -19,8 +19,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.untrained import adapter_config
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, FROZEN, store_model_files
-from decodiloco.training import lora, qlora
-from decodiloco.training.frozen_weights import base_files, weight_files
+from decodiloco.training import hf_model, lora
 from decodiloco.training.hf_model import (
     CONFIG_FILE,
     check_causal,
@@ -30,6 +29,7 @@ from decodiloco.training.hf_model import (
     parse_model_config,
     pretrained_model,
 )
+from decodiloco.training.lora import base_files, weight_files
 from decodiloco.training.optimizer import hidden_matrices
 from decodiloco.training.text.data_set import find_data_set
 from decodiloco.training.text.files import wait_out
@@ -50,7 +50,7 @@ def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     if config.run.model.files:
         raise ConfigInvalid("run.model.files is set when the run is opened; leave it out")
     if config.run.model.lora and config.run.model.lora.load_in_4bit:
-        qlora.check_bitsandbytes()  # before a download
+        hf_model.check_bitsandbytes()  # before a download
     found = find_data_set(config.run.training.data)
     source = find_source(config.run)
     config = config.model_copy(update={"run": source.run})
@@ -150,7 +150,7 @@ def _adapted(config: Config, source: ModelSource) -> tuple[Any, dict[str, Any]]:
     values = source.adapter[0] if source.adapter else lora.new_adapter(settings)
     values = {**values, "base_model_name_or_path": name, "revision": revision}
     if settings.load_in_4bit:
-        qlora.check_quantized(base, values.get("modules_to_save") or ())
+        hf_model.check_quantized(base, values.get("modules_to_save") or ())
     advice = "name other layers in run.model.lora.targets, or train the whole model"
     with refusing(f"{type(base).__name__} fails with this adapter", advice):
         model = lora.with_adapter(base, values, "fp32", source.run.model.seed)

@@ -1,8 +1,15 @@
-"""Puts a LoRA adapter of PEFT on a model whose frozen matrices stay in bfloat16 or in 4 bits."""
+"""Puts a LoRA adapter of PEFT on a model whose frozen matrices stay in bfloat16 or in 4 bits.
+
+`base_folder` finds the frozen weights of a LoRA run: named by a revision on the hub, or stored with
+the run.
+"""
 
 from __future__ import annotations
 
+import fcntl
 import json
+import mmap
+import re
 import warnings
 from contextlib import closing
 from functools import partial
@@ -11,21 +18,23 @@ from typing import Any
 
 import safetensors.torch
 import torch
+from blake3 import blake3
 from torch import Tensor, nn
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.training import LoraConfig
+from decodiloco.connect.backends import cache_folder
 from decodiloco.errors import ConfigInvalid
+from decodiloco.learner.disk import DiskCall, DiskWatch
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import FOLDER, ModelFiles
-from decodiloco.training import qlora
-from decodiloco.training.frozen_weights import base_folder
+from decodiloco.training import hf_model
 from decodiloco.training.hf_model import CONFIG_FILE, pretrained_model
 from decodiloco.training.ranks import Ranks
-from decodiloco.training.text.hf_source import import_hf, refusing
-from streams.errors import AskedWrongly
+from decodiloco.training.text.hf_source import fetch_folder, import_hf, refusing
+from streams.errors import AskedWrongly, Trouble
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -33,12 +42,17 @@ ADAPTER_FILE = f"adapter/{ADAPTER_CONFIG}"
 LORA_LR = 2e-4
 INITS_THAT_KEEP_THE_BASE = (True, False, "gaussian", "eva", "orthogonal")
 
+BASE_FILE = "base/source.json"
+PIECE_BYTES = 2**25
+PIECES_PER_LOG_LINE = 8
+_WEIGHTS = re.compile(r"config\.json|model[\w.-]*\.safetensors(\.index\.json)?")
+
 
 def adapted_model(config: Config, ranks: Ranks, precision: str) -> nn.Module:
     """The model of an open run on the CPU, without the run's parameters."""
     in_4bit = bool(config.run.model.lora and config.run.model.lora.load_in_4bit)
     if in_4bit:
-        qlora.check_bitsandbytes()  # before a download
+        hf_model.check_bitsandbytes()  # before a download
     if in_4bit and ranks.count > 1 and config.here.parallel == "fsdp":
         raise ConfigInvalid(
             "here.parallel 'fsdp' cannot shard a base with load_in_4bit, since bitsandbytes keeps "
@@ -151,7 +165,7 @@ def with_adapter(base: Any, adapter: dict[str, Any], precision: str, seed: int =
     """Wraps a model that was loaded in bfloat16. What is trained, and activations, are float32."""
     model = wrapped(base, adapter, seed)
     _keep_matrices_narrow(model, keeps_all=precision == "bf16")
-    qlora.set_precision(model, precision)
+    hf_model.set_precision(model, precision)
     try:
         with torch.no_grad(), torch.autocast("cpu", torch.bfloat16, enabled=precision == "bf16"):
             model.eval()(torch.tensor([[3, 4]]))
@@ -205,3 +219,71 @@ class _WideProduct(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
         return gradient @ context.saved_tensors[0].float(), None
+
+
+def base_files(folder: Path, pinned: str | None) -> dict[str, Any]:
+    """The model files for the weights in `folder`; only its name if it is `pinned` on the hub.
+
+    Pieces are mapped, not read, and outlast the folder.
+    """
+    files: dict[str, Any] = {}
+    digests: dict[str, list[str]] = {}
+    for path in [] if pinned else weight_files(folder):
+        with path.open("rb") as file:
+            mapped = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        for number, start in enumerate(range(0, len(mapped), PIECE_BYTES)):
+            piece = files[f"base/{path.name}.{number}"] = mapped[start : start + PIECE_BYTES]
+            digests.setdefault(path.name, []).append(blake3(piece).hexdigest())
+    return {**files, BASE_FILE: json.dumps({"hub": pinned, "pieces": digests}).encode()}
+
+
+def weight_files(folder: Path) -> list[Path]:
+    """What `from_pretrained` reads: the safetensors files, their index, and the config."""
+    return sorted(path for path in folder.iterdir() if _WEIGHTS.fullmatch(path.name))
+
+
+def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
+    """A folder with the weights, which the processes and runs of a machine share.
+
+    Stored weights are copied below `disk`. An interrupted copy continues, and a damaged one is
+    mended.
+    """
+    source = files.read(BASE_FILE)
+    match json.loads(source):
+        case {"hub": str(pinned)}:
+            return fetch_folder("the run's base model", pinned, with_weights=True)
+        case {"pieces": dict(pieces)} if all(map(_WEIGHTS.fullmatch, pieces)):
+            folder = cache_folder(disk) / ".base-models" / blake3(source).hexdigest(8)
+        case _:
+            raise AskedWrongly(f"the run's {BASE_FILE} names no weights; open a new run")
+
+    def copy(call: DiskCall) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, digests in pieces.items():
+            _complete(folder / name, digests, files, call)
+
+    try:
+        DiskWatch(folder.as_uri()).run(copy)
+    except OSError as error:
+        raise Trouble(
+            f"the base model cannot be copied to {folder}: {error}; make room, or set here.disk"
+        ) from None
+    return folder
+
+
+def _complete(path: Path, digests: list[str], files: ModelFiles, call: DiskCall) -> None:
+    path.touch()
+    with path.open("r+b") as file:
+        with call.elsewhere():  # another process may be copying
+            fcntl.flock(file, fcntl.LOCK_EX)
+        for number, digest in enumerate(digests):
+            call.advance()
+            if blake3(file.read(PIECE_BYTES)).hexdigest() != digest:
+                if number % PIECES_PER_LOG_LINE == 1:  # a small file needs no line
+                    done = f"{100 * number // len(digests)} %"
+                    get_logger("trainer").info("loading the base model", file=path.name, done=done)
+                with call.elsewhere():
+                    piece = files.read(f"base/{path.name}.{number}")
+                file.seek(number * PIECE_BYTES)
+                file.write(piece)
+        file.truncate()

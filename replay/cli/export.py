@@ -71,8 +71,7 @@ def export(
     The folder has the weights, config and tokenizer. The built-in decoder is written as a GPT-2.
     A run of a PEFT adapter is written as that adapter, and a script's own module as a state dict.
     """
-    from replay.export.best import best_evaluation
-    from replay.export.choice import exported_model
+    from replay.export.choice import best_evaluation, exported_model
     from replay.export.folder import staged_folder, write_model
     from replay.state.moment import Moment, parse_moment
     from replay.state.rebuild import rebuild_state

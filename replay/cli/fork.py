@@ -47,7 +47,7 @@ def fork(
     and optimizer state. The parent does not change.
     """
     from decodiloco.config import load_config
-    from decodiloco.operate.fork_folder import ForkRequest, ParentRun, fork_run
+    from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
     from decodiloco.protocol.fork_point import NEWEST
     from decodiloco.store.run.stored_opening import read_opening
     from replay.progress import progress

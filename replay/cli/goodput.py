@@ -144,7 +144,7 @@ def _simulate_table(
 ) -> Mapping[str, object]:
     from replay.goodput import reporting
     from replay.goodput.experiments import compare_with_paper, simulate_table
-    from replay.goodput.plot import write_plot
+    from replay.goodput.reporting import write_plot
 
     with progress("simulating") as report_progress:
         cells = list(simulate_table(scenario, clocks, length, report_progress))

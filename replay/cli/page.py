@@ -112,9 +112,8 @@ def report(
     """The same as `replay watch -o`."""
     import asyncio
 
-    from replay.page.bundle import Bundle, make_bundle
+    from replay.page.bundle import Bundle, make_bundle, render_page
     from replay.page.comparison import compare_runs
-    from replay.page.document import render_page
     from replay.page.indexed_run import IndexFile, open_indexed_run, read_history, shell_arguments
     from replay.page.moments import Plain
     from replay.tape.output_file import output_file

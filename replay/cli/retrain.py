@@ -61,7 +61,7 @@ def retrain(
     that is missing, the exit code is 1, or 3 if retention deleted it. On a synthetic tape nothing
     is compared, and the command reports the loss of the merged model.
     """
-    from replay.retrain.report import report_lines, result_as_json
+    from replay.retrain.result import report_lines, result_as_json
     from replay.retrain.retraining import RetrainScope
     from replay.tape.source import find_source
 

@@ -215,8 +215,14 @@ async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
     import asyncio
 
     from decodiloco.connect.run_connection import check_reader_key, connect_server
-    from replay.verify.live_verifier import LiveVerifier
-    from replay.verify.shadow import CLIENT, open_blobs, parse_first, start_shadow, stop_on_signal
+    from replay.verify.live_verifier import (
+        CLIENT,
+        LiveVerifier,
+        open_blobs,
+        parse_first,
+        start_shadow,
+        stop_on_signal,
+    )
 
     assert source.address is not None
     check_reader_key(source.address.nats, needs_all=True)

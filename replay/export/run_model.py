@@ -11,7 +11,7 @@ from typing import Any
 from decodiloco.training.export.model import ADAPTER_CONFIG, CONFIG, ExportedModel
 from decodiloco.training.export.template import CAUSAL, Template, named_template, stored_template
 from decodiloco.training.export.transformers_model import Trained, transformers_model
-from decodiloco.training.frozen_weights import base_folder
+from decodiloco.training.lora import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable
 from replay.export.script_model import statistics_of

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from statistics import median
 
-from decodiloco.learner.machine.turns import SKIPPED_MAX
+from decodiloco.learner.machine.commands import SKIPPED_MAX
 from decodiloco.protocol.pace import (
     AWAITED_CYCLE_SHARE,
     AWAITED_STEP_RATIO,

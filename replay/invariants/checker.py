@@ -12,7 +12,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
-from replay.invariants import blobs, retention, rounds, run_end, state, tape
+from replay.invariants import blobs, retention, rounds, state, tape
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
@@ -70,8 +70,8 @@ EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     rounds.CountersIncrease,
     rounds.RefusalsHaveReasons,
     retention.HorizonKeepsNeededBlobs,
-    run_end.ClosedWithCurrentState,
-    run_end.FinishedWithFinalModel,
+    state.ClosedWithCurrentState,
+    state.FinishedWithFinalModel,
 )
 
 
@@ -93,16 +93,16 @@ class InvariantChecker:
     ) -> None:
         self.ledger = Ledger(opening)
         self.state: RunState = initial_state(opening)
-        self.liveness = run_end.RunRecovers()
-        self.recordings = run_end.TornRecordingContinues()
-        self.same_bytes = run_end.MergesAreReproducible()
+        self.liveness = state.RunRecovers()
+        self.recordings = state.TornRecordingContinues()
+        self.same_bytes = state.MergesAreReproducible()
         self.deletions = retention.DeletesOnlyBelowHorizon(opening.run.retention.checkpoints_kept)
         self.internal_errors = NoInternalErrors()
         self._reference_fold = reference
         self._digests: list[bytes] = []
         self._event_invariants: list[Invariant] = [
             *(kind() for kind in EVENT_INVARIANTS),
-            run_end.SelfTestPassed(expected_self_test()),
+            state.SelfTestPassed(expected_self_test()),
         ]
         if store is not None:
             self._event_invariants.append(blobs.BlobsBeforeEvents(store, is_excused, horizon))
@@ -114,7 +114,7 @@ class InvariantChecker:
         self._snapshot_round_trip = state.SnapshotRoundTrip()
         self._state_matches_ledger = state.StateMatchesLedger()
         self._tokens_add_up = rounds.TokensAddUp()
-        self._acknowledged_is_recorded = run_end.AcknowledgedIsRecorded()
+        self._acknowledged_is_recorded = state.AcknowledgedIsRecorded()
 
     @property
     def all(self) -> tuple[Invariant, ...]:

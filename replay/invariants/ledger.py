@@ -1,20 +1,23 @@
 """The learners, waiting offers and rounds that follow from a tape's events.
 
 Written independently of the syncer's fold, so that a bug there cannot hide itself here.
+
+`Durations` says what learners' reported durations excuse under rules 3: an old base, and not being
+awaited. It is as independent of `decodiloco.protocol`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_texts
+from decodiloco.fragments.layout import Layout
+from decodiloco.store.formats.codecs import tensor_bytes
 from decodiloco.store.run.opening import Opening
-from replay.invariants import durations
-from replay.invariants.durations import Durations
 from streams.envelope import Envelope
-from streams.event_parts import Adoption, LeftOut
+from streams.event_parts import Adoption, LeftOut, LineRates
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -38,6 +41,11 @@ from streams.manifest import Manifest
 
 STORE_REASONS = ("missing", "unreachable", "corrupt")
 STRIKE_POINTS = 4  # penalty points for an unusable delta; a doubted one adds 1, a good one -1
+
+SLOWER_UPLOAD_FACTOR = 1.5  # of the fastest upload
+SLOWER_STEP_FACTOR = 4.0  # of the paced step
+AWAITED_CYCLE_SHARE_MAX = 0.5  # of H steps
+UPLOADS, DOWNLOADS = 2, 4  # at once
 
 
 @dataclass(slots=True)
@@ -193,9 +201,9 @@ class Ledger:
         }
         layout, step_seconds = self.opening.layout, self._step_seconds()
         run = self.settings
-        slow = durations.too_slow_to_await(run, layout, present, step_seconds)
+        slow = too_slow_to_await(run, layout, present, step_seconds)
         if run.adoption.carry and run.outer.method != "nesterov" and self.step >= run.fragments:
-            longest = durations.SLOWER_STEP_FACTOR * step_seconds
+            longest = SLOWER_STEP_FACTOR * step_seconds
             present = {
                 n: each for n, each in present.items() if (each.step_seconds or 0) <= longest
             }
@@ -207,11 +215,11 @@ class Ledger:
         usual = run.merge.staleness_versions_max
         if self.rules < 3:
             return usual
-        return usual + durations.explained_versions(run, offer, before, self._step_seconds())
+        return usual + explained_versions(run, offer, before, self._step_seconds())
 
     def _step_seconds(self) -> float:
         live = (each.durations for each in self.learners.values() if each.is_live)
-        return durations.paced_step_seconds(self.config, live)
+        return paced_step_seconds(self.config, live)
 
     def apply(self, envelope: Envelope) -> None:
         """Records one event."""
@@ -397,3 +405,84 @@ class Ledger:
         self.residuals[event.fragment] = event.residual
         self.step = event.step
         del self.rounds[event.round]
+
+
+@dataclass(slots=True)
+class Durations:
+    """Moving averages over the admitted offers of a learner id, and its newest line rates."""
+
+    step_seconds: float | None = None
+    upload_seconds: float | None = None
+    fetch_seconds: float | None = None
+    line: LineRates | None = None
+
+    def add(self, offer: DeltaOffered) -> None:
+        """Records an admitted offer."""
+        self.step_seconds = _average(self.step_seconds, offer.step_seconds)
+        self.upload_seconds = _average(self.upload_seconds, offer.upload_seconds)
+        for adoption in offer.adopted:
+            self.fetch_seconds = _average(self.fetch_seconds, adoption.fetch_seconds)
+        self.line = offer.line or self.line
+
+
+def paced_step_seconds(run: RunConfig, live: Iterable[Durations]) -> float:
+    """The step time of the live learner at `pace_quantile`, rounded towards the faster one."""
+    known = sorted(each.step_seconds for each in live if each.step_seconds)
+    if not known:
+        return run.window.step_seconds
+    return known[int(run.window.pace_quantile * (len(known) - 1))]
+
+
+def explained_versions(
+    run: RunConfig, offer: DeltaOffered, before: Durations, step_seconds: float
+) -> int:
+    """Versions beyond the usual limit: those of twice a download, a step and an upload."""
+    extra_max = (run.adapt.staleness_versions_max or 0) - run.merge.staleness_versions_max
+    cycle_seconds = run.inner_steps * step_seconds
+    if extra_max <= 0 or cycle_seconds <= 0:
+        return 0
+    fetches = [each.fetch_seconds for each in (*offer.adopted, *offer.held)]
+    seconds = offer.step_seconds + offer.upload_seconds + max([before.fetch_seconds or 0, *fetches])
+    return round(min(extra_max, 2 * seconds / cycle_seconds))
+
+
+def too_slow_to_await(
+    run: RunConfig, layout: Layout, present: Mapping[str, Durations], step_seconds: float
+) -> list[str]:
+    """The learners that upload much slower than the fastest, and also too slowly for the pace."""
+    uploads = {name: each.upload_seconds for name, each in present.items() if each.upload_seconds}
+    usual_seconds_max = SLOWER_UPLOAD_FACTOR * min(uploads.values(), default=0.0)
+    share = AWAITED_CYCLE_SHARE_MAX
+    if run.window.overlap != "auto":
+        share = min(share, run.window.overlap / run.fragments)
+    return [
+        name
+        for name, seconds in uploads.items()
+        if seconds > usual_seconds_max
+        and (
+            seconds > share * run.inner_steps * step_seconds
+            or _is_overloaded(present[name].line, run, layout, run.inner_steps * step_seconds)
+        )
+    ]
+
+
+def _is_overloaded(
+    line: LineRates | None, run: RunConfig, layout: Layout, cycle_seconds: float
+) -> bool:
+    """Whether a measured direction cannot carry the whole model once in H steps."""
+    if line is None or not cycle_seconds:
+        return False
+    shapes = layout.shape_counts.items()
+    for rate, latency, codec, at_once in (
+        (line.up, line.up_latency_seconds, run.codecs.delta, UPLOADS),
+        (line.down, line.down_latency_seconds, run.codecs.fragment, DOWNLOADS),
+    ):
+        needed = sum(n * tensor_bytes(codec, shape) for shape, n in shapes) / cycle_seconds
+        waiting = layout.fragments * latency / cycle_seconds
+        if 0 < rate < needed or (rate and needed / rate + waiting > min(at_once, layout.fragments)):
+            return True
+    return False
+
+
+def _average(old: float | None, new: float) -> float:
+    return new if old is None else old / 2 + new / 2

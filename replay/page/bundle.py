@@ -1,14 +1,20 @@
 """The data inside a report: the timeline, and the moments at which its slider stops.
 
 Every position would not fit: the state digests alone take 32 bytes each.
+
+`render_page` joins the files of this folder into one HTML document that loads nothing else.
 """
 
 from __future__ import annotations
 
 import base64
 import gzip
+import hashlib
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib.resources import files
+from string import Template
 
 from replay.page.indexed_run import NO_REPORT, IndexedRun
 from replay.page.moments import Plain
@@ -19,6 +25,11 @@ BUNDLE_BYTES = 134_000  # with the page, under 200 kB
 STOPS_MIN, STOPS_MAX = 8, 256  # of merges, and as many of other events
 LEARNER_ROWS_MAX = 16_384  # more never fit, so they are not computed
 STORE_FAILURES_MAX = 3
+
+SCRIPTS = ("format", "dom", "axis", "plot", "charts", "overlay", "panels", "sources", "main")
+"""Modules in the order of their imports. They become one, so top-level names must be unique."""
+
+_MODULE_SYNTAX = re.compile(r"^import [^;]+;\n|^export ", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,3 +96,27 @@ def _spread(positions: list[int], count: int) -> list[int]:
 def _pack(data: Plain) -> str:
     text = to_json(data, separators=(",", ":"))
     return base64.b64encode(gzip.compress(text.encode(), mtime=0)).decode()
+
+
+def render_page(bundle: str = "") -> str:
+    """The page of a server or, with a bundle in base64, a report.
+
+    Its content security policy allows only this script and style, and a report no connection.
+    """
+    style = _read("style.css")
+    script = "\n".join(_MODULE_SYNTAX.sub("", _read(f"{name}.js")) for name in SCRIPTS)
+    policy = (
+        f"default-src 'none'; script-src '{_hash(script)}'; style-src '{_hash(style)}'; "
+        "img-src data:; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'"
+    )
+    policy += "" if bundle else "; connect-src 'self'"
+    page = Template(_read("page.html"))
+    return page.substitute(policy=policy, style=style, script=script, bundle=bundle)
+
+
+def _read(name: str) -> str:
+    return files(__package__).joinpath(name).read_text(encoding="utf-8")
+
+
+def _hash(text: str) -> str:
+    return "sha256-" + base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()

@@ -2,39 +2,46 @@
 
 `IndexFile` is the index of a long tape as a file beside it: magic, blake3 of the rest, msgpack. It
 is a cache. One that cannot be read or written costs time, and is never an error.
+
+A `Feed` is where the page gets its events; `RecordedFeed` is that of a recorded tape.
 """
 
 from __future__ import annotations
 
 import asyncio
 import shlex
+import time
 from array import array
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from importlib.metadata import version
+from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 from blake3 import blake3
 
+from decodiloco.connect.archive import ArchiveReader
 from decodiloco.errors import BlobMissing
+from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.process.threads import DaemonExecutor
 from decodiloco.store.blobs import BlobStore, hide_credentials
 from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
 from replay.errors import NotReached, PlaceSilent
-from replay.page.feeds import Feed, open_feed
 from replay.page.history import KEYFRAMES_BYTES_MAX, SPACING_EVENTS, RunHistory, SavedHistory
 from replay.page.moments import Plain, plain_moment, plain_round, recorded_status
 from replay.progress import Notify, ReportProgress, ignore_progress, progress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tables.norms import read_norms
 from replay.tables.rounds import RoundFold
+from replay.tape.file import UNSEALED
+from replay.tape.growing_reader import GrowingFileReader
 from replay.tape.output_file import output_file
 from replay.tape.source import TAPE_NAME, TapeSource
-from replay.times import PAGE_PROBE_SECONDS
+from replay.times import PAGE_ARCHIVE_SECONDS, PAGE_PROBE_SECONDS
 from streams.address import strip_credentials
 from streams.envelope import Envelope
 from streams.errors import Failure, Unreadable
@@ -46,6 +53,8 @@ NO_REPORT = "No norms: the store does not have this merge's report; retention de
 MAGIC = f"decodiloco index 3 {version('decodiloco')}\n".encode()
 INDEX_BYTES_MAX = 4 * KEYFRAMES_BYTES_MAX
 UNSAVED_EVENTS_MAX = 10_000  # fewer are folded in under a second
+
+ARCHIVED = "this is the archive of an open run, which may be ahead of it or stopped"
 
 
 class IndexedRun:
@@ -254,3 +263,73 @@ def _kept_states(_: type, plain: Any) -> KeptStates:
         value = array(empty.typecode, plain[name]) if is_array else type(empty)(plain[name])
         setattr(kept, name, value)
     return kept
+
+
+class Feed(Protocol):
+    """A tape that may grow. `notice` is what the user should know about it."""
+
+    notice: str
+
+    async def last(self) -> int:
+        """The newest position now. Raises Trouble when the feed has to be opened again."""
+        ...
+
+    async def read(self, after: int, last: int) -> list[Envelope]:
+        """The records at positions `after + 1` to `last`, which must exist."""
+        ...
+
+    async def status(self, view: RunView) -> StatusReport:
+        """The status now, given the view at the tape's end."""
+        ...
+
+
+class RecordedFeed:
+    """A `Feed` of a tape file or an archive."""
+
+    def __init__(self, reader: GrowingFileReader | ArchiveReader) -> None:
+        self.notice = ""
+        self._reader = reader
+        self._lock = asyncio.Lock()  # a reader serves one thread at a time
+        self._listed_seconds = time.monotonic()
+
+    async def last(self) -> int:
+        async with self._lock:
+            return await asyncio.to_thread(self._refresh)
+
+    async def read(self, after: int, last: int) -> list[Envelope]:
+        async with self._lock:
+            return await asyncio.to_thread(list, islice(self._reader.read(after), last - after))
+
+    async def status(self, view: RunView) -> StatusReport:
+        if isinstance(self._reader, ArchiveReader):
+            self.notice = "" if view.state.closed else ARCHIVED
+        return recorded_status(view)
+
+    def _refresh(self) -> int:
+        if isinstance(self._reader, GrowingFileReader):
+            self._reader.refresh()
+            self.notice = "" if self._reader.is_sealed else UNSEALED
+        elif time.monotonic() - self._listed_seconds >= PAGE_ARCHIVE_SECONDS:
+            self._reader.refresh()
+            self._listed_seconds = time.monotonic()
+        return self._reader.last
+
+
+@asynccontextmanager
+async def open_feed(source: TapeSource) -> AsyncIterator[Feed]:
+    """The feed of a live run, a tape file or an archive."""
+    if source.url is not None:
+        from replay.page.live_feed import open_live_feed  # loads the NATS client
+
+        async with open_live_feed(source) as feed:
+            yield feed
+    else:
+        reader = (
+            GrowingFileReader(source.path)
+            if source.path
+            else ArchiveReader(source.open_archive(), source.run)
+        )
+        try:
+            yield RecordedFeed(reader)
+        finally:
+            await asyncio.to_thread(reader.close)

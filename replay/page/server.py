@@ -22,7 +22,7 @@ from ipaddress import ip_address
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from replay.page.document import render_page
+from replay.page.bundle import render_page
 from replay.page.moments import Plain
 from replay.page.watcher import RunWatcher
 from replay.times import PAGE_ANSWER_SECONDS, PAGE_CLOSE_SECONDS, PAGE_READER_SECONDS

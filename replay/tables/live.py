@@ -16,7 +16,7 @@ from replay.tables.events import (
 )
 from replay.tape.source import TapeSource
 from replay.times import QUIET_SECONDS
-from replay.verify.shadow import CLIENT, parse_first, stop_on_signal
+from replay.verify.live_verifier import CLIENT, parse_first, stop_on_signal
 from streams.envelope import Envelope
 from streams.events import LearnerJoined, RunClosed
 from streams.tape import BATCH_MAX, Tape

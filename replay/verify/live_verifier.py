@@ -1,6 +1,13 @@
 """The loop of `replay verify --follow`: runs checks in threads, takes results in tape order.
 
 Reading pauses while checks are behind, which bounds memory.
+
+`ShadowSyncer` is a read-only shadow of the syncer: it folds records and returns the blob checks
+that they need. The caller supplies the records and runs the checks. Memory is bounded for any
+length of run.
+
+`start_shadow` starts a follower at the opening or at a snapshot, and `stop_on_signal` stops it on a
+signal.
 """
 
 from __future__ import annotations
@@ -9,14 +16,26 @@ import asyncio
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from replay.errors import BlobGone
+from decodiloco.merge.self_test import self_test
+from decodiloco.process.signals import handled_signals
+from decodiloco.protocol.commands import StoreSnapshot, pending_commands
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.run.opening import Opening
+from decodiloco.syncer.follower import newest_stored_state
+from replay.errors import BlobGone, NotReached
+from replay.state.checked_fold import FoldedEvent, next_state
+from replay.state.rebuild import opening_event, read_opening
+from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON
+from replay.tape.source import TapeSource
 from replay.times import (
     BEHIND_SECONDS,
     LAG_SECONDS,
@@ -25,15 +44,23 @@ from replay.times import (
     SHADOW_STORE_SECONDS,
 )
 from replay.verify.check_pool import CheckPool, check_horizon, difference_from
-from replay.verify.event_blobs import BlobCheck
+from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
+from replay.verify.event_checks import EventChecker
 from replay.verify.live_report import FollowResult, Lag, format_lag, make_alarm
-from replay.verify.shadow import PendingChecks, ShadowSyncer
 from streams.envelope import Envelope
 from streams.errors import Corrupt, ServerUnreachable, Trouble
-from streams.events import SyncerTookOver
+from streams.events import DeltaOffered, RunOpened, SnapshotStored, SyncerTookOver
 from streams.tape import BATCH_MAX, Tape
 
 RUNNING_EVENTS_MAX = 10 * BATCH_MAX
+
+STATES_MAX = 4096
+"""States to keep while a snapshot is pending: the syncer may store any of them."""
+
+MERGES_MAX = 10_000
+"""Merges whose versions are remembered, to check evaluations that arrive later."""
+
+CLIENT = "replay follow"
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,3 +286,127 @@ class LiveVerifier:
                 noted_seconds = now_seconds
                 self._output.note(line)
             await asyncio.sleep(LAG_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class PendingChecks:
+    """A folded event and its blob checks."""
+
+    envelope: Envelope
+    step: int
+    checks: tuple[BlobCheck, ...]
+
+
+@dataclass(slots=True)
+class FoldResult:
+    """The checks of a batch, up to the record `failed_at` that raised `error`, if any."""
+
+    pending: list[PendingChecks] = field(default_factory=list)
+    error: Corrupt | None = None
+    failed_at: Envelope | None = None
+
+
+class ShadowSyncer:
+    """Folds a tape from a snapshot's `state`, or from the start.
+
+    All events are checked; blobs only from position `first` on.
+    """
+
+    def __init__(
+        self, store: BlobStore, opening: Opening, state: RunState | None = None, first: int = 1
+    ) -> None:
+        self.state = initial_state(opening) if state is None else state
+        self.unchecked_snapshots = 0
+        self._first = first
+        self.deleted = DeletedCheckpoints()
+        self._context = CheckContext(store, opening, {}, deleted=self.deleted)
+        answer = self_test()
+        self._event_checker = (
+            EventChecker.from_state(answer, state) if state else EventChecker(answer)
+        )
+        self._states: deque[RunState] = deque(maxlen=STATES_MAX)
+
+    def fold(self, records: Sequence[Envelope]) -> FoldResult:
+        """Folds the next records, up to the first invalid one."""
+        folded = FoldResult()
+        for envelope in records:
+            try:
+                folded.pending.append(self._fold_one(envelope))
+            except Corrupt as error:
+                folded.error, folded.failed_at = error, envelope
+                break
+        return folded
+
+    def check_tokens(self) -> None:
+        """Raises Differs when the tokens of a learner do not add up."""
+        self._event_checker.token_accounts(self.state)
+
+    def _fold_one(self, envelope: Envelope) -> PendingChecks:
+        before = self.state
+        self._event_checker.trim(before, MERGES_MAX)
+        self._event_checker.check(before, envelope)
+        self.state = next_state(before, envelope)
+        checks = self._checks(FoldedEvent(before, envelope, self.state))
+        self._keep_states()
+        return PendingChecks(envelope, self.state.step, checks)
+
+    def _checks(self, folded: FoldedEvent) -> tuple[BlobCheck, ...]:
+        """An event's blob checks. A delta is read only once, by the merge that uses it."""
+        event = folded.envelope.event
+        if folded.envelope.position < self._first or isinstance(event, DeltaOffered):
+            return ()
+        states: dict[int, RunState] = {}
+        if isinstance(event, SnapshotStored):
+            states = {state.position: state for state in self._states}
+            if event.position not in states:
+                self.unchecked_snapshots += 1
+                return ()
+        return tuple(blob_checks(folded, self._context, states))
+
+    def _keep_states(self) -> None:
+        """Keeps every state while a snapshot is pending."""
+        if any(isinstance(command, StoreSnapshot) for command in pending_commands(self.state)):
+            self._states.append(self.state)
+        else:
+            self._states.clear()
+
+
+async def open_blobs(tape: Tape, source: TapeSource) -> tuple[BlobStore, RunOpened]:
+    """Opens the run's store, using the tape's first record. The caller closes it."""
+    records = await tape.read(0, 1)
+    opened = opening_event(records[0] if records else None, source)
+    return await asyncio.to_thread(source.open_store, opened), opened
+
+
+async def parse_first(tape: Tape, start: str) -> int:
+    """The position that `--from` means; `now` is the next one that will be written."""
+    last = await tape.last()
+    if start == "now":
+        return last + 1
+    if not start.isdecimal() or not 1 <= int(start) <= 2**53:
+        raise NotReached(f"--from {start!r}: expected a position >= 1, or now")
+    if int(start) > last + 1:
+        raise NotReached(f"--from {start}: the tape of run {tape.run} ends at position {last}")
+    return int(start)
+
+
+async def start_shadow(
+    tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
+) -> ShadowSyncer:
+    """A shadow syncer that checks blobs from position `first` on."""
+    opening = await asyncio.to_thread(read_opening, store, opened)
+    end = first + BATCH_MAX  # SnapshotStored comes a little after the snapshot's own position
+    state = await newest_stored_state(tape, store, opening, end, first, note) if first > 1 else None
+    if state is not None:
+        note(
+            f"beginning at the snapshot of position {state.position}, which is trusted; "
+            f"blobs are checked from position {first} on"
+        )
+    return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)
+
+
+def stop_on_signal(stop: asyncio.Event) -> None:
+    """Sets `stop` on the first termination signal."""
+    loop = asyncio.get_running_loop()
+    for number in handled_signals():
+        loop.add_signal_handler(number, stop.set)

@@ -19,8 +19,7 @@ from replay.progress import ReportProgress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.world.branches import missed_branches
-from replay.world.case import MERGES, draw_scenario
-from replay.world.scenario import WorldScenario
+from replay.world.case import MERGES, WorldScenario, draw_scenario
 from replay.world.world import TIME_LIMIT, World, WorldOutcome
 
 SHRINK_TRIES_MAX = 80

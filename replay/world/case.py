@@ -1,9 +1,13 @@
-"""Draws the scenario of a seed: settings, machines, and some kinds of faults (swarm testing)."""
+"""Draws the scenario of a seed: settings, machines, and some kinds of faults (swarm testing).
+
+`WorldScenario` is all that defines a simulated run, as a value that can be stored. It draws nothing
+itself.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
@@ -18,11 +22,11 @@ from decodiloco.config import (
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.config.training import TrainingConfig
 from decodiloco.protocol.fork_point import NEWEST
+from decodiloco.protocol.pace import quantile
 from replay.world.bad_data import CORRUPTIONS
 from replay.world.branches import points_of
 from replay.world.fault_plan import AT_THE_START, FAULT_KINDS, NEED_MERGERS, NEED_RULES_3, Fault
-from replay.world.model import IdlePlan
-from replay.world.scenario import RUN, ForkPlan, LearnerConfig, WorldScenario, seconds_per_merge
+from replay.world.model import IdlePlan, ToyModel
 from replay.world.steering import possible_values
 
 MERGES = 200
@@ -41,6 +45,92 @@ ROWS_MIN = 45  # of large tensors per fragment: five patches are smaller than a 
 ROWS_IN_ALL = 900  # with these, some 10 to 100 deltas earn the upload of a checkpoint
 _OVERWRITE = {"carry": False}
 _QUANTIZED = (CodecsConfig(delta="int4"), CodecsConfig(delta="int8", feedback=True))
+
+RUN = "world"
+
+
+@dataclass(frozen=True, slots=True)
+class LearnerConfig:
+    """One learner's machine: seconds per step and per blob transfer, and tokens per step."""
+
+    id: str
+    region: str
+    step_seconds: float
+    transfer_seconds: float
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class ForkPlan:
+    """`decodiloco fork` is called once the run has `after_merges`, or else after its end.
+
+    It takes the oldest kept state of the last `merges_back`. `settings` are those of `--set`. The
+    first `local_disks` learners have their disks on the machine of the command.
+    """
+
+    after_merges: int
+    merges_back: int
+    skips_data: bool
+    local_disks: int
+    settings: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class WorldScenario:
+    """Settings, machines and faults. `seed` gives the model and the jitter of the running world.
+
+    The run must reach `merges` merges. Faults are injected during the first `fault_seconds`.
+    `rows` is the size of the model's large tensors, and `cache_mb` the syncers' setting.
+    """
+
+    seed: int
+    merges: int
+    rules: int
+    run: RunConfig
+    learners: tuple[LearnerConfig, ...]
+    syncers: tuple[str, ...]
+    mergers: tuple[str, ...]
+    merge_seconds: float
+    fault_seconds: float
+    rows: int
+    cache_mb: int
+    faults: tuple[Fault, ...] = ()
+    fork: ForkPlan | None = None
+    idle: IdlePlan | None = None
+
+    @property
+    def merge_every_seconds(self) -> float:
+        """Without faults there is a merge about so often, or more often."""
+        run, learners = self.run, self.learners
+        return max(seconds_per_merge(run, learners), _seconds_per_quorum(run, learners))
+
+    @property
+    def pass_seconds(self) -> float:
+        """About how long it takes until every fragment has had another version."""
+        return self.run.fragments * self.merge_every_seconds
+
+    def model(self, noise_seed: int = 0) -> ToyModel:
+        """A new model with the parameters of the opening."""
+        return ToyModel(self.run.fragments, self.seed, noise_seed, self.rows)
+
+
+def seconds_per_merge(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
+    """The estimated time between merges: the pace, or the duration of overlapping rounds."""
+    steps = [learner.step_seconds for learner in learners]
+    step_seconds = quantile(steps, run.window.pace_quantile)
+    round_seconds = step_seconds + 2 * learners[0].transfer_seconds
+    inner_steps = run.adapt.inner_steps_max or run.inner_steps
+    return max(step_seconds * inner_steps / run.fragments, round_seconds / run.fragments)
+
+
+def _seconds_per_quorum(run: RunConfig, learners: tuple[LearnerConfig, ...]) -> float:
+    """About how long it takes until K learners have answered: with few fast ones it sets the pace.
+
+    An automatic overlap of rounds is counted as none.
+    """
+    steps = sorted(learner.step_seconds for learner in learners)
+    overlap = 1 if run.window.overlap == "auto" else min(run.window.overlap, run.fragments)
+    return (steps[run.quorum - 1] + 2 * learners[0].transfer_seconds) / overlap
 
 
 def draw_scenario(

@@ -16,8 +16,7 @@ from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker
-from replay.invariants.run_end import AcknowledgedIsRecorded, FinishedWithFinalModel
-from replay.invariants.state import ReferenceFold
+from replay.invariants.state import AcknowledgedIsRecorded, FinishedWithFinalModel, ReferenceFold
 from replay.world import invariants
 from replay.world.branches import branches_of
 from replay.world.invariants import StaleVerdictsAreRare

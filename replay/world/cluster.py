@@ -21,6 +21,7 @@ from decodiloco.open_run import append_opening
 from decodiloco.syncer.service import run_syncer
 from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES
+from replay.world.case import WorldScenario
 from replay.world.checks import WorldChecks
 from replay.world.draws import Draws
 from replay.world.loop import WorldScheduler
@@ -35,7 +36,6 @@ from replay.world.ports import (
     WorldTape,
 )
 from replay.world.process import Machine, Process, Role
-from replay.world.scenario import WorldScenario
 from replay.world.store import WorldDiskClient, WorldStore, WorldStoreClient
 from streams.codec import encode_event
 from streams.events import (

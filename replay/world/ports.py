@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from decodiloco.config import RunConfig
-from replay.invariants.run_end import AcknowledgedIsRecorded
+from replay.invariants.state import AcknowledgedIsRecorded
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
 from streams import times

@@ -43,13 +43,13 @@ from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
 from replay.progress import ignore_progress
 from replay.times import SEED_SECONDS_MAX, SEED_STALL_SECONDS_MAX
+from replay.world.case import RUN, ForkPlan, WorldScenario
 from replay.world.checks import WorldChecks
 from replay.world.cluster import WorldClients, WorldCluster
 from replay.world.draws import Draws
 from replay.world.faults import FaultInjector
 from replay.world.model import seeded_global_generators, split_tensors
 from replay.world.process import START_TIME_SECONDS, Process
-from replay.world.scenario import RUN, ForkPlan, WorldScenario
 from replay.world.store import WorldDisk
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest

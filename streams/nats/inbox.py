@@ -13,7 +13,6 @@ from streams.codec import encode_event
 from streams.envelope import Source
 from streams.errors import ServerUnreachable, StreamUnfit, Trouble
 from streams.events import LearnerMessage, sender_of
-from streams.full_disk import HOST_FULL, ONLY_READS
 from streams.inbox import InboxMessage
 from streams.nats.ephemeral_consumer import follow_stream
 from streams.nats.link import (
@@ -27,6 +26,7 @@ from streams.nats.link import (
 )
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.subjects import check_name, inbox_stream, inbox_subject
+from streams.tape import HOST_FULL, ONLY_READS
 from streams.times import API_RETRY_SECONDS, SEND_ATTEMPT_SECONDS, SEND_SECONDS, doubling_pauses
 
 

@@ -30,9 +30,9 @@ from nats.protocol import parser
 
 from streams.access.permissions import API, domain_api_prefix
 from streams.errors import PermissionDenied, ServerUnreachable, Trouble
-from streams.full_disk import INSUFFICIENT_RESOURCES, explain_full
 from streams.nats.endpoint import Endpoint, describe_error
 from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
+from streams.tape import INSUFFICIENT_RESOURCES, explain_full
 from streams.times import (
     API_RETRY_SECONDS,
     API_SECONDS,

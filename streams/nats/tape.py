@@ -18,12 +18,18 @@ from streams.chain import LastKnownRecord, truncated_error
 from streams.codec import decode_envelope, encode_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, ServerUnreachable, StreamUnfit
-from streams.full_disk import STORE_FAILED
 from streams.nats.ephemeral_consumer import follow_stream
 from streams.nats.link import STREAM_NOT_FOUND, ApiError, Message, NoResponders, parse_api_reply
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.subjects import check_name, tape_filters, tape_stream, tape_subject
-from streams.tape import BATCH_MAX, Appended, AppendOutcome, AppendRefused, AppendUnknown
+from streams.tape import (
+    BATCH_MAX,
+    STORE_FAILED,
+    Appended,
+    AppendOutcome,
+    AppendRefused,
+    AppendUnknown,
+)
 from streams.times import APPEND_SECONDS, END_CHECK_PAUSE_SECONDS, LINK_SECONDS
 
 APPEND_BYTES_PER_SECOND_MIN = 1_000_000

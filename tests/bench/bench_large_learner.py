@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
+from decodiloco.learner.ranks.wire import find_group
 from decodiloco.process import kernel_loading
 from decodiloco.process.host import REAL_HOST
 from decodiloco.store.backends.memory import MemoryStore

@@ -17,9 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.fragments.part import is_dtensor, local_tensor, part_of
 from decodiloco.learner.joining import load_moments
-from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
-from decodiloco.learner.ranks.wire import Wire
+from decodiloco.learner.ranks.wire import Wire, find_group
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST

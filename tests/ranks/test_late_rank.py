@@ -7,7 +7,7 @@ import pytest
 import torch.distributed as dist
 from structlog.testing import capture_logs
 
-from decodiloco.learner.ranks import rendezvous
+from decodiloco.learner.ranks import wire
 from decodiloco.process.host import REAL_HOST
 from tests.ranks.models import model_and_optimizer
 from tests.support.process_cluster import until
@@ -15,14 +15,14 @@ from tests.support.ranks import run_ranks
 
 
 def meet_after_a_warning():
-    rendezvous.RANK_WAIT_LOG_SECONDS = rendezvous.RANKS_JOIN_SECONDS_MAX = 0
+    wire.RANK_WAIT_LOG_SECONDS = wire.RANKS_JOIN_SECONDS_MAX = 0
     model, _ = model_and_optimizer("ddp")
     with capture_logs() as logs:
         if dist.get_rank():
             dist.barrier()
-            return rendezvous.find_group("join", "a", model, None, REAL_HOST).global_ranks
+            return wire.find_group("join", "a", model, None, REAL_HOST).global_ranks
         with ThreadPoolExecutor(1) as pool:
-            found = pool.submit(rendezvous.find_group, "join", "a", model, None, REAL_HOST)
+            found = pool.submit(wire.find_group, "join", "a", model, None, REAL_HOST)
             asyncio.run(until(lambda: logs, "a warning"))
             dist.barrier()
     return found.result().global_ranks, [log["reason"].partition(" within")[0] for log in logs]

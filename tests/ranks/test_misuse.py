@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from torch.distributed.fsdp import FullyShardedDataParallel
 
 import decodiloco
-from decodiloco.learner.ranks import rendezvous, wire
+from decodiloco.learner.ranks import wire
 from decodiloco.learner.ranks.failures import restart_warning
 from streams.errors import Failure
 from tests.ranks.models import Uneven, distribute, model_and_optimizer, train
@@ -103,7 +103,7 @@ def test_each_mistake_is_named_on_both_ranks(run):
 
 
 def join_on_rank_0(config, rank, kind="ddp"):
-    rendezvous.RANKS_MEET_SECONDS_MAX = 1
+    wire.RANKS_MEET_SECONDS_MAX = 1
     model, optimizer = model_and_optimizer(kind)
     if rank == 0:
         assert decodiloco.join(config, "a", model, optimizer).leave()

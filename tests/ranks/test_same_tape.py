@@ -12,9 +12,8 @@ import torch.distributed as dist
 from decodiloco.exact import BLOCK_ELEMENTS
 from decodiloco.fragments.part import local_tensor, part_of
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
-from decodiloco.learner.ranks.wire import Wire
+from decodiloco.learner.ranks.wire import Wire, find_group
 from decodiloco.learner.tensors import share
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST

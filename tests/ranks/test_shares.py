@@ -9,8 +9,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.ranks.rendezvous import find_group
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
+from decodiloco.learner.ranks.wire import find_group
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.learner.tensors.version_part import VersionPart
 from decodiloco.process.host import REAL_HOST

@@ -12,7 +12,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from decodiloco.learner.machine import turns
+from decodiloco.learner.machine import commands
 from decodiloco.syncer import service
 from replay.invariants import blobs
 from replay.world.fault_plan import NEED_MERGERS, Fault
@@ -117,9 +117,11 @@ def most_trained_tokens_are_merged(world, spy):
 @case()
 def a_fragment_is_skipped_before_the_closing_pass(world, spy):
     def look(state, *_):
-        return state.closing and any(each.skipped >= turns.SKIPPED_MAX for each in state.fragments)
+        return state.closing and any(
+            each.skipped >= commands.SKIPPED_MAX for each in state.fragments
+        )
 
-    return partial(any, spy(turns, "due_offers", look))
+    return partial(any, spy(commands, "due_offers", look))
 
 
 def wakes(is_wanted):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from replay.world.scenario import WorldScenario
+from replay.world.case import WorldScenario
 
 PATH = Path(__file__).with_name("scenarios.json")
 SCENARIO = TypeAdapter(WorldScenario)

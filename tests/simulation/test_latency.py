@@ -7,7 +7,7 @@ import pytest
 
 from decodiloco.config import RunConfig
 from decodiloco.protocol.lines import LineSettings
-from replay.world.scenario import LearnerConfig, WorldScenario
+from replay.world.case import LearnerConfig, WorldScenario
 from replay.world.store import WorldStoreClient
 from replay.world.world import World
 from streams.events import DeltaOffered, SettingsChanged

@@ -1,6 +1,6 @@
 """The classes of all invariants, for the reference page and for the planted bugs."""
 
-from replay.invariants import blobs, retention, rounds, run_end, state
+from replay.invariants import blobs, retention, rounds, state
 from replay.invariants.checker import EVENT_INVARIANTS, EventsApply, NoInternalErrors
 from replay.invariants.invariant import Invariant
 from replay.world import invariants as world
@@ -29,7 +29,7 @@ def invariant_classes() -> tuple[type[Invariant], ...]:
     """The classes of all invariants, in the order of `InvariantChecker.all`."""
     return (
         *EVENT_INVARIANTS,
-        run_end.SelfTestPassed,
+        state.SelfTestPassed,
         blobs.BlobsBeforeEvents,
         blobs.MergeMatchesDeltas,
         EventsApply,
@@ -41,8 +41,8 @@ def invariant_classes() -> tuple[type[Invariant], ...]:
         state.FoldIgnoresTime,
         retention.DeletesOnlyBelowHorizon,
         NoInternalErrors,
-        run_end.AcknowledgedIsRecorded,
-        run_end.TornRecordingContinues,
-        run_end.MergesAreReproducible,
-        run_end.RunRecovers,
+        state.AcknowledgedIsRecorded,
+        state.TornRecordingContinues,
+        state.MergesAreReproducible,
+        state.RunRecovers,
     )

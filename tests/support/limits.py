@@ -22,7 +22,7 @@ from decodiloco.gateway import s3 as gateway_s3
 from decodiloco.gateway import server
 from decodiloco.integrations.data import STATE_BYTES_MAX
 from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
-from decodiloco.learner.ranks import rendezvous
+from decodiloco.learner.ranks import wire
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
 from decodiloco.local import plan
 from decodiloco.local.invitations import GUESTS_MAX
@@ -159,8 +159,8 @@ def _tensors(count: int) -> None:
 
 
 def _ranks(count: int) -> None:
-    group = rendezvous.RankGroup(0, tuple(range(count)), None, "learner a")
-    rendezvous._check_arrivals(group, dict.fromkeys(range(count), (group.label, rendezvous.DDP)))
+    group = wire.RankGroup(0, tuple(range(count)), None, "learner a")
+    wire._check_arrivals(group, dict.fromkeys(range(count), (group.label, wire.DDP)))
 
 
 def _json_line(length: int) -> None:
@@ -273,7 +273,7 @@ LIMITS: tuple[Limit, ...] = (
           _key_file),
     Limit("a run.toml", CONFIG_BYTES_MAX, "bytes", "CONFIG_BYTES_MAX", "larger than",
           _config_file),
-    Limit("ranks of a learner", rendezvous.RANKS_MAX, "", "rendezvous.RANKS_MAX",
+    Limit("ranks of a learner", wire.RANKS_MAX, "", "rendezvous.RANKS_MAX",
           "several learners", _ranks),
     Limit("training text of the built-in model", corpus.TEXT_BYTES_MAX, "bytes", "TEXT_BYTES_MAX",
           "narrow the glob", lambda size: corpus._check_size(TrainingConfig(), size)),

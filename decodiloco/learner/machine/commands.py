@@ -6,6 +6,11 @@ commands work on host copies while the next step runs.
 `learners_needed`, `awaited` and `next_action` decide when a learner holds back, because further
 steps would only spend the run. That is before the first round, while the run lacks learners, and
 once it has all its tokens.
+
+`due_offers` says which fragments a learner offers next, and for which rounds. Where the line keeps
+up, these are the open rounds. On a slower one, uploads that queue would all be late. So only a few
+are under way, other rounds are skipped, and a fragment that was skipped twice is offered out of
+turn, to join its next merge. Every fragment thus gets the same share of the line.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from typing import Literal
 
 from decodiloco.config.changes import staleness_limit
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.learner.machine import checkpoints, residuals, turns
+from decodiloco.learner.machine import checkpoints, residuals, traffic
 from decodiloco.learner.machine.state import (
     AdoptVersions,
     BackgroundCommand,
@@ -30,6 +35,7 @@ from decodiloco.learner.machine.state import (
     OfferDelta,
     StoreCheckpoint,
 )
+from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
 from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
@@ -43,6 +49,8 @@ COPY_STEPS_MIN = 4  # from a copy to the adoption of its merge
 
 Awaited = Literal["", "other learners", "last merges"]
 HoldAction = Literal["wait", "copy", "finish", "train"]
+
+SKIPPED_MAX = 2
 
 
 def boundary_commands(
@@ -68,7 +76,7 @@ def background_commands(state: LearnerState) -> tuple[BackgroundCommand, ...]:
 def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[int, ...]:
     """Fragments with unmerged work whose offer is due or whose round opens soon."""
     soon = {fragment_of_round(number, len(state.fragments)) for number in ahead}
-    due = ((index, state.fragments[index]) for index, _ in turns.due_offers(state, soon))
+    due = ((index, state.fragments[index]) for index, _ in due_offers(state, soon))
     ready = [
         index
         for index, fragment in due
@@ -77,7 +85,7 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
         and _is_free(fragment, fragment.anchor.version, fragment.anchor.learner_step)
         and fragment.newest - fragment.anchor.version <= _staleness_limit(state, fragment)
     ]
-    count = turns.uploads_within_step(state)
+    count = uploads_within_step(state)
     if ready and _is_memory_limited(state):
         kept = sum(map(len, copies_in_use(state, with_boundary=False)))
         count = min(count, max(1, _fragments_held_max(state) - kept - _versions_held(state)))
@@ -240,8 +248,8 @@ def _offers(state: LearnerState) -> Iterator[OfferDelta]:
     if state.refresh or state.closed:
         return
     busy = [copy.fragment for copy in state.making]
-    free = turns.uploads_free(state)
-    for index, number in turns.due_offers(state) if free else ():
+    free = uploads_free(state)
+    for index, number in due_offers(state) if free else ():
         copy = state.fragments[index].copy
         if free and copy is not None and index not in busy and is_mergeable(state, copy):
             free -= 1
@@ -253,7 +261,7 @@ def _staleness_limit(state: LearnerState, fragment: FragmentState) -> int:
     run = state.opening.run
     if not rules_of(state.rules).fits_the_lines:
         return run.merge.staleness_versions_max
-    cycle_seconds = run.inner_steps * turns.pacing_step_seconds(state)
+    cycle_seconds = run.inner_steps * pacing_step_seconds(state)
     seconds = (state.step_seconds or 0.0) + (state.upload_seconds or 0.0) + fragment.fetch_seconds
     return staleness_limit(run, seconds, cycle_seconds)
 
@@ -292,7 +300,7 @@ def next_action(state: LearnerState, adopted: Collection[int]) -> HoldAction:
         return "wait"
     if any(state.fragments[index].copy is None for index in to_copy(state, adopted)):
         return "copy"
-    unanswered = [each for each in state.fragments if turns.unanswered_round(each)]
+    unanswered = [each for each in state.fragments if unanswered_round(each)]
     is_sending = state.making or state.drafts or state.in_flight
     # An offer needs a step that is not merged yet, and a round needs offers.
     needs_step = unanswered and not is_sending and all(each.fetching < 0 for each in unanswered)
@@ -303,3 +311,80 @@ def to_copy(state: LearnerState, adopted: Collection[int]) -> tuple[int, ...]:
     """The fragments to copy without a further step."""
     due = () if state.closed else fragments_to_copy(state)
     return tuple(index for index in due if index not in adopted)
+
+
+def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[int, int]]:
+    """Pairs of fragment and round, the most urgent first.
+
+    `soon` are fragments whose rounds are about to open; they have round 0 if they are not due yet.
+    """
+    if not rules_of(state.rules).fits_the_lines:
+        found = [(index, unanswered_round(each)) for index, each in enumerate(state.fragments)]
+        return [(index, number) for index, number in found if number or index in soon]
+    under_way, count = fragments_under_way(state), len(state.fragments)
+    ranked = []
+    for index, fragment in enumerate(state.fragments):
+        number = unanswered_round(fragment)
+        # The closing pass opens each fragment once more; after that no merge would take the offer.
+        is_out_of_turn = not number and fragment.skipped >= SKIPPED_MAX and not state.closing
+        if not (number or index in soon or is_out_of_turn):
+            continue
+        is_stalled = bool(number) and _is_stalled(state, fragment)
+        if index in under_way and not is_stalled and not _answers_in_time(state, fragment):
+            continue  # that offer joins the merge; a newer one would come too late to replace it
+        if is_out_of_turn:
+            number = state.round - (state.round - 1 - index) % count  # its last round
+        urgency = not is_stalled, index in under_way, -fragment.skipped, not number, number
+        ranked.append((urgency, index, number))
+    return [(index, number) for _, index, number in sorted(ranked)]
+
+
+def uploads_free(state: LearnerState) -> int:
+    """How many uploads may begin now."""
+    if not rules_of(state.rules).fits_the_lines:
+        return len(state.fragments)
+    return max(0, UPLOADS_AT_ONCE - len(state.making))
+
+
+def uploads_within_step(state: LearnerState) -> int:
+    """How many uploads may begin before the next boundary, generously: more copies are wasted."""
+    step_seconds, upload_seconds = state.step_seconds or 0.0, state.upload_seconds or 0.0
+    count = len(state.fragments)
+    if not rules_of(state.rules).fits_the_lines or step_seconds >= count * upload_seconds:
+        return count
+    return uploads_free(state) + UPLOADS_AT_ONCE * int(2 * step_seconds / upload_seconds)
+
+
+def pacing_step_seconds(state: LearnerState) -> float:
+    """The step time that the pace of the newest round counts in."""
+    return state.pace_seconds * len(state.fragments) / state.settings.inner_steps
+
+
+def fragments_under_way(state: LearnerState) -> frozenset[int]:
+    """The fragments with an offer that may still be merged."""
+    drafted = (draft.copy for draft in state.drafts)
+    in_flight = state.in_flight if isinstance(state.in_flight, DeltaOffered) else None
+    offers = (*state.making, *drafted, in_flight, *state.sent)
+    return frozenset(offer.fragment for offer in offers if offer is not None)
+
+
+def unanswered_round(fragment: FragmentState) -> int:
+    """The number of the fragment's round if that awaits an offer of this learner, else 0."""
+    round_ = fragment.round
+    is_open = round_ is not None and round_.collecting and fragment.answered != round_.number
+    return round_.number if round_ is not None and is_open else 0
+
+
+def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
+    """Whether the window waits for this learner. One that is not open yet counts as a pace long."""
+    seconds = fragment.round.grace_seconds if fragment.round else state.pace_seconds
+    line, step = traffic.line_to_report(state), pacing_step_seconds(state)
+    is_awaited = state.closing or keeps_up(line, state.opening.layout, state.settings, step)
+    return is_awaited and (state.upload_seconds or 0.0) <= seconds
+
+
+def _is_stalled(state: LearnerState, fragment: FragmentState) -> bool:
+    """Whether a round is open well beyond its grace, and so lacks its quorum."""
+    assert fragment.round is not None
+    steps = state.learner_step - fragment.round.opened_step - 1
+    return steps * (state.step_seconds or 0.0) > 2 * fragment.round.grace_seconds

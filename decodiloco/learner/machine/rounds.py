@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from decodiloco.learner.machine import outbox, residuals, traffic, turns
+from decodiloco.learner.machine import commands, outbox, residuals, traffic
 from decodiloco.learner.machine.local_events import (
     FetchCompleted,
     FetchFailed,
@@ -152,7 +152,7 @@ def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
     fragment = replace(fragment, round=replace(fragment.round, collecting=False))
-    if state.incarnation and event.fragment not in turns.fragments_under_way(state):
+    if state.incarnation and event.fragment not in commands.fragments_under_way(state):
         fragment = replace(fragment, skipped=fragment.skipped + 1)
     sent = tuple(offer for offer in state.sent if offer.position not in event.superseded)
     state = residuals.release_offers(replace(state, sent=sent), event.superseded)

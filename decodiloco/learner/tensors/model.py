@@ -17,8 +17,7 @@ from decodiloco.fragments.trained_tensors import reshard, sharded_modules
 from decodiloco.fragments.untrained import running_statistics
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import RawArrays
-from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState
-from decodiloco.learner.checkpoint.model_state import ModelState
+from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState, ModelState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.residuals import CodedResidual

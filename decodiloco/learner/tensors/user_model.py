@@ -36,7 +36,7 @@ from decodiloco.fragments.untrained import (
     differences,
     is_unchecked,
 )
-from decodiloco.learner.checkpoint.model_state import fingerprint
+from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly
 

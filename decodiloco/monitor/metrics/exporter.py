@@ -26,9 +26,14 @@ from decodiloco.config.times import (
 )
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run
 from decodiloco.health.growth import DiskSpace
-from decodiloco.monitor.metrics.counters import Histogram, RunCounters, Values
 from decodiloco.monitor.metrics.families import FAMILIES, PREFIX, Family
-from decodiloco.monitor.metrics.values import Observations, metric_values
+from decodiloco.monitor.metrics.values import (
+    Histogram,
+    Observations,
+    RunCounters,
+    Values,
+    metric_values,
+)
 from decodiloco.monitor.status.probes import DiskProbe
 from decodiloco.monitor.status.reader import HeartbeatMonitor
 from decodiloco.process.logs import get_logger

@@ -30,6 +30,7 @@ from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.errors import Disagreement
 from decodiloco.monitor.track.points import PointFold, TrackedPoint
 from decodiloco.monitor.track.tracker import (
+    TRACKERS,
     TrackCursor,
     TrackedRun,
     Tracker,
@@ -37,7 +38,6 @@ from decodiloco.monitor.track.tracker import (
     locked_cursor,
     save_cursor,
 )
-from decodiloco.monitor.track.trackers import TRACKERS
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore

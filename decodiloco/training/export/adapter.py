@@ -41,8 +41,8 @@ from decodiloco.training.export.transformers_model import (
     transformers_model,
     wrapper_prefix,
 )
+from decodiloco.training.hf_model import check_bitsandbytes
 from decodiloco.training.lora import INITS_THAT_KEEP_THE_BASE
-from decodiloco.training.qlora import check_bitsandbytes
 
 _PREFIX = "base_model.model."  # of a PeftModel; `add_adapter` of transformers has none
 _AUTO_CLASSES = {

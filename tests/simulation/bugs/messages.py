@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from decodiloco.learner.machine import commands, outbox, rounds, turns
+from decodiloco.learner.machine import commands, outbox, rounds
 from decodiloco.learner.machine import rounds as versions
 from decodiloco.learner.machine.state import FragmentCopy
 from decodiloco.protocol import admission, draft_events, machine, offer_gates
@@ -94,10 +94,10 @@ def offer_without_a_round():
 
     def wrong(due_offers, state, soon=()):
         fragments = enumerate(state.fragments if state.closing else ())
-        skipped = [index for index, each in fragments if each.skipped >= turns.SKIPPED_MAX]
+        skipped = [index for index, each in fragments if each.skipped >= commands.SKIPPED_MAX]
         return due_offers(state, {*soon, *skipped})
 
-    yield around(turns, "due_offers", wrong)
+    yield around(commands, "due_offers", wrong)
 
 
 @bug("offers well formed")

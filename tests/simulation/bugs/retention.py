@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from decodiloco.protocol import horizon
 from decodiloco.store.run.retention import deletable_blobs
-from decodiloco.syncer import checkpoint_pruner
 from decodiloco.syncer import command_runner as retention_jobs
+from decodiloco.syncer import leader_term
 from tests.simulation.bugs.registry import after, around, bug, constant, given
 
 NEEDED, BELOW = "horizon keeps what is needed", "only below the horizon"
@@ -78,4 +78,4 @@ def newest_delta_swept():
 @bug(BELOW)
 def one_checkpoint_too_few():
     """Only a learner's newest checkpoint is kept, where two were asked for."""
-    yield after(checkpoint_pruner, "checkpoints_to_keep", lambda keep: min(keep, 1))
+    yield after(leader_term, "checkpoints_to_keep", lambda keep: min(keep, 1))

@@ -14,7 +14,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
 from decodiloco.open_run import store_opening
-from decodiloco.operate.fork_folder import ForkRequest, ParentRun, fork_run
+from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
 from decodiloco.operate.set_settings import checked_message
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RULES_VERSION

@@ -8,10 +8,17 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
 
 from decodiloco.health.diagnosis import reason_class
-from decodiloco.monitor.metrics.counters import REASONS_MAX, Histogram, RunCounters, Values
 from decodiloco.monitor.metrics.exporter import MetricsPage, parse_listen_address
 from decodiloco.monitor.metrics.families import FAMILIES, FAMILY_BY_NAME
-from decodiloco.monitor.metrics.values import LEARNER_STATES, Observations, metric_values
+from decodiloco.monitor.metrics.values import (
+    LEARNER_STATES,
+    REASONS_MAX,
+    Histogram,
+    Observations,
+    RunCounters,
+    Values,
+    metric_values,
+)
 from decodiloco.protocol.state import Learner
 from streams.errors import AskedWrongly
 from streams.heartbeats import Heartbeat

@@ -12,7 +12,7 @@ from replay.cli import app
 from replay.errors import Unwritable
 from replay.goodput.experiments import Cell, RunLength, simulate_table
 from replay.goodput.paper import TABLE_1
-from replay.goodput.plot import write_plot
+from replay.goodput.reporting import write_plot
 from replay.goodput.settings import Scenario
 from replay.progress import ignore_progress
 from streams.errors import Failure

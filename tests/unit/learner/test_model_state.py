@@ -8,8 +8,7 @@ import torch
 from torch import nn
 
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.learner.checkpoint.inner_state import InnerState
-from decodiloco.learner.checkpoint.model_state import SMALL_ELEMENTS, ModelState
+from decodiloco.learner.checkpoint.inner_state import SMALL_ELEMENTS, InnerState, ModelState
 from decodiloco.learner.tensors.user_model import STEPS_FACTOR, OutsideWatch, mark_kept
 from decodiloco.store.backends.memory import MemoryStore
 

@@ -13,8 +13,13 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
 from decodiloco.syncer.follower import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
-from replay.verify.live_verifier import FollowOutput, LiveVerifier
-from replay.verify.shadow import ShadowSyncer, parse_first, start_shadow
+from replay.verify.live_verifier import (
+    FollowOutput,
+    LiveVerifier,
+    ShadowSyncer,
+    parse_first,
+    start_shadow,
+)
 from streams.codec import make_envelope
 from streams.envelope import Envelope
 from streams.errors import Trouble

@@ -6,7 +6,7 @@ import pytest
 
 from decodiloco.errors import BlobMissing
 from replay.errors import BeyondHorizon, InvariantBroken, NotReached
-from replay.export.best import best_evaluation
+from replay.export.choice import best_evaluation
 from replay.invariants import InvariantChecker
 from replay.invariants.recorded_run import check_recorded_run
 from replay.progress import ignore_note, ignore_progress

@@ -19,8 +19,13 @@ from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import Part
 from decodiloco.training.text.corpus import Corpus
 from replay.errors import Differs
-from replay.retrain.report import report_lines, result_as_json, verdict
-from replay.retrain.result import RetrainResult, fingerprint_fields
+from replay.retrain.result import (
+    RetrainResult,
+    fingerprint_fields,
+    report_lines,
+    result_as_json,
+    verdict,
+)
 from replay.retrain.retraining import RetrainScope, retrain_tape
 from streams.codec import pack
 from streams.envelope import Envelope

@@ -13,7 +13,6 @@ from decodiloco.learner.machine.state import RunClock
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.retrain.history import AdoptedVersion, BatchSizes, TrainingHistory, read_history
-from replay.retrain.report import report_lines, result_as_json, verdict
 from replay.retrain.result import (
     ComparisonCount,
     DeltaDistance,
@@ -22,6 +21,9 @@ from replay.retrain.result import (
     delta_distance,
     fingerprint_differences,
     fingerprint_threads,
+    report_lines,
+    result_as_json,
+    verdict,
 )
 from streams.event_parts import Moments
 from streams.events import Event

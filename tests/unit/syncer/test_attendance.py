@@ -2,8 +2,8 @@
 
 import pytest
 
-from decodiloco.protocol.attendance import EXPECTED_VERSIONS_MAX, attendance_of
 from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.rounds import EXPECTED_VERSIONS_MAX, attendance_of
 from streams.fast_dataclass import replace
 from tests.support.syncer_driver import with_learners
 

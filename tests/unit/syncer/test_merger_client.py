@@ -26,7 +26,7 @@ from decodiloco.merger.request import (
 )
 from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs, ThreadedMergeExecutor
 from decodiloco.process.host import Host
-from decodiloco.syncer.merger_client import MergerClient
+from decodiloco.syncer.command_runner import MergerClient
 from streams.calls import CallHandler
 from streams.errors import PermissionDenied, Trouble
 from streams.heartbeats import Heartbeat

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from decodiloco.learner import disk
-from decodiloco.training.frozen_weights import base_folder
+from decodiloco.training.lora import base_folder
 from streams.errors import Trouble
 
 

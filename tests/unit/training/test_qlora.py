@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decodiloco.errors import ConfigInvalid, LayoutDiffers
-from decodiloco.training import qlora
+from decodiloco.training import hf_model
 from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import build_model
@@ -41,7 +41,7 @@ def test_all_precisions_have_one_base_and_the_gradients_of_plain_qlora(tmp_path,
 
     wide, narrow = build_model(config, CPU, "fp32"), build_model(config, CPU, "bf16")
 
-    layers = qlora.quantized_layers(wide)
+    layers = hf_model.quantized_layers(wide)
     assert len(layers) == {"llama": 14, "gpt2": 8}[kind]
     assert {each.weight.dtype for each in layers.values()} == {torch.uint8}
     exact = [
@@ -57,7 +57,7 @@ def test_an_adapter_continues_on_a_base_in_4_bits(tmp_path):
 
     _, model = prepare_opening(config_of(tmp_path, "adapter", lora=IN_4BIT))
 
-    assert qlora.quantized_layers(model) and model.peft_config["default"].r == 3
+    assert hf_model.quantized_layers(model) and model.peft_config["default"].r == 3
 
 
 @pytest.mark.parametrize(
@@ -85,13 +85,13 @@ def test_fsdp_a_quantized_source_and_a_missing_extra_are_refused(tmp_path, base,
         build_model(sharded, Ranks(torch.device("cpu"), 0, 2))
     with pytest.raises(AskedWrongly, match="name the model that it was made from"):
         prepare_opening(config)
-    monkeypatch.setattr(qlora, "find_spec", lambda _: None)
+    monkeypatch.setattr(hf_model, "find_spec", lambda _: None)
     with pytest.raises(AskedWrongly, match=r"decodiloco\[hf,qlora\]"):
         prepare_opening(config)
 
 
 def first_weight(model):
-    return next(iter(qlora.quantized_layers(model).values())).weight
+    return next(iter(hf_model.quantized_layers(model).values())).weight
 
 
 def test_another_devices_rounding_storage_or_repacking_locks_nobody_out(base):
