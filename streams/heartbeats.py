@@ -69,8 +69,6 @@ class Heartbeats(Protocol):
         """Yields the run's heartbeats from now on, without end. Survives lost connections."""
         ...
 
-    async def close(self) -> None: ...
-
 
 def encode_heartbeat(heartbeat: Heartbeat) -> bytes:
     """The values of a heartbeat; role and sender are in its subject."""

@@ -59,9 +59,6 @@ class MemoryTape:
     async def last(self) -> int:
         return len(self._records)
 
-    async def close(self) -> None:
-        """Does nothing."""
-
 
 class MemoryInbox:
     """An `Inbox` within one process."""
@@ -97,9 +94,6 @@ class MemoryInbox:
                     Source(self.region, self._inbox_id, sequence), sender, kind, payload
                 )
 
-    async def close(self) -> None:
-        """Does nothing."""
-
 
 class MemoryHeartbeats:
     """`Heartbeats` within one process."""
@@ -130,9 +124,6 @@ class MemoryHeartbeats:
         finally:
             with self._notifier.lock:
                 self._listeners[:] = [other for other in self._listeners if other is not queue]
-
-    async def close(self) -> None:
-        """Does nothing."""
 
 
 class _Notifier:

@@ -86,8 +86,6 @@ class Tape(Protocol):
         """The position of the newest record; 0 for an empty tape."""
         ...
 
-    async def close(self) -> None: ...
-
 
 async def append_confirmed(
     tape: Tape,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -33,7 +34,7 @@ class Closable(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Backends:
+class Backends(AbstractAsyncContextManager["Backends"]):
     """The open backends of a run, real or in memory.
 
     Without `calls`, no merger is used. `disk` replaces a learner's folder below `here.disk`.
@@ -53,6 +54,9 @@ class Backends:
         for connection in self.connections:
             await connection.close()
         await asyncio.to_thread(self.store.close)
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 def disk_folder(config: Config) -> Path:
@@ -102,6 +106,16 @@ def check_key(config: Config, role: str, id_: str) -> None:
         f"{role} {id_} of run {config.run.name} may not use the key {key}: name its own with "
         "here.nats_key"
     )
+
+
+@asynccontextmanager
+async def opened_store(url: str, endpoint: str | None) -> AsyncIterator[BlobStore]:
+    """Opens and closes a store in a thread, since both may block."""
+    store = await asyncio.to_thread(open_store, url, endpoint)
+    try:
+        yield store
+    finally:
+        await asyncio.to_thread(store.close)
 
 
 async def connect_role(url: str, name: str, seconds_max: float) -> Connection:

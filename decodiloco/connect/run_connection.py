@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from decodiloco.config import TimesConfig, load_config
+from decodiloco.connect.backends import opened_store
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.store.backends.open_store import open_store, recorded_store
+from decodiloco.store.backends.open_store import recorded_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
@@ -166,22 +167,16 @@ async def read_first_event(connection: Connection, run: str) -> RunOpened:
 @asynccontextmanager
 async def connect_run(address: RunAddress, name: str) -> AsyncIterator[RunConnection]:
     """Connect to an open run. Raises ServerUnreachable or StreamMissing."""
-    connection = await connect_server(address, name)
-    try:
+    async with await connect_server(address, name) as connection:
         tape = connection.tape(address.run)
         opened = await read_first_event(connection, address.run)
         location = address.store_of(opened)
-        store = await asyncio.to_thread(open_store, location, address.store_endpoint)
-        try:
+        async with opened_store(location, address.store_endpoint) as store:
             opening = await read_run_opening(store, address, opened)
             region = address.region or opening.run.regions[0]
             inbox = connection.inbox(address.run, region)
             heartbeats = connection.heartbeats(address.run)
             yield RunConnection(opening, connection, tape, inbox, heartbeats, store)
-        finally:
-            await asyncio.to_thread(store.close)
-    finally:
-        await connection.close()
 
 
 async def read_events(tape: Tape, last: int, after: int = 0) -> AsyncIterator[Envelope]:

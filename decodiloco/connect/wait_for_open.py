@@ -10,14 +10,13 @@ from functools import partial
 
 from decodiloco.config import Config
 from decodiloco.config.times import OPEN_LOG_SECONDS, OPEN_POLL_SECONDS
-from decodiloco.connect.backends import Backends, connect_role
+from decodiloco.connect.backends import Backends, connect_role, opened_store
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.waits import retry_denied, retry_unreachable
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import run_until_stopped
-from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import prefixes_of
 from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
 from streams.nats.connection import Connection
@@ -47,8 +46,7 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
         raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
     log, clock = get_logger(role), asyncio.get_running_loop().time
     began, logged_at = clock(), -math.inf
-    connection = await connect_role(address.nats, role, seconds_max)
-    try:
+    async with await connect_role(address.nats, role, seconds_max) as connection:
         while True:
             is_due = clock() - logged_at >= OPEN_LOG_SECONDS
             waited = clock() - began
@@ -71,8 +69,6 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
             async with _backends_of(connection, address) as backends:
                 check = partial(retry_denied, partial(check_tape, backends), log)
                 await retry_unreachable(check, log, seconds_max)
-    finally:
-        await connection.close()
     if logged_at >= began:
         log.info("the run is open", waited_seconds=round(waited, 1))
 
@@ -107,9 +103,6 @@ async def _why_not_open(connection: Connection, address: RunAddress, asks_store:
 @asynccontextmanager
 async def _backends_of(connection: Connection, address: RunAddress) -> AsyncIterator[Backends]:
     assert address.store is not None
-    store = await asyncio.to_thread(open_store, address.store, address.store_endpoint)
-    try:
+    async with opened_store(address.store, address.store_endpoint) as store:
         tape, heartbeats = connection.tape(address.run), connection.heartbeats(address.run)
         yield Backends(tape, {}, heartbeats, store, connections=(connection,))
-    finally:
-        await asyncio.to_thread(store.close)

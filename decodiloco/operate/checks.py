@@ -15,6 +15,7 @@ from pathlib import Path
 
 import decodiloco
 from decodiloco.config import Config
+from decodiloco.connect.tape_check import last_position
 from decodiloco.errors import Disagreement, StoreDenied, StoreUnreachable
 from decodiloco.operate.line_probe import MeasuredLine, measure_line
 from decodiloco.operate.run_outline import RunOutline
@@ -25,17 +26,17 @@ from decodiloco.store.run.policies import doctor_prefix
 from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.codec import make_envelope
 from streams.envelope import Envelope, genesis_digest
-from streams.errors import PermissionDenied, StreamMissing, Trouble
+from streams.errors import PermissionDenied, Trouble
 from streams.events import HardshipInjected, RunClosing
 from streams.nats.connection import Connection, connect
 from streams.nats.endpoint import Endpoint
 from streams.nats.link import VERSION_NEEDED, ApiError, Message, is_older, parse_api_reply
 from streams.nats.provision import Mirror, find_mirror, provision
+from streams.nats.tape import WRONG_LAST_SEQUENCE
 from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
 
 APPENDS = 5
 UNREACHABLE_SEQUENCE = 2**53  # a message that expects this sequence is always rejected
-WRONG_LAST_SEQUENCE = 10071
 
 CheckOutcome = tuple[str, dict[str, float]]
 
@@ -63,8 +64,7 @@ def describe_installation() -> list[str]:
 
 async def check_server(config: Config) -> CheckOutcome:
     """Check JetStream and the run's streams and permissions, and time an append."""
-    connection = await connect(config.here.nats_endpoint, "doctor")
-    try:
+    async with await connect(config.here.nats_endpoint, "doctor") as connection:
         found = (await connection.link.live_link()).client.server_version
         version = check_version(found, connection.address)
         identity = connection.identity
@@ -77,7 +77,7 @@ async def check_server(config: Config) -> CheckOutcome:
         if identity is not None and identity.role == "merger":
             await _check_heartbeats(connection, run.name)
             report.append("may subscribe to syncer heartbeats")
-        elif last := await _last_position(connection, run.name):
+        elif last := await last_position(connection.tape(run.name)):
             mirror, mirror_text = await describe_mirror(connection, run.name)
             report.append(
                 await _check_run(connection, config, last, mirror is not None) + mirror_text
@@ -92,8 +92,6 @@ async def check_server(config: Config) -> CheckOutcome:
         if trips:
             times["link_seconds"] = max(trips.values())
         return "; ".join([*report, version]), times
-    finally:
-        await connection.close()
 
 
 def check_version(found: str, address: str) -> str:
@@ -145,14 +143,6 @@ def fragment_bytes(outline: RunOutline) -> tuple[int, int]:
     layout, settings = outline.layout, outline.settings
     up, down = (model_bytes(layout, codec) for codec in (settings.delta, settings.fragment))
     return up // layout.fragments, down // layout.fragments
-
-
-async def _last_position(connection: Connection, run: str) -> int:
-    """The end of the run's tape; 0 while it is not open."""
-    try:
-        return await connection.tape(run).last()
-    except StreamMissing:
-        return 0
 
 
 async def _check_run(connection: Connection, config: Config, last: int, is_mirror: bool) -> str:

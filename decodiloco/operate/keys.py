@@ -118,13 +118,10 @@ async def apply_keys(config: Config, folder: Path) -> list[str]:
     from streams.nats.provision import provision_consumers
 
     learners = roster_learners(folder, config.run.name)
-    connection = await connect(operator_endpoint(config, folder), "keys")
-    try:
+    async with await connect(operator_endpoint(config, folder), "keys") as connection:
         await connection.tape(config.run.name).last()
         for identity in learners:
             await provision_consumers(connection, identity)
-    finally:
-        await connection.close()
     return sorted(each.id for each in learners)
 
 

@@ -17,7 +17,7 @@ from typing import Literal
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.archive import SegmentName, list_segments, read_archive, read_segment
-from decodiloco.connect.backends import Backends
+from decodiloco.connect.backends import Backends, opened_store
 from decodiloco.connect.tape_check import (
     Evidence,
     TapeEnd,
@@ -177,11 +177,9 @@ async def restore(
     from streams.nats.provision import provision_consumers
 
     run = config.run
-    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
-    try:
+    async with opened_store(config.here.store, config.here.store_endpoint) as store:
         summary = await asyncio.to_thread(check_archive, config, store)
-        connection = await connect(endpoint, "restore")
-        try:
+        async with await connect(endpoint, "restore") as connection:
             position = summary.chain.position
             if replace:
                 await _check_same_history(connection.tape(run.name), store)
@@ -193,10 +191,6 @@ async def restore(
             await restore.end_restore(connection, run.name, run.regions, summary.replicas)
             for identity in learners:  # after the mirrors, to which they may belong
                 await provision_consumers(connection, identity)
-        finally:
-            await connection.close()
-    finally:
-        await asyncio.to_thread(store.close)
     return summary
 
 
@@ -317,16 +311,13 @@ async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity
     store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
     connection = await connect(endpoint, WRITER)
     tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
-    backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
-    try:
+    async with Backends(tape, {}, heartbeats, store, connections=(connection,)) as backends:
         state, event = await give_up_lost_events(config, backends)
         await delete_old_inboxes(connection, run.name, state.inboxes)
         await delete_mirrors(connection, run.name, run.regions)
         await provision(connection, run.name, run.regions, state.config.tape_replicas)
         for identity in learners:
             await provision_consumers(connection, identity)
-    finally:
-        await backends.close()
     return [
         f"run {run.name} continues from position {event.position}, after {state.step} merges",
         "given up, and recorded on the tape: every later event, at least up to "

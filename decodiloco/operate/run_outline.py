@@ -86,8 +86,7 @@ async def read_outline(config: Config) -> RunOutline | None:
     key = Endpoint.from_url(config.here.nats_endpoint).key
     if key is not None and key.identity.role == "merger":
         return None
-    backends = await open_backends(config, "doctor")
-    try:
+    async with await open_backends(config, "doctor") as backends:
         with suppress(StoreDenied):  # not every role may list
             await check_tape(backends, may_read_archive=True)
         first = []
@@ -103,8 +102,6 @@ async def read_outline(config: Config) -> RunOutline | None:
                 f"store {sanitize(opened.store)}; mount it or correct here.store"
             ) from None
         return outline_of(opening, *await _read_newest(backends.tape))
-    finally:
-        await backends.close()
 
 
 def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) -> RunOutline:

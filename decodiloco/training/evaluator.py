@@ -223,11 +223,8 @@ def run_evaluator(
 async def _run(config: Config, name: str, wait_seconds: float) -> None:
     config = await opened_config(config, "evaluator", wait_seconds)
     task = await asyncio.to_thread(evaluation_task, config)
-    backends = await open_backends(config, name)
-    try:
+    async with await open_backends(config, name) as backends:
         await Evaluator(config, backends, name, task).run()
-    finally:
-        await backends.close()
 
 
 @dataclass(frozen=True, slots=True)

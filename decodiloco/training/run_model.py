@@ -106,15 +106,12 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
     here = config.here
     address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
     await wait_until_open(address, role, wait_seconds)
-    backends = await open_backends(config, role)
-    try:
+    async with await open_backends(config, role) as backends:
         opened, _ = await read_run_opened(backends)
         opening = await retry_denied(
             lambda: asyncio.to_thread(read_opening, backends.store, config.run, opened),
             get_logger(role),
         )
-    finally:
-        await backends.close()
     if opening.run.is_scripted:
         raise AskedWrongly(
             f"run {config.run.name} trains the model of a script ({opening.model_name}), which the "

@@ -228,8 +228,7 @@ async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
     check_reader_key(source.address.nats, needs_all=True)
     stop = asyncio.Event()
     stop_on_signal(stop)
-    connection = await connect_server(source.address, CLIENT)
-    try:
+    async with await connect_server(source.address, CLIENT) as connection:
         tape = connection.tape(source.run)
         blobs, opened = await open_blobs(tape, source)
         try:
@@ -241,8 +240,6 @@ async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
                 return await verifier.run()
         finally:
             await asyncio.to_thread(blobs.close)
-    finally:
-        await connection.close()
 
 
 @contextmanager

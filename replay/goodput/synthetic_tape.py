@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from itertools import cycle
 from pathlib import Path
@@ -147,11 +148,8 @@ def write_synthetic(
         (folder / STORE_NAME).mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise Unwritable(f"{folder}: {error.strerror or error}") from None
-    store = open_store((folder / STORE_NAME).resolve().as_uri())
-    try:
+    with closing(open_store((folder / STORE_NAME).resolve().as_uri())) as store:
         opening = store_opening(run, trained_tensors(build_gpt(run.model)), store)
-    finally:
-        store.close()
     records = synthetic_records(opening, cluster, seed)
     writer = open_writer(tape, TapeFileHeader(run.name, STORE_URL))
     writer.append(records)

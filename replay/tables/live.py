@@ -54,8 +54,7 @@ class LiveTable:
 async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
     """Prints until the run is closed and quiet, or SIGTERM. Returns the `--json` result."""
     assert source.address is not None
-    connection = await connect_server(source.address, CLIENT)
-    try:
+    async with await connect_server(source.address, CLIENT) as connection:
         tape = connection.tape(source.run)
         first = await parse_first(tape, start)
         table = LiveTable(first)
@@ -71,8 +70,6 @@ async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
                     await task
             elif task is printing:
                 printing.result()
-    finally:
-        await connection.close()
     ended = "closed" if table.closed else "stopped"
     return {
         "run": source.run,

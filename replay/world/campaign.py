@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing import get_context
@@ -181,12 +182,9 @@ def save_record(world: World, folder: Path) -> Path:
     """Writes a run folder that `replay` reads, and the log of all processes as `world.log`."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "store").mkdir(exist_ok=True)
-    store = open_store((folder / "store").resolve().as_uri())
-    try:
+    with closing(open_store((folder / "store").resolve().as_uri())) as store:
         for key in world.blobs.keys(f"{world.opening.run.name}/"):
             store.put(key, [world.blobs.read(key, 0, world.blobs.size(key) or 0)])
-    finally:
-        store.close()
     path = folder / "run.tape"
     path.unlink(missing_ok=True)
     writer = open_writer(path, TapeFileHeader(world.opening.run.name, store.url))

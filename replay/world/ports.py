@@ -93,9 +93,6 @@ class _WorldPort:
         self._network = connection.network
         self._server = connection.server
 
-    async def close(self) -> None:
-        """Nothing is held open."""
-
     def _check_space(self) -> None:
         if self._server.is_full:
             raise Trouble("disk full: insufficient resources (error 10023)")

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from contextlib import AbstractAsyncContextManager
 
 from streams.access.permissions import Identity, heartbeat_filter
 from streams.calls import CALL_BYTES_MAX, CallHandler
@@ -33,7 +34,7 @@ async def connect(url: str, name: str) -> Connection:
     return Connection(link)
 
 
-class Connection:
+class Connection(AbstractAsyncContextManager["Connection"]):
     """A connection to a NATS server. Belongs to the event loop in which it was created."""
 
     def __init__(self, link: ReconnectingLink) -> None:
@@ -67,6 +68,9 @@ class Connection:
     async def close(self) -> None:
         """Closes the connection; its followers raise Trouble."""
         await self.link.close()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 class NatsCalls:
@@ -147,6 +151,3 @@ class NatsHeartbeats:
                 continue
             finally:
                 await link.unsubscribe(queue)
-
-    async def close(self) -> None:
-        """Does nothing: the caller owns the connection."""

@@ -93,9 +93,6 @@ class JetStreamInbox:
         except ApiError as error:
             self._raise_missing(error)
 
-    async def close(self) -> None:
-        """Does nothing: the caller owns the connection."""
-
     async def _info(self) -> dict[str, Any]:
         try:
             return await self._link.idempotent_request(

@@ -12,7 +12,7 @@ import itertools
 import secrets
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from streams.chain import LastKnownRecord, truncated_error
 from streams.codec import decode_envelope, encode_envelope
@@ -159,19 +159,13 @@ class JetStreamTape:
         Raises StreamUnfit while the stream is being restored. Writers and joining learners ask for
         the end first, so none takes a partly restored tape for the whole.
         """
-        try:
-            info = await self._link.idempotent_request(f"STREAM.INFO.{self._stream}")
-        except ApiError as error:
-            self._raise_missing(error)
+        info = await self._info()
         if (info["config"].get("metadata") or {}).get(RESTORING):
             raise StreamUnfit(
                 f"{self._stream} is being restored from the archive: wait until `decodiloco "
                 "restore` has finished; if it was stopped, run it again"
             )
         return int(info["state"]["last_seq"])
-
-    async def close(self) -> None:
-        """Does nothing: the caller owns the connection."""
 
     def _messages(self, batch: Sequence[Envelope]) -> list[Message]:
         """One message, or the members of an atomic batch.
@@ -211,10 +205,7 @@ class JetStreamTape:
         """Raises StreamUnfit if the server has only a mirror of the tape, which lags behind."""
         if self._is_origin or not (await self._link.live_link(LINK_SECONDS)).client.domain:
             return
-        try:
-            info = await self._link.idempotent_request(f"STREAM.INFO.{self._stream}")
-        except ApiError as error:
-            self._raise_missing(error)
+        info = await self._info()
         if info["config"].get("mirror"):
             raise StreamUnfit(
                 f"{self._stream} at {self._link.address} is a mirror of the tape, which cannot be "
@@ -236,6 +227,12 @@ class JetStreamTape:
             last_known.compare(found)
         elif await self.last() >= position:  # purged, or answered by a deposed leader
             await self.check_end(last_known)
+
+    async def _info(self) -> dict[str, Any]:
+        try:
+            return await self._link.idempotent_request(f"STREAM.INFO.{self._stream}")
+        except ApiError as error:
+            self._raise_missing(error)
 
     async def _get_record(self, position: int) -> Envelope | None:
         try:
