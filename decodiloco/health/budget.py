@@ -21,7 +21,7 @@ from decodiloco.fragments.layout import Layout
 from decodiloco.health.problems import format_size
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.store.formats.codecs import LOSSLESS
-from decodiloco.store.run.kept_states import STATES_BY_DEFAULT
+from decodiloco.store.run.retention import STATES_BY_DEFAULT
 from streams.event_parts import KEPT_MAX
 
 MB = 10**6

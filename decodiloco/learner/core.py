@@ -52,11 +52,7 @@ from decodiloco.learner.machine.commands import (
     is_anchored,
 )
 from decodiloco.learner.machine.outbox import join_message, next_message
-from decodiloco.learner.machine.residuals import (
-    CodedResidual,
-    ResidualStore,
-    residuals_from_arrays,
-)
+from decodiloco.learner.machine.residuals import CodedResidual, ResidualStore, residuals_from_arrays
 from decodiloco.learner.machine.state import (
     AdoptVersions,
     CheckpointRecord,

@@ -21,12 +21,7 @@ from decodiloco.config.times import MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import gates
 from decodiloco.merge.merge_pass import MergePass, PreviousVersion, UnfitDeltas, check_this_thread
-from decodiloco.merge.order import (
-    AbandonedMerge,
-    MergedFragment,
-    MergeOrder,
-    StoredMerge,
-)
+from decodiloco.merge.order import AbandonedMerge, MergedFragment, MergeOrder, StoredMerge
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report

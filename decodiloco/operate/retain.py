@@ -19,11 +19,13 @@ from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import BUDGET, KEEP_MERGES, STATES_MB
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.kept_states import KeptStates, OlderStates, describe_ranges
 from decodiloco.store.run.retention import (
+    KeptStates,
+    OlderStates,
     PositionedBlobEvent,
     RetainedVersions,
     deletable_blobs,
+    describe_ranges,
     has_deletable_blobs,
     positions_kept,
     superseded_positions,

@@ -55,8 +55,8 @@ from decodiloco.store.keys import (
     residual_key,
     snapshot_key,
 )
-from decodiloco.store.run.kept_states import OlderStates
 from decodiloco.store.run.retention import (
+    OlderStates,
     PositionedBlobEvent,
     RetainedVersions,
     abandoned_deltas,

@@ -104,9 +104,9 @@ def _verify_once(
     from decodiloco.process.resources import usable_cores
     from replay.tape.source import find_source
     from replay.verify.check_pool import difference_from
-    from replay.verify.parent_link import check_parent
     from replay.verify.verification import (
         VerificationResult,
+        check_parent,
         report_lines,
         result_as_json,
         verify_run,

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from decodiloco.config import ModelConfig
-from decodiloco.store.run.kept_states import KeptStates
+from decodiloco.store.run.retention import KeptStates
 from decodiloco.training.export.model import (
     GENERATION_CONFIG,
     TOKENIZER_CONFIG,

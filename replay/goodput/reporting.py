@@ -19,10 +19,10 @@ from rich.table import Table
 
 from decodiloco.errors import ConfigInvalid
 from replay.errors import Unwritable
-from replay.goodput import bandwidth, baselines, paper
+from replay.goodput import bandwidth, baselines
 from replay.goodput.baselines import BarrierOutcome
 from replay.goodput.experiments import Cell, PaperErrors
-from replay.goodput.paper import CHIPS, TABLE_1, PaperRow
+from replay.goodput.paper import CHIPS, TABLE_1, TABLE_13, UTILISATIONS, PaperRow
 from replay.goodput.rounds import RoundsOutcome
 from replay.goodput.scavenging import ScavengingOutcome
 
@@ -75,8 +75,8 @@ def rounds_json(outcome: RoundsOutcome) -> dict[str, object]:
 
 def paper_table(cells: Sequence[Cell], metric: str, title: str) -> Table:
     """Table 1, with the paper's figures in parentheses."""
-    table = _table(title, "", *(f"{chips / 1e6:g} M" for chips in paper.CHIPS))
-    for row in paper.TABLE_1:
+    table = _table(title, "", *(f"{chips / 1e6:g} M" for chips in CHIPS))
+    for row in TABLE_1:
         pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
         table.add_row(row.name, *(f"{value:.1f} ({published})" for value, published in pairs))
     return table
@@ -140,17 +140,17 @@ def bandwidth_rows() -> list[dict[str, object]]:
             ),
             "paper": figure,
         }
-        for (step_seconds, sites), methods in paper.TABLE_13.items()
+        for (step_seconds, sites), methods in TABLE_13.items()
         for traffic, published in zip(bandwidth.traffics(), methods, strict=True)
-        for utilisation, figure in zip(paper.UTILISATIONS, published, strict=True)
+        for utilisation, figure in zip(UTILISATIONS, published, strict=True)
     ]
 
 
 def bandwidth_table(rows: Sequence[Mapping[str, object]]) -> Table:
     """One row per setting and method, with the paper's figures in parentheses."""
-    headers = (f"{100 * utilisation:g} %" for utilisation in paper.UTILISATIONS)
+    headers = (f"{100 * utilisation:g} %" for utilisation in UTILISATIONS)
     table = _table("Gbit/s for a compute utilisation, 5 B model", "step, sites", "method", *headers)
-    width = len(paper.UTILISATIONS)
+    width = len(UTILISATIONS)
     for begin in range(0, len(rows), width):
         line = rows[begin : begin + width]
         pairs = (f"{cell['gigabits_per_second']:.3g} ({cell['paper']:g})" for cell in line)

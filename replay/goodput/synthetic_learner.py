@@ -47,7 +47,8 @@ from decodiloco.learner.machine.state import (
     UploadCheckpoint,
 )
 from decodiloco.store.formats.codecs import LOSSLESS
-from replay.goodput.synthetic_context import LearnerPlan, Lifetime, LineQueue, SyntheticContext
+from replay.goodput.synthetic_cluster import Lifetime
+from replay.goodput.synthetic_context import LearnerPlan, LineQueue, SyntheticContext
 from replay.goodput.synthetic_syncer import SyntheticSyncer
 from replay.tape.synthetic_marker import NAME
 from streams.envelope import Envelope

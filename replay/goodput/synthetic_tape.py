@@ -22,22 +22,19 @@ from replay.goodput import draws
 from replay.goodput.learner import simulate_learner
 from replay.goodput.settings import DAY_SECONDS, Scenario
 from replay.goodput.synthetic_cluster import (
+    StepSchedule,
     SyntheticCluster,
     big_steps_for,
     check_run_fits,
     check_same_rounds,
     cluster_of,
+    from_availability,
     inner_steps_of,
     lines_of,
-)
-from replay.goodput.synthetic_context import (
-    LearnerPlan,
-    StepSchedule,
-    SyntheticContext,
-    from_availability,
     uninterrupted,
     with_failures,
 )
+from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext
 from replay.goodput.synthetic_learner import LearnerSlot
 from replay.goodput.synthetic_syncer import SyntheticSyncer
 from replay.tape.file import TapeFileHeader

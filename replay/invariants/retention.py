@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from decodiloco.store.keys import blobs_named_by, origin_of_delta
-from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
+from decodiloco.store.run.retention import KeptStates
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import BlobHorizon

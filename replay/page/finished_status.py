@@ -8,7 +8,7 @@ from itertools import chain
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import empty_view
 from decodiloco.monitor.status.steering import ForkSource
-from decodiloco.store.run.kept_states import KeptStates
+from decodiloco.store.run.retention import KeptStates
 from replay.page.indexed_run import shell_arguments
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.source import find_source

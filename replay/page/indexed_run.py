@@ -28,8 +28,8 @@ from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.process.threads import DaemonExecutor
 from decodiloco.store.blobs import BlobStore, hide_credentials
-from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening
+from decodiloco.store.run.retention import KeptStates
 from replay.errors import NotReached, PlaceSilent
 from replay.page.history import KEYFRAMES_BYTES_MAX, SPACING_EVENTS, RunHistory, SavedHistory
 from replay.page.moments import Plain, plain_moment, plain_round, recorded_status

@@ -35,11 +35,7 @@ from decodiloco.training.gpt import Gpt, build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.text.shards import Cursor
-from decodiloco.training.trainer import (
-    open_batches,
-    seed_random_states,
-    train_one_step,
-)
+from decodiloco.training.trainer import open_batches, seed_random_states, train_one_step
 from replay.retrain.history import BatchSizes, IncarnationHistory, StepBoundary, TrainingHistory
 from streams.codec import unpack
 from streams.errors import AskedWrongly, Unreadable

@@ -25,9 +25,9 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors, read_tensors
 from decodiloco.store.keys import global_key, key_of_buffers, opening_key, outer_key, snapshot_key
-from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
+from decodiloco.store.run.retention import KeptStates
 from decodiloco.syncer.follower import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
 from decodiloco.training.export.model import LazyTensor
 from replay.errors import Differs, NotReached

@@ -4,21 +4,27 @@ A merge is recomputed from stored blobs that the tape names by digest, not from 
 merges run in parallel. The result does not depend on the number of threads.
 
 `report_lines` and `result_as_json` give the result of a verification as text and as JSON.
+
+`check_parent` checks that a fork's opening is the state of its parent that it names.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
+from pathlib import Path
 from shlex import quote
 
 from decodiloco.merge.self_test import self_test
 from decodiloco.monitor.status.describe import format_bytes
+from decodiloco.protocol.fork_point import ForkPoint
+from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import global_key
+from decodiloco.store.run import stored_opening
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.progress import ReportProgress
@@ -26,16 +32,17 @@ from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.checkpoints import DeletedCheckpoints, describe_deleted
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
-from replay.tape.source import TapeSource
+from replay.tape.source import TapeSource, find_source
 from replay.tape.synthetic_marker import SyntheticMarker
 from replay.verify.check_pool import CheckPool, Difference, check_horizon, difference_from
 from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
 from replay.verify.event_checks import EventChecker, TokenAccount
 from streams.address import strip_credentials
 from streams.envelope import Envelope
-from streams.errors import Corrupt
+from streams.errors import AskedWrongly, Corrupt, Failure, Trouble
 from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, MergeAbandoned, RunOpened, SnapshotStored
+from streams.sanitize import sanitize
 
 COLUMNS = ("merged", "left_out", "refused", "superseded", "dropped", "lost", "open")
 
@@ -317,3 +324,83 @@ def _by_learner(accounts: Iterable[TokenAccount]) -> list[TokenAccount]:
         }
         sums[each.learner] = TokenAccount(each.learner, 0, total.trained + each.trained, outcomes)
     return list(sums.values())
+
+
+def check_parent(source: TapeSource, place: str | None) -> tuple[bool | None, str]:
+    """Whether the link holds, and a line about it. None if there is no parent, or not in reach.
+
+    Without a `place`, the parent is looked for where it was forked, and on the fork's server.
+    """
+    opening = _opening_of(source)
+    if (parent := opening.parent) is None:
+        if place is not None:
+            raise AskedWrongly(f"run {source.run} is no fork; omit --parent")
+        return None, ""
+    link = f"fork of {parent.run} at merge {parent.step}, position {parent.position}"
+    try:
+        found = _nearby(source, opening) if place is None else find_source(place)
+        if found is None:
+            return None, f"{link}: NOT CHECKED, as its tape was not found; name it with --parent"
+        compare_with_parent(opening, found)
+    except Differs as error:
+        return False, f"DIFFERS: {link}: {error}"
+    except Trouble as error:
+        if place is not None:
+            raise
+        return None, f"{link}: NOT CHECKED: {error}"
+    return True, f"{link}: agrees with {sanitize(found.description)}"
+
+
+def _nearby(source: TapeSource, opening: Opening) -> TapeSource | None:
+    assert opening.parent is not None
+    parent, beside = opening.parent, source.stores.beside
+    places = [parent.source]
+    if beside is not None:  # both folders may have been moved
+        places.append(str(beside.resolve().parent.parent / Path(parent.source).name))
+    for place in (*places, None):
+        with suppress(Failure, OSError, ValueError):
+            if place is None and source.url is not None:
+                found = TapeSource(parent.run, source.url, stores=source.stores)
+            elif place is not None and Path(place).exists():
+                found = find_source(place)
+            else:
+                continue
+            if next(found.envelopes()).digest == parent.opened_digest:
+                return found
+    return None
+
+
+def _opening_of(source: TapeSource) -> Opening:
+    opened = next(source.envelopes()).event
+    assert isinstance(opened, RunOpened)
+    with closing(source.open_store(opened)) as store:
+        return stored_opening.read_opening(store, opened)
+
+
+def compare_with_parent(fork: Opening, source: TapeSource) -> None:
+    """Raises Differs. A fork may leave out residuals, and with another text the cursors."""
+    assert fork.parent is not None
+    named, state, envelopes = fork.parent, initial_state(_opening_of(source)), source.envelopes()
+    first = next(envelopes)
+    point = ForkPoint(state, state, first.digest, named.is_rollback)
+    for envelope in chain([first], envelopes):
+        if state.position >= max(named.position, named.cursors_position):
+            break
+        point.data_state = state = fold(state, envelope)
+        if state.position == named.position:
+            point.state = state
+    real = point.parent(named.source)
+    is_exact = fork.run.codecs.fragment == "fp32"
+    exact = tuple(each.model_copy(update={"residual": None}) for each in real.fragments)
+    cursors = [[(at.id, at.slot, at.cursor) for at in each.learners] for each in (named, real)]
+    for what, ours, theirs in (
+        ("first record", (named.run, named.opened_digest), (real.run, real.opened_digest)),
+        ("record", (named.position, named.record_digest), (real.position, real.record_digest)),
+        ("state digest", named.state_digest, real.state_digest),
+        ("parameters", (fork.layout, fork.fragments), (state.layout, point.state.parameters)),
+        ("outer state", named.fragments, exact if is_exact else real.fragments),
+        ("tokens", named.tokens, real.tokens),
+        ("data cursors", cursors[0], cursors[bool(named.cursors_position)]),
+    ):
+        if ours != theirs:
+            raise Differs(f"the opening does not have the {what} of {source.description}")

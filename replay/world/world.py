@@ -36,8 +36,8 @@ from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.keys import prefixes_of
-from decodiloco.store.run.kept_states import KeptStates
 from decodiloco.store.run.opening import Opening, run_opened_event
+from decodiloco.store.run.retention import KeptStates
 from decodiloco.store.run.stored_opening import find_opening
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold

@@ -13,8 +13,7 @@ import pytest
 
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.run.kept_states import KeptStates
-from decodiloco.store.run.retention import superseded_positions
+from decodiloco.store.run.retention import KeptStates, superseded_positions
 from replay.state.rebuild import read_opening
 from replay.tape.horizon import horizon_of
 from replay.tape.source import find_source

@@ -8,8 +8,13 @@ from random import Random
 import pytest
 
 from decodiloco.config.settings import RetentionConfig
-from decodiloco.store.run.kept_states import KeptStates, OlderStates, thinned
-from decodiloco.store.run.retention import PositionedBlobEvent, deletable_blobs
+from decodiloco.store.run.retention import (
+    KeptStates,
+    OlderStates,
+    PositionedBlobEvent,
+    deletable_blobs,
+    thinned,
+)
 from streams.event_parts import KEPT_MAX
 from tests.support.builders import buffers_stored, horizon_raised, manifest, merged, sealed
 

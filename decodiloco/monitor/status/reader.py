@@ -48,7 +48,7 @@ from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.steering import ForkSource
 from decodiloco.monitor.status.usage import ProbeResults
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.run.kept_states import KeptStates
+from decodiloco.store.run.retention import KeptStates
 from streams.address import strip_credentials
 from streams.envelope import Envelope
 from streams.errors import Failure, StreamMissing, Trouble

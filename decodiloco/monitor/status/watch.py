@@ -6,10 +6,7 @@ import asyncio
 from contextlib import nullcontext
 from math import isfinite
 
-from decodiloco.config.times import (
-    STATUS_REFRESH_SECONDS,
-    STATUS_STORE_SECONDS,
-)
+from decodiloco.config.times import STATUS_REFRESH_SECONDS, STATUS_STORE_SECONDS
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.health.merged_share import share_lines
 from decodiloco.health.problems import format_size, format_time_left

@@ -3,15 +3,29 @@
 Three kinds may go: blobs of events below the horizon, deltas that no event names or will name, and
 checkpoints that newer ones supersede. No event announces the last: it follows from `run.retention`
 and from the CheckpointStored events of their successors.
+
+`KeptStates` says which states of a run are still in the store, according to its tape. The state at
+merge N is each fragment's version right after that merge: parameters, momentum and residual. It is
+whole until a horizon releases one of them. The opening's state is never released.
+
+`OlderStates` decides which older states a horizon keeps: the pinned ones, the best, and a thinning
+series. It sees only the merges whose blobs are still stored, so it never chooses a state that is
+gone.
 """
 
 from __future__ import annotations
 
+import re
+from array import array
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeGuard
 
-from decodiloco.store.keys import blobs_named_by, key_of_offer, origin_of_delta
+from decodiloco.config.settings import RetentionConfig
+from decodiloco.store.keys import blobs_named_by, key_of_offer, manifests_of, origin_of_delta
+from streams.envelope import Envelope
+from streams.event_parts import KEPT_MAX
 from streams.events import (
     BuffersStored,
     CheckpointStored,
@@ -19,6 +33,7 @@ from streams.events import (
     DeltaRefused,
     Event,
     FragmentMerged,
+    HorizonRaised,
     SnapshotStored,
 )
 from streams.manifest import Manifest
@@ -28,6 +43,10 @@ BlobEvent = (
 )
 
 _WRONG_STEP_REASONS = ("counters", "unknown incarnation")  # such a refusal proves no step
+
+RANGES_SHOWN_MAX = 40
+
+STATES_BY_DEFAULT = 8
 
 
 class PositionedBlobEvent(NamedTuple):
@@ -166,3 +185,169 @@ def superseded_positions(events: Iterable[PositionedBlobEvent], keep: int) -> fr
         if keep and isinstance(event, CheckpointStored):
             by_learner.setdefault(event.learner, []).append(position)
     return frozenset(each for positions in by_learner.values() for each in positions[:-keep])
+
+
+class KeptStates:
+    """Follows a tape from its first record; needs 17 bytes per merge.
+
+    `first_step` is the merge number of the opening's state: 0, unless the run is a fork.
+    """
+
+    def __init__(self, first_step: int = 0) -> None:
+        self._first_step = first_step
+        # All three are indexed by merges since the opening.
+        self._positions = array("Q", [1])
+        self._replaced_by = array("Q", [0])  # the next merge of the same fragment; 0 if none
+        self._is_whole = bytearray([1])
+        self._newest: dict[int, int] = {}  # by fragment
+        self._kept: list[int] = []  # the merges that the newest horizon keeps
+        self._above = 1  # the first merge above the newest horizon
+        self.statistics: dict[int, BuffersStored] = {}  # those that are still stored, by position
+
+    def add(self, envelope: Envelope) -> None:
+        """Takes the next record of the tape."""
+        event = envelope.event
+        if type(event) is FragmentMerged:  # called per event; pydantic's isinstance is slow
+            index = len(self._positions)
+            if event.fragment in self._newest:
+                self._replaced_by[self._newest[event.fragment]] = index
+            self._newest[event.fragment] = index
+            self._positions.append(envelope.position)
+            self._replaced_by.append(0)
+            self._is_whole.append(1)
+        elif type(event) is BuffersStored:
+            self.statistics[envelope.position] = event
+        elif type(event) is HorizonRaised:
+            above, kept = bisect_right(self._positions, event.position), frozenset(event.kept)
+            below, self._kept, self._above = (*self._kept, *range(self._above, above)), [], above
+            stored = self.statistics.items()
+            self.statistics = {at: x for at, x in stored if at > event.position or at in kept}
+            for index in below:
+                if self._positions[index] in kept:
+                    self._kept.append(index)
+                else:
+                    end = self._replaced_by[index] or len(self._is_whole)
+                    self._is_whole[index:end] = bytes(end - index)
+
+    def has(self, step: int) -> bool:
+        """Whether this merge has happened and its state is whole."""
+        index = step - self._first_step
+        return 0 <= index < len(self._is_whole) and bool(self._is_whole[index])
+
+    def ranges(self) -> list[tuple[int, int]]:
+        """The first and the last merge of each stretch of whole states, oldest first."""
+        return [
+            (self._first_step + found.start(), self._first_step + found.end() - 1)
+            for found in re.finditer(b"\x01+", self._is_whole)
+        ]
+
+    def describe(self) -> str:
+        """The whole states as text, such as `0, 96, 240 and all from 480 to 1012`."""
+        return describe_ranges(self.ranges())
+
+
+def describe_ranges(ranges: list[tuple[int, int]]) -> str:
+    """Stretches of merges as text; of very many, the oldest and the newest."""
+    parts = [
+        str(first) if first == last else f"all from {first} to {last}" for first, last in ranges
+    ]
+    if len(parts) > RANGES_SHOWN_MAX:
+        parts[RANGES_SHOWN_MAX // 2 : -RANGES_SHOWN_MAX // 2] = ["..."]
+    return " and ".join(filter(None, (", ".join(parts[:-1]), parts[-1])))
+
+
+class OlderStates:
+    """The whole states among the stored merges up to a horizon, given in tape order.
+
+    `first_versions` are the opening's. `steps` are the merges whose states are whole, without the
+    opening's and the horizon's, which stay anyway. `state_bytes` bounds the size of one state.
+    """
+
+    def __init__(
+        self, events: Iterable[PositionedBlobEvent], horizon: int, first_versions: Sequence[int]
+    ) -> None:
+        versions, sizes = list(first_versions), [0] * len(first_versions)
+        self._merges: list[list[tuple[int, int]]] = [[] for _ in versions]  # step and position
+        self._first_step = self._horizon_step = sum(versions)
+        self.steps: list[int] = []
+        self._statistics: dict[int, list[int]] = {}  # by step, the positions
+        self._known_at: dict[int, int] = {}  # by step, the newest that had statistics by then
+        newest = -1
+        for position, event in events:
+            if position <= horizon and isinstance(event, BuffersStored):
+                self._statistics.setdefault(event.step, []).append(position)
+                newest = max(newest, event.step)
+            if position <= horizon and isinstance(event, FragmentMerged):
+                self._merges[event.fragment].append((event.step, position))
+                versions[event.fragment], self._horizon_step = event.version, event.step
+                self._known_at[event.step] = newest
+                size_bytes = sum(each.bytes for each in manifests_of(event) if each)
+                sizes[event.fragment] = max(sizes[event.fragment], size_bytes)
+                if sum(versions) == event.step:  # it is less if a version is deleted
+                    self.steps.append(event.step)
+        del self.steps[bisect_right(self.steps, self._horizon_step - 1) :]
+        self.state_bytes = sum(sizes)
+
+    def room_bytes(self, retention: RetentionConfig) -> int:
+        """The most that the best state and the series take together."""
+        if retention.states_mb is None:
+            return STATES_BY_DEFAULT * self.state_bytes
+        return retention.states_mb * 10**6
+
+    def positions_of(self, steps: Iterable[int]) -> set[int]:
+        """The positions of the merges that make up these whole states."""
+        return {
+            merges[count - 1][1]
+            for step in steps
+            for merges in self._merges
+            if (count := bisect_right(merges, step, key=lambda merge: merge[0]))
+        }
+
+    def added_to(
+        self, needed: Collection[int], retention: RetentionConfig, best: int | None, step: int
+    ) -> tuple[int, ...]:
+        """The `needed` positions and those of the states to keep when the run is at merge `step`.
+
+        Only `needed` and the pins can make the result longer than KEPT_MAX.
+        """
+        fragments = len(self._merges)
+        pinned = [each for each in self.steps if each in retention.pins]
+        kept = {*needed, *self.positions_of(pinned)}
+        # A fork's learner may store the opening's statistics again, under the same key.
+        self._add_statistics(kept, [self._horizon_step, self._first_step, *pinned])
+        count = self.room_bytes(retention) // max(1, self.state_bytes)
+        count = max(0, min(count, (KEPT_MAX - len(kept)) // fragments))
+        others = [each for each in self.steps if each not in pinned]
+        chosen = [each for each in others if each == best][:count]
+        cycles = [each for each in others if each % fragments == 0 and each != best]
+        chosen += thinned(
+            [self._first_step, *cycles, self._horizon_step], count - len(chosen), step
+        )
+        kept |= self.positions_of(chosen)
+        self._add_statistics(kept, chosen)
+        return tuple(sorted(kept))
+
+    def _add_statistics(self, kept: set[int], steps: Iterable[int]) -> None:
+        """The running statistics for an export and a fork of each merge, while there is room."""
+        for step in steps:
+            last = max((each for each in self._statistics if each <= step), default=-1)
+            for each in (last, self._known_at.get(step, -1)):
+                kept.update(self._statistics.get(each, [])[: max(0, KEPT_MAX - len(kept))])
+
+
+def thinned(steps: Sequence[int], count: int, now: int) -> list[int]:
+    """At most `count` of the ascending `steps` between the first and the last.
+
+    Drops the step whose neighbours have the smallest ratio of ages, so the ages of the rest are
+    roughly geometric. That ratio only falls as the run goes on: no gap needs a dropped step later.
+    """
+
+    def ratio_around(index: int) -> float:
+        return (now + 1 - series[index - 1]) / (now + 1 - series[index + 1])
+
+    series = [steps[0], steps[-1]]
+    for step in steps[1:-1]:
+        series.insert(-1, step)
+        if len(series) - 2 > count:
+            del series[min(range(1, len(series) - 1), key=ratio_around)]
+    return series[1:-1]

@@ -3,8 +3,7 @@
 import pytest
 
 from decodiloco.operate.retain import RetentionPlan, StoredRun, pins_after, plan_retention
-from decodiloco.store.run.kept_states import KeptStates
-from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
+from decodiloco.store.run.retention import KeptStates, PositionedBlobEvent, has_deletable_blobs
 from streams.errors import AskedWrongly
 from tests.support.builders import checkpointed, horizon_raised, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
