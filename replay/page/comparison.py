@@ -187,8 +187,8 @@ def _caveats(run: RunCurves, other: RunCurves, is_held_out: bool) -> Iterator[st
         why = f"no merge of {without} is evaluated" if without else "the held-out data differ"
         yield f"This uses the training loss, because {why}."
     models = [plain_model(each.history.view.state.opening) for each in (run, other)]
-    names = {each["name"] for each in models} - {""}  # older runs have none
-    if len(names) > 1 or models[0]["parameters"] != models[1]["parameters"]:
+    known = {each["name"] for each in models} - {""}  # older runs have none
+    if len(known) > 1 or models[0]["parameters"] != models[1]["parameters"]:
         yield "The models differ, so their losses may not be comparable."
     for each in (run, other):
         if (seconds := each.history.index.clock.stopped_seconds) >= 1:

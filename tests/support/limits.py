@@ -273,7 +273,7 @@ LIMITS: tuple[Limit, ...] = (
           _key_file),
     Limit("a run.toml", CONFIG_BYTES_MAX, "bytes", "CONFIG_BYTES_MAX", "larger than",
           _config_file),
-    Limit("ranks of a learner", wire.RANKS_MAX, "", "rendezvous.RANKS_MAX",
+    Limit("ranks of a learner", wire.RANKS_MAX, "", "wire.RANKS_MAX",
           "several learners", _ranks),
     Limit("training text of the built-in model", corpus.TEXT_BYTES_MAX, "bytes", "TEXT_BYTES_MAX",
           "narrow the glob", lambda size: corpus._check_size(TrainingConfig(), size)),

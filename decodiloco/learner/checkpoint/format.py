@@ -12,7 +12,7 @@ Schema 2 has for each optimizer its `kind`, the `state` and `shapes` of its para
 
 `omitted` names the first state that has no such form and was left out.
 
-In either schema, `model` has such values for what `model_state` has found, by name.
+In either schema, `model` has such values for what `ModelState` has found, by name.
 
 The array of a DTensor's shard is named `part/<array name>@<start>+<shape>`, so that a reader finds
 its rows from the blobs' headers alone.

@@ -82,22 +82,22 @@ def positions_kept(
     These are the open offers; each fragment's version at the horizon and its newest two; and each
     learner's newest checkpoint, which its next incarnation or another learner may load.
     """
-    kept: list[int] = []
+    needed: list[int] = []
     checkpoints: dict[str, int] = {}
     for position, event in events:
         if position > horizon:
             continue
         match event:
             case DeltaOffered() if position in needs.open_offers:
-                kept.append(position)
+                needed.append(position)
             case FragmentMerged(fragment=fragment, version=version):
                 if version == needs.at_horizon[fragment] or version >= needs.newest[fragment] - 1:
-                    kept.append(position)
+                    needed.append(position)
             case CheckpointStored(learner=learner):
                 checkpoints[learner] = max(position, checkpoints.get(learner, 0))
             case _:
                 pass
-    return tuple(sorted((*kept, *checkpoints.values())))
+    return tuple(sorted((*needed, *checkpoints.values())))
 
 
 def deletable_blobs(
