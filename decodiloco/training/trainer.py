@@ -1,33 +1,19 @@
 """The built-in trainer: a learner that trains the model of `[run.model]` on its share of the text.
 
-A plain loop around a `Session`, which handles rounds, deltas and adoptions. Two things must be
-noticed while a step is under way: a stop signal, and a hang.
-
-`StopNotice` handles stop signals, such as a spot machine's preemption notice, even during a long
-step. Python runs signal handlers between two bytecodes of the main thread, so a long kernel delays
-them. A watchdog thread on the wakeup file descriptor enforces the deadline instead.
-
-`StepWatch` warns of a training step that does not end. Ranks that wait for a hung GPU never reach
-`step`.
+A plain loop around a `Session`, which handles rounds, deltas and adoptions.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-import os
 import random
-import select
-import signal
-import sys
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
-from types import FrameType
-from typing import Any, Literal, NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -42,9 +28,7 @@ from decodiloco.config.resolving import resolve_config, with_values
 from decodiloco.config.times import (
     LEAVE_SECONDS_MAX,
     OPEN_WAIT_SECONDS,
-    RANK_WATCH_SECONDS,
     STOP_NOTICE_MARGIN_SECONDS,
-    STOP_NOTICE_SECONDS,
     TRAINER_LOG_SECONDS,
     TRAINER_STEP_LOG_SECONDS,
 )
@@ -56,11 +40,11 @@ from decodiloco.learner.data_start import first_window
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
-from decodiloco.process.signals import handled_signals
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.devices import check_compiler, choose_precision
 from decodiloco.training.evaluation import is_packed, logits_of, predict
+from decodiloco.training.long_steps import StepWatch, StopNotice
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, blocks_of, process_group
 from decodiloco.training.run_model import build_model, opened_config
@@ -332,103 +316,3 @@ def _losses(
     config = inner.config.get_text_config()
     factor = getattr(config, "router_aux_loss_coef", getattr(config, "aux_loss_coef", 0.0))
     return loss, loss + factor * router_loss
-
-
-class StopNotice:
-    """Records a stop signal in `reason`: "preempted" for SIGTERM, otherwise "asked".
-
-    Until `is_graceful` is set there is nothing to save, and the first signal exits with code 0.
-    After that the training loop checks `reason` after each step. The process exits immediately on a
-    second signal, or `STOP_NOTICE_SECONDS` after the first.
-    """
-
-    def __init__(self) -> None:
-        self.reason: Literal["preempted", "asked"] | None = None
-        self.is_graceful = False
-        self._first_seconds: float | None = None
-        self._read_fd, write_fd = os.pipe()
-        os.set_blocking(write_fd, False)
-        signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
-        for number in handled_signals():
-            signal.signal(number, self._on_signal)
-        threading.Thread(target=self._watch, name="decodiloco-notice", daemon=True).start()
-
-    @property
-    def remaining_seconds(self) -> float:
-        """Time until the forced exit; the full notice period before the first signal."""
-        now_seconds = time.monotonic()
-        return (self._first_seconds or now_seconds) + STOP_NOTICE_SECONDS - now_seconds
-
-    def end_grace(self) -> None:
-        """There is nothing to save any more, so a signal exits, also one that came earlier."""
-        self.is_graceful = False
-        if self.reason is not None:
-            self.exit_process(3, "stopped while the host is away; the same command joins again")
-
-    def exit_process(self, code: int, message: str = "") -> NoReturn:
-        """Prints `message`, if any, to stderr and exits immediately.
-
-        Skips the interpreter's shutdown, which takes seconds with torch on a busy machine.
-        """
-        if message:
-            print(f"decodiloco: {message}", file=sys.stderr)
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(code)
-
-    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        self._first_seconds = self._first_seconds or time.monotonic()  # or set by `_watch`
-        self.reason = self.reason or ("preempted" if number == signal.SIGTERM else "asked")
-        if not self.is_graceful:
-            raise SystemExit(0)
-
-    def _watch(self) -> None:
-        select.select([self._read_fd], [], [])
-        numbers = os.read(self._read_fd, 64)
-        self._first_seconds = self._first_seconds or time.monotonic()
-        if len(numbers) < 2:
-            readable, _, _ = select.select([self._read_fd], [], [], STOP_NOTICE_SECONDS)
-            if not readable:
-                _force_exit(
-                    3,
-                    f"still running {STOP_NOTICE_SECONDS:.0f} s after it was asked to stop",
-                )
-            numbers = os.read(self._read_fd, 64)
-        _force_exit(128 + numbers[-1], "asked to stop a second time")
-
-
-def _force_exit(code: int, why: str) -> None:
-    """Exits without waiting for other threads."""
-    message = f"decodiloco: {why}: ended at once; the same command joins again\n"
-    os.write(sys.stderr.fileno(), message.encode())
-    os._exit(code)
-
-
-class StepWatch:
-    """Calls `warn` once for a step that exceeds `seconds`, and twice the longest earlier step."""
-
-    def __init__(self, warn: Callable[[str], object], seconds: float) -> None:
-        self._warn = warn
-        self._seconds = seconds
-        self._began_seconds: float | None = None
-        threading.Thread(target=self._watch, name="decodiloco-steps", daemon=True).start()
-
-    @contextmanager
-    def step(self) -> Iterator[None]:
-        began_seconds = self._began_seconds = time.monotonic()
-        try:
-            yield
-        finally:
-            self._began_seconds = None
-        self._seconds = max(self._seconds, 2 * (time.monotonic() - began_seconds))
-
-    def _watch(self) -> None:
-        while True:
-            time.sleep(RANK_WATCH_SECONDS)
-            began_seconds = self._began_seconds
-            if began_seconds is not None and time.monotonic() - began_seconds > self._seconds:
-                self._began_seconds = None
-                self._warn(
-                    f"a training step has not ended after {self._seconds:.0f} s; unless it still "
-                    "compiles, check this device and the logs of the other ranks, and restart"
-                )

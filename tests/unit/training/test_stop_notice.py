@@ -9,16 +9,16 @@ import pytest
 
 BEGIN = """
 import os, select, signal, sys, threading
-from decodiloco.training import stop_notice
-stop_notice.STOP_NOTICE_SECONDS = {seconds}
-stop = stop_notice.StopNotice()
+from decodiloco.training import long_steps
+long_steps.STOP_NOTICE_SECONDS = {seconds}
+stop = long_steps.StopNotice()
 stop.is_graceful = {is_graceful}
 print("ready", flush=True)
 """
 WAITS = """
 while stop.reason is None:
     select.select([], [], [], 0.01)
-print(stop.reason, 0 < stop.remaining_seconds <= stop_notice.STOP_NOTICE_SECONDS, flush=True)
+print(stop.reason, 0 < stop.remaining_seconds <= long_steps.STOP_NOTICE_SECONDS, flush=True)
 """
 HANGS = "hang = threading.Event()\n" + WAITS + "hang.wait()\n"
 
