@@ -27,6 +27,7 @@ import torch
 import decodiloco
 import replay
 from decodiloco.config import load_config
+from decodiloco.learner.data_start import first_window
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.run_model import opened_config
@@ -61,7 +62,7 @@ def learn(folder: Path, name: str, is_spoiled: bool) -> None:
     with decodiloco.join(config, name, model, optimizer) as session:
         windows = shards.shard_windows(corpus.training, run.model.context, 0, 1)
         numbers = np.arange(len(windows))[:, None]  # the same order, of the windows' numbers
-        start = shards.first_window(session.slot, run.learners_min, len(windows))
+        start = first_window(session.slot, run.learners_min, len(windows))
         twin = shards.Batches(numbers, 0, run.training.batch_sequences, start, corpus.text_id())
         batches = open_batches(run.training, run.model.context, corpus, session.slot, 2)
         count, cursor = session.cursor or (0, None)
