@@ -11,17 +11,19 @@ from __future__ import annotations
 
 import importlib
 import sys
+from importlib.machinery import PathFinder
+from importlib.util import find_spec
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from decodiloco import merge as merge
-    from decodiloco.integrations.loop import join as join
     from decodiloco.open_run import open_run as open_run
+    from decodiloco.session.join import join as join
 
 __all__ = ["join", "merge", "open_run"]
 
-_FUNCTIONS = {"join": "decodiloco.integrations.loop", "open_run": "decodiloco.open_run"}
+_FUNCTIONS = {"join": "decodiloco.session.join", "open_run": "decodiloco.open_run"}
 
 
 def __getattr__(name: str) -> Any:
@@ -31,6 +33,17 @@ def __getattr__(name: str) -> Any:
     if name == "merge":
         return importlib.import_module("decodiloco.merge")
     raise AttributeError(f"module 'decodiloco' has no attribute {name!r}")
+
+
+def _check_streams() -> None:
+    """A script's folder comes first on the path, so a file there can hide our package `streams`."""
+    found = find_spec("streams")  # it does not run the file
+    folders = found and found.submodule_search_locations
+    if found and not (folders and PathFinder.find_spec("event_parts", folders)):
+        raise ImportError(
+            f"{folders[0] if folders else found.origin} hides the package `streams`, which "
+            "decodiloco needs; rename it, and change the imports that name it"
+        )
 
 
 class _Package(ModuleType):
@@ -45,4 +58,5 @@ class _Package(ModuleType):
         super().__setattr__(name, value)
 
 
+_check_streams()
 sys.modules[__name__].__class__ = _Package

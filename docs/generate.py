@@ -306,9 +306,9 @@ def _doc(thing: Any) -> str:
 
 
 def _definition(path: str) -> Any:
-    """The syntax tree of a public name. Integrations are not imported: they need extras."""
+    """The syntax tree of a public name. That of transformers is not imported: it is an extra."""
     module, _, name = path.rpartition(".")
-    if module.startswith("decodiloco.integrations."):
+    if module == "decodiloco.integrations.transformers":
         source = FOLDER.parents[1].joinpath(*module.split(".")).with_suffix(".py")
         body = ast.parse(source.read_text(encoding="utf-8")).body
         return next(node for node in body if getattr(node, "name", None) == name)
@@ -319,7 +319,7 @@ def _session_entries() -> list[str]:
     """The classes that a caller of `join` receives and never constructs."""
     lines = []
     for name in ("Session", "SessionClock"):
-        node = _definition(f"decodiloco.learner.session.{name}")
+        node = _definition(f"decodiloco.session.session.{name}")
         lines += [f"### {name}\n", _docstring(node), "", *_methods(node)]
     return lines
 

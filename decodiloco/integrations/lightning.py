@@ -1,47 +1,60 @@
-"""Makes a Lightning `Trainer` a learner."""
+"""Makes a Lightning `Trainer` a learner: translates its hooks for the `TrainerDriver`.
+
+With a shared length, `global_step` counts this learner's steps; epochs and schedules follow the
+run. Lightning has two packages with distinct classes, so this module imports neither at its top.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+import math
+import sys
+from collections import ChainMap, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
-from lightning.pytorch import Callback
-from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, StochasticWeightAveraging
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from decodiloco.config import Config
-from decodiloco.integrations.data import DataSource, warn
-from decodiloco.integrations.length import measure_data
-from decodiloco.integrations.lightning_feed import BatchFeed
-from decodiloco.integrations.lightning_script import SharedFit
-from decodiloco.integrations.progress import (
-    Schedule,
-    StatePart,
-    TrainerCounters,
-    TrainerProgress,
-    has_stopped,
-    tokens_in,
-    warn_if_replaced,
-)
-from decodiloco.learner.session import Session, join
-from decodiloco.learner.step_hook import MicroBatches, SkippedSteps
-from decodiloco.open_run import open_run
+from decodiloco.integrations.driver import Phase, TrainerDriver, comes_from, has_stopped
+from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
+from decodiloco.learner.step_hook import MicroBatches
+from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
+from decodiloco.session import warn
+from decodiloco.session.alone import LateLoader
+from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.session import Session
 from streams.errors import AskedWrongly
 
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
-class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
+
+class _EitherCallback:
+    """A script may import Lightning after this module, so each new instance settles the bases."""
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
+        if not any(map(sys.modules.get, PACKAGES)):
+            import_module(PACKAGES[0] if find_spec("lightning") else PACKAGES[1])
+        _derive_from_callbacks()
+        return super().__new__(cls)
+
+
+class LightningLearner(_EitherCallback):
     """Opens the run if necessary, joins it, and stops the trainer at its end.
 
         Trainer(callbacks=[LightningLearner()]).fit(module, loader)
 
     Without `config`, the run is the launcher's. Its learners then share the trainer's epochs or
     steps, and validations and checkpoints are of the merged weights. With one, each learner keeps
-    the trainer's own length and schedule, and `fit` needs `batches(loader)`.
+    the trainer's own length and schedule, and `fit` needs `batches(loader)`. With neither config
+    nor launcher, it trains alone. It is a `Callback` of `lightning` or of `pytorch_lightning`.
 
     Data, epochs, schedules and the state of callbacks continue from the cursor. State that cannot
     is refused, unless its class name is in the set `not_resumed`. `model` is the part of the
@@ -50,7 +63,9 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     """
 
     session: Session
-    _progress: TrainerProgress
+    _pending: MicroBatches  # of the step that is not reported yet
+    _global_step: int  # before the current batch
+    _resumed_batches: int  # of the epoch that a restart continues, until that begins
 
     def __init__(
         self,
@@ -61,20 +76,17 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         count_tokens: Callable[[Any], int] = tokens_in,
     ) -> None:
         self.not_resumed: set[str] = set()
-        self._config, self._learner = config, learner
+        self._driver = TrainerDriver(config, learner)
         self._model, self._count_tokens = model, count_tokens
-        self._exits = ExitStack()
         self._trainer: Any = None
         self._feed: BatchFeed | None = None
-        self._pending = MicroBatches()
-        self._monitored: dict[str, float] = {}
-        self._has_joined = self._has_stepped = False
-        self._global_step = self._resumed_batches = 0
-        self._cursor: Any = None
-        self._shared: SharedFit | None = None
+        self._monitored: dict[str, float] = {}  # the metrics that schedulers and callbacks read
+        self._cursor: Any = None  # of the data, after the batch that was trained last
 
     def batches(self, data: DataSource, use_state: bool = False) -> Iterable[Any]:
         """What to pass to `fit` or return from `train_dataloader`; see `ResumableBatches`."""
+        if self._driver.phase is Phase.ALONE:
+            return data if isinstance(data, Iterable) else LateLoader(data)
         self._feed = BatchFeed(data, use_state, self._data_position)
         return self._feed
 
@@ -82,27 +94,42 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._trainer = trainer
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
+        driver, callbacks = self._driver, _import(trainer, "callbacks")
+        if driver.phase is Phase.ALONE:
+            self.session = driver.run_alone(self._trained())
+            return
+        driver.exits.close()  # an earlier fit may have failed before our `on_exception`
         schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
         held = [each for each in vars(module).values() if isinstance(each, LRScheduler)]
         schedulers += [each for each in held if each not in schedulers]  # stepped by hand
         parts = [StatePart("callback_metrics", lambda: self._monitored, self._load_monitored)]
-        parts += [_state_of(each) for each in trainer.callbacks]
+        parts += [_state_of(each, callbacks) for each in trainer.callbacks]
         schedule = Schedule(trainer.optimizers, schedulers)
-        self._progress = TrainerProgress(schedule, parts, self.not_resumed)
+        progress = TrainerProgress(schedule, parts, self.not_resumed)
         for each in trainer.callbacks:
-            if why := _why_not_resumable(each):
-                self._progress.refuse(type(each).__name__, why)
-        self._progress.check()
-        # No hook runs between the loading of a checkpoint and the loop, or after a validation and
-        # its plateau scheduler.
+            if why := _why_not_resumable(each, callbacks):
+                progress.refuse(type(each).__name__, why)
+        driver.prepare(trainer, progress)
+        driver.follow(schedulers)
         fit, batches = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        # No hook runs between the loading of a checkpoint and the loop's test of its counters,
         self._wrap(fit, "run", self._run)
-        self._wrap(fit, "on_run_start", self._start)
+        # between the reset of the batch counter and its first use,
         self._wrap(batches, "reset", self._begin_batches)
+        # or after the plateau schedulers of a step and of an epoch.
         self._wrap(batches, "on_advance_end", self._after_batch)
         self._wrap(fit, "on_advance_end", self._after_batches)
-        if self._config is None:
-            self._shared = SharedFit(trainer, schedulers, self._wrap, self.batches)
+        if driver.is_shared:
+            # No hook can replace the loader that was passed to `fit`.
+            self._wrap(fit._data_source, "dataloader", self._load)
+            # No attribute demands a validation now, whatever `val_check_interval` is.
+            self._wrap(batches, "_should_check_val_fx", self._is_validation_due)
+            # Hooks get the metrics of training and validation mixed, and none follows the last one.
+            self._wrap(batches.val_loop, "run", self._validate)
+            # `on_save_checkpoint` comes too late; `trainer.save_checkpoint` may run within a step.
+            for each in trainer.checkpoint_callbacks:
+                if isinstance(each, callbacks.ModelCheckpoint):
+                    self._wrap(each, "_save_checkpoint", self._save)
         if not (trainer.ckpt_path or trainer.strategy.restore_checkpoint_after_setup):
             self._join()
 
@@ -110,46 +137,53 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._join()
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        self._has_stepped, self._global_step = False, trainer.global_step
-        if self._feed is not None:
-            self._cursor = self._feed.take_cursor()
-        if self._shared:
-            self._shared.before_batch()
+        if self._driver.has_joined:
+            self._global_step = trainer.global_step
+            if self._feed is not None:
+                self._cursor = self._feed.take_cursor()
+            self._driver.before_batch()
 
     def on_train_batch_end(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int
     ) -> None:
+        driver = self._driver
+        if driver.phase is Phase.ALONE:
+            batches = trainer.num_training_batches * trainer.max_epochs  # negative without an end
+            by_batches = (trainer.fit_loop.total_batch_idx + 1) / batches
+            driver.alone.advance(max(0, by_batches, trainer.global_step / trainer.max_steps))
+            return
         loss = (outputs or {}).get("loss")
         if loss is not None:  # Lightning has divided it
             self._pending.add(self._count_tokens(batch), loss * trainer.accumulate_grad_batches)
         elif not module.automatic_optimization:
             self._pending.add(self._count_tokens(batch), float("nan"))
-        if not self._has_stepped and trainer.global_step != self._global_step:
+        if driver.phase is Phase.COMPUTING and trainer.global_step != self._global_step:
             self._pending = MicroBatches()  # a scaler skipped the step
-        if self._shared:
-            self._shared.after_batch()
-        if self._shared and self._has_stepped:
+        has_stepped = driver.phase is Phase.STEPPED
+        driver.after_batch()
+        if driver.reports_at_once:
             self._report()
-            self._shared.after_step()
-        elif self.session.clock.closing:  # so that the last checkpoint has the final parameters
-            self._report()
+        if has_stepped and driver.is_shared:
+            if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
+                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+            self._allow_a_step()
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
         """An epoch may end, and read these metrics, before the next validation."""
-        if self._has_joined and not trainer.sanity_checking:
+        if self._driver.has_joined and not trainer.sanity_checking:
             readers = (*trainer.lr_scheduler_configs, *trainer.callbacks)
             names = [getattr(each, "monitor", None) for each in readers]
             metrics = trainer.callback_metrics.items()
             self._monitored = {name: float(value) for name, value in metrics if name in names}
 
     def on_train_end(self, *_: Any) -> None:
-        self._exits.close()
+        self._driver.exits.close()
 
     on_fit_end = on_train_end  # the only call if there is nothing to train
 
     def on_exception(self, trainer: Any, module: Any, error: BaseException) -> None:
-        with self._exits.pop_all() as exits:
-            if trainer.received_sigterm and self._has_joined:
+        with self._driver.exits.pop_all() as exits:
+            if trainer.received_sigterm and self._driver.has_joined:
                 self._report()
                 self.session.leave("preempted")
             exits.__exit__(type(error), error, error.__traceback__)
@@ -157,40 +191,45 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     def _wrap(self, loop: Any, name: str, wrapper: Callable[..., Any]) -> None:
         method = getattr(loop, name)
 
-        def wrapped(*args: Any) -> Any:
+        def wrapped(*args: Any, **kwargs: Any) -> Any:
             is_tuning = self not in self._trainer.callbacks  # a tuner hides the callbacks
-            return (method if is_tuning else partial(wrapper, method))(*args)
+            return (method if is_tuning else partial(wrapper, method))(*args, **kwargs)
 
         setattr(loop, name, wrapped)
-        self._exits.callback(delattr, loop, name)
+        self._driver.exits.callback(delattr, loop, name)
+
+    def _trained(self) -> UserModel:
+        model = self._trainer.model if self._model is None else self._model
+        return UserModel(model, as_optimizers(self._trainer.optimizers))
 
     def _join(self) -> None:
-        if self._has_joined:
-            return
-        trainer, skipped = self._trainer, SkippedSteps()
-        model = trainer.model if self._model is None else self._model
-        is_own = not Path(trainer.ckpt_path or "").name.startswith(".")  # not a tuner's
-        with warn_if_replaced(model, is_own and trainer.ckpt_path):
-            if self._config is not None:
-                open_run(self._config, model, exist_ok=True)
-                session = join(self._config, self._learner, model, trainer.optimizers)
-            else:
-                self._set_up_data()
-                if not (self._shared and self._feed):
-                    raise AskedWrongly("Lightning has nothing to train; remove the callback")
-                data = measure_data(self._feed.data, self._count_tokens)
-                session = self._shared.join(self._learner, model, data, _length(trainer))
-            self.session = self._exits.enter_context(session)
-        self._has_joined, self._has_stepped, self._pending = True, False, MicroBatches()
-        self._exits.callback(setattr, self, "_has_joined", False)
-        self._progress.read(session.cursor)
-        self._cursor = self._progress.data
+        """As early as the checkpoint is loaded, so that a sanity check sees the run's weights."""
+        trainer, driver = self._trainer, self._driver
+        if driver.phase is Phase.PREPARED:
+            is_tuners = Path(trainer.ckpt_path or "").name.startswith(".")
+            has_checkpoint = bool(trainer.ckpt_path) and not is_tuners
+            self.session = driver.join(self._trained(), self._measure, has_checkpoint)
+            self._cursor, self._pending = driver.progress.data, MicroBatches()
+            driver.watch(trainer.optimizers)
 
-        def after_step(optimizer: Any, *_: object) -> None:
-            self._has_stepped |= not skipped.is_skipped(optimizer)
-
-        for optimizer in trainer.optimizers:
-            self._exits.enter_context(optimizer.register_step_post_hook(after_step))
+    def _measure(self) -> ScriptLength:
+        trainer = self._trainer
+        self._set_up_data()
+        if self._feed is None:
+            raise AskedWrongly("Lightning has nothing to train; remove the callback")
+        data = measure_data(self._feed.data, self._count_tokens)
+        steps = trainer.estimated_stepping_batches
+        steps = steps if 0 < steps < math.inf else 0
+        if not _length(trainer) and not steps and trainer.max_epochs != -1:
+            raise AskedWrongly("the training data has no length; set max_steps, not max_epochs")
+        if steps == trainer.max_steps:  # Lightning counts the step of each optimizer
+            steps = math.ceil(steps / len(trainer.optimizers))
+        length = data.for_steps(steps, trainer.accumulate_grad_batches, _length(trainer))
+        for each in _automatic_schedulers(trainer) if steps else ():
+            if schedule := self._driver.schedules.get(each.scheduler):
+                intervals = steps if each.interval == "step" else length.epochs
+                schedule.total = intervals / each.frequency
+        return length
 
     def _data_position(self) -> tuple[Session, Any] | None:
         """With the cursor; None for a tuner, and for an estimate of the steps before the join."""
@@ -199,12 +238,13 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
                 "Lightning read the data before the learner joined; put the LightningLearner in "
                 "`callbacks`"
             )
-        is_training = self._has_joined and self in self._trainer.callbacks
+        is_training = self._driver.has_joined and self in self._trainer.callbacks
         return (self.session, self._cursor) if is_training else None
 
     def _run(self, run: Callable[[], None]) -> None:
         self._join()
-        trainer, progress = self._trainer, self._progress
+        trainer, driver, progress = self._trainer, self._driver, self._driver.progress
+        loaded_steps = trainer.global_step
         if progress.counters and not progress.counters.others:
             progress.counters = None  # another kind of trainer wrote them
         at = progress.counters or _read_counters(trainer)  # those of a checkpoint, or zeros
@@ -216,21 +256,28 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
             at = TrainerCounters.after(steps, accumulated, at.length)
             at = at._replace(others=(steps, steps * accumulated, steps))
             done = {"step": steps, "epoch": at.epochs}
-            configs = trainer.lr_scheduler_configs * trainer.lightning_module.automatic_optimization
+            configs = _automatic_schedulers(trainer)
             progress.restore_from_counts([done[one.interval] // one.frequency for one in configs])
         _write_counters(trainer, at)
-        self._resumed_batches = 0 if self._shared else at.batches
+        at = driver.resume(at, loaded_steps)
+        self._resumed_batches = at.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
-        elif not (progress.steps or progress.data or self._shared):
+        elif driver.starts_at_checkpoint:
             self._feed.seek(at)
-        progress.restore()
         for each in trainer.early_stopping_callbacks if progress.steps else ():
             waited = max(1, each.patience) if each.stopped_epoch else each.wait_count
             trainer.should_stop |= has_stopped(each, waited, each.patience)
         self._stop_at_end()
-        self._begin_shared_epoch(0)
-        run()
+        self._begin_epoch(at.epochs)
+        self._keep_resumed_file()
+        # First in line, it runs after every `on_train_start` and before any hook of the epoch.
+        first = _import(trainer, "callbacks").LambdaCallback(on_train_epoch_start=self._begin)
+        trainer.callbacks = [first, *trainer.callbacks]
+        try:
+            run()
+        finally:
+            trainer.callbacks = [each for each in trainer.callbacks if each is not first]
 
     def _set_up_data(self) -> None:
         if self._feed is not None:
@@ -238,54 +285,59 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
         self._trainer.fit_loop._combined_loader = None  # what was read before the join
         self._trainer.fit_loop.setup_data()
 
-    def _begin_shared_epoch(self, done: int) -> None:
-        if self._shared and not self.session.finished:
-            epoch, epochs = self._shared.begin_epoch(done), self._trainer.fit_loop.epoch_progress
-            _set(epochs.total, epoch)
-            _set(epochs.current, epoch)
-
-    def _start(self, start: Callable[[], None]) -> None:
-        start()
-        self._progress.restore()
-        self._progress.check()
-        for each in self._trainer.checkpoint_callbacks:
-            if self._trainer.ckpt_path and isinstance(each, ModelCheckpoint):
+    def _keep_resumed_file(self) -> None:
+        """No hook or option changes the name under which a checkpoint is saved."""
+        trainer = self._trainer
+        for each in trainer.checkpoint_callbacks if trainer.ckpt_path else ():
+            if isinstance(each, _import(trainer, "callbacks").ModelCheckpoint):
                 each._enable_version_counter = True
-                resumed, name = (
-                    Path(self._trainer.ckpt_path).absolute(),
-                    each.format_checkpoint_name,
-                )
-                each.format_checkpoint_name = partial(_name_beside, resumed, name)
-                self._exits.callback(delattr, each, "format_checkpoint_name")
+                beside = partial(_name_beside, Path(trainer.ckpt_path).absolute())
+                self._wrap(each, "format_checkpoint_name", beside)
+
+    def _begin(self, *_: Any) -> None:
+        if self._driver.phase is Phase.RESUMED:
+            self._driver.begin(restores=True)
+
+    def _begin_epoch(self, done: int) -> None:
+        if not self.session.finished:
+            epoch = self._driver.next_epoch(done, self._trainer.current_epoch)
+            _set_epochs(self._trainer, epoch)
+            self._allow_a_step()
+
+    def _allow_a_step(self) -> None:
+        """The only learner of a shared length reaches `max_steps` just before the last merges."""
+        loop, steps = self._trainer.fit_loop.epoch_loop, self._trainer.global_step
+        if self._driver.is_shared and not self.session.finished and 0 <= loop.max_steps <= steps:
+            loop.max_steps = steps + 1
 
     def _begin_batches(self, reset: Callable[[], None]) -> None:
         reset()
         if self._resumed_batches:
             _set(self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches)
             self._resumed_batches = 0
-            self._progress.restore()  # the hooks for the start of this epoch have run a second time
+            self._driver.progress.restore()  # the epoch's start hooks have run a second time
 
-    def _after_batch(self, validate: Callable[..., None], *args: Any) -> None:
+    def _after_batch(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """A step is reported when all that follows from it is done, so its cursor has all state."""
-        validate(*args)
+        validate(*args, **kwargs)
         trainer = self._trainer
         is_last = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == _length(trainer)
-        if self._has_stepped and not is_last:
+        if self._driver.phase is Phase.STEPPED and not is_last:
             self._report()
             if self.session.finished:
-                validate(*args)  # as Lightning does before every early stop
+                validate(*args, **kwargs)  # as Lightning does before every early stop
 
     def _after_batches(self, end: Callable[[], None]) -> None:
         end()
         self._report()
-        self._begin_shared_epoch(self._trainer.current_epoch)
+        self._begin_epoch(self._trainer.current_epoch)
 
     def _report(self) -> None:
-        if self._has_stepped:
-            done, self._pending, self._has_stepped = self._pending, MicroBatches(), False
-            self._progress.steps += 1
-            cursor = self._progress.cursor(self._cursor, _read_counters(self._trainer))
-            self.session.step(done.tokens, done.loss, cursor)
+        if self._driver.phase is Phase.STEPPED:
+            done, self._pending = self._pending, MicroBatches()
+            steps = self._driver.progress.steps + 1  # `global_step` counts each optimizer
+            at = _read_counters(self._trainer)
+            self._driver.report(done.tokens, done.loss, steps, self._cursor, at)
             self._stop_at_end()
 
     def _stop_at_end(self) -> None:
@@ -297,6 +349,123 @@ class LightningLearner(Callback):  # type: ignore[misc]  # mypy skips this extra
     def _load_monitored(self, metrics: dict[str, float]) -> None:
         self._monitored = metrics
         self._trainer.callback_metrics.update({k: torch.tensor(v) for k, v in metrics.items()})
+
+    def _load(self, load: Callable[[], Any]) -> Any:
+        if isinstance(loader := load(), BatchFeed):
+            return loader
+        combined = _import(self._trainer, "utilities").CombinedLoader
+        if isinstance(loader, combined | Mapping | Sequence):
+            raise AskedWrongly(
+                f"a {type(loader).__name__} of loaders cannot be sharded between learners; train "
+                "on one DataLoader, or pass learner.batches(function from the slot to an iterable)"
+            )
+        # Under several ranks, this adds the DistributedSampler.
+        process = _import(self._trainer, "trainer.connectors.data_connector")._process_dataloader
+        states = _import(self._trainer, "trainer.states")
+        stage = states.TrainerFn.FITTING, states.RunningStage.TRAINING
+        return self.batches(process(self._trainer, *stage, loader))
+
+    def _is_validation_due(self, is_due: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+        """Lightning counts batches, and a shared epoch has fewer."""
+        trainer, every = self._trainer, self._trainer.check_val_every_n_epoch
+        has_turn = self.session.finished or (every and (trainer.current_epoch + 1) % every == 0)
+        return is_due(*args, **kwargs) or bool(
+            trainer.enable_validation and trainer.is_last_batch and has_turn
+        )
+
+    def _validate(self, validate: Callable[[], Any]) -> Any:
+        if self._trainer.sanity_checking:
+            return validate()
+        with self._driver.merged_weights():
+            results = validate()
+            self._driver.report_loss(ChainMap(*results), "val_loss")
+        return results
+
+    def _save(self, save: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        has_no_run = self._trainer.interrupted or self.session.has_left_early
+        with nullcontext() if has_no_run else self._driver.merged_weights():
+            save(*args, **kwargs)
+
+
+class BatchFeed:
+    """The training data as Lightning gets it from a `LightningLearner`.
+
+    Lightning may read ahead, so each batch is kept with its cursor until it is trained.
+    """
+
+    def __init__(
+        self, data: DataSource, use_state: bool, position: Callable[[], tuple[Session, Any] | None]
+    ) -> None:
+        self.data, self._use_state, self._position = data, use_state, position
+        self._batches: ResumableBatches | None = None
+        self._ahead: deque[tuple[Any, Any]] = deque()
+
+    @property
+    def dataset(self) -> Any:
+        """Limits the batch sizes that a tuner tries."""
+        return self._loader().dataset
+
+    @property
+    def batch_size(self) -> Any:
+        return self._loader().batch_size
+
+    def open(self) -> ResumableBatches:
+        if (position := self._position()) is None:
+            return ResumableBatches(self.data, 0, None)
+        session, cursor = position
+        if self._batches is None:
+            self._batches = session.deal(self.data, cursor, self._use_state)
+        return self._batches
+
+    def seek(self, at: TrainerCounters) -> None:
+        """A stream has been read ahead, and starts over as after any checkpoint of Lightning."""
+        if not self._ahead:
+            self.open().seek(at.epochs, at.batches)
+
+    def close(self) -> None:
+        self._batches = None
+        self._ahead.clear()
+
+    def take_cursor(self) -> Any:
+        if not self._ahead:
+            raise AskedWrongly("Lightning trains on other data; pass learner.batches(...) to fit")
+        return self._ahead.popleft()[1]
+
+    def __len__(self) -> int:
+        return len(self._loader())  # Lightning takes a TypeError for an endless stream
+
+    def __iter__(self) -> Iterator[Any]:
+        batches = self.open()
+        is_trained = batches is self._batches
+        yield from [batch for batch, _ in self._ahead if is_trained]
+        for batch in batches:
+            if batch is not None:
+                if is_trained:
+                    self._ahead.append((batch, batches.cursor))
+                yield batch
+
+    def _loader(self) -> Any:
+        return self.data if isinstance(self.data, Iterable) else self.open().loader
+
+
+def _derive_from_callbacks() -> None:
+    """Makes `LightningLearner` a `Callback` of each package that the script has imported."""
+    imported = [sys.modules[name].Callback for name in PACKAGES if sys.modules.get(name)]
+    LightningLearner.__bases__ = _EitherCallback, *imported
+
+
+_derive_from_callbacks()  # LightningCLI checks the class before it makes an instance
+
+
+def _import(trainer: Any, module: str) -> Any:
+    """From the trainer's own package."""
+    package = next(name for name in PACKAGES if comes_from(trainer, name))
+    return import_module(f"{package}.{module}")
+
+
+def _automatic_schedulers(trainer: Any) -> Sequence[Any]:
+    """The configs of those that Lightning steps itself."""
+    return trainer.lr_scheduler_configs if trainer.lightning_module.automatic_optimization else ()
 
 
 def _length(trainer: Any) -> int:
@@ -314,19 +483,23 @@ def _write_counters(trainer: Any, at: TrainerCounters) -> None:
     """As at the start of an epoch. Lightning's own restart would repeat or skip hooks."""
     fit, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
     steps, batches, loop._batches_that_stepped = at.others
-    _set(fit.epoch_progress.total, at.epochs)
-    _set(fit.epoch_progress.current, at.epochs)
+    _set_epochs(trainer, at.epochs)
     _set(loop.batch_progress.total, batches)
     _set(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
     _set(loop.manual_optimization.optim_step_progress.total, steps)
     fit._restarting = loop.restarting = False
 
 
+def _set_epochs(trainer: Any, count: int) -> None:
+    _set(trainer.fit_loop.epoch_progress.total, count)
+    _set(trainer.fit_loop.epoch_progress.current, count)
+
+
 def _set(tracker: Any, count: int) -> None:
     tracker.load_state_dict(dict.fromkeys(tracker.state_dict(), count))
 
 
-def _state_of(callback: Any) -> StatePart:
+def _state_of(callback: Any, kinds: Any) -> StatePart:
     def checkpoint_state() -> dict[str, Any]:
         state = dict(callback.state_dict())
         state.pop("dirpath", None)  # a logger makes one at each start, which would void the scores
@@ -335,18 +508,19 @@ def _state_of(callback: Any) -> StatePart:
             state["best_k_models"] = {best: scores[best]} if best in scores else {}
         return state
 
-    get = checkpoint_state if isinstance(callback, ModelCheckpoint) else callback.state_dict
+    get = checkpoint_state if isinstance(callback, kinds.ModelCheckpoint) else callback.state_dict
     return StatePart(type(callback).__name__, get, callback.load_state_dict)
 
 
-def _why_not_resumable(callback: Any) -> str:
-    if isinstance(callback, StochasticWeightAveraging):
+def _why_not_resumable(callback: Any, kinds: Any) -> str:
+    if isinstance(callback, kinds.StochasticWeightAveraging):
         return "it holds a copy of the model"
     if type(callback).__name__ == "SpikeDetection":
         return "it cannot load its own state"
-    if isinstance(callback, BaseFinetuning):
+    if isinstance(callback, kinds.BaseFinetuning):
         return "it changes which parameters are trained"
-    if type(callback).on_load_checkpoint is not Callback.on_load_checkpoint:
+    # By name, since a callback may have the `Callback` of the other package as its base.
+    if type(callback).on_load_checkpoint.__qualname__ != "Callback.on_load_checkpoint":
         return "it needs a whole checkpoint, in on_load_checkpoint"
     return ""
 

@@ -1,4 +1,4 @@
-"""What the trainer callbacks share: counting tokens, and keeping their progress in the cursor.
+"""Keeps a trainer's counters, schedule and callback state in the learner's cursor.
 
 Only the cursor is exactly as old as the data position after a kill. The optimizer's checkpoint is
 older, may be another learner's, and may be missing.
@@ -6,26 +6,27 @@ older, may be another learner's, and may be missing.
 
 from __future__ import annotations
 
-import inspect
 import math
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from functools import partial
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 from warnings import catch_warnings, filterwarnings
 
+import msgpack
+import numpy as np
 import torch
-from torch import nn
 
-from decodiloco.fragments.part import local_tensor
-from decodiloco.integrations.data import foreign_cursor, warn
-from decodiloco.integrations.packing import StatePacker, unpack_state
+from decodiloco.session import warn
+from decodiloco.session.data_order import foreign_cursor
+from decodiloco.session.schedules import is_replayable, load_rates, rates_of, step_count
 from streams.codec import pack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
 
-SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
+TENSOR_ELEMENTS_MAX = 128
+_SCHEDULE = "schedule"  # its key among those of the parts, which end in a number
 _TOO_LARGE = f"it does not fit a cursor of {CURSOR_BYTES_MAX} bytes"
 
 
@@ -88,9 +89,8 @@ class Schedule:
 
     def pack(self) -> bytes:
         """Raises ValueError, also for device tensors: those would be read at every step."""
-        rates = [{key: each[key] for key in SCHEDULED if key in each} for each in self._groups()]
         states = [each.state_dict() for each in self._schedulers]
-        return StatePacker(reads_device=False).pack([rates, states, self._key])
+        return StatePacker(reads_device=False).pack([rates_of(self._groups()), states, self._key])
 
     def load(self, packed: bytes) -> None:
         """Raises ValueError if the number of groups differs."""
@@ -134,9 +134,10 @@ class TrainerProgress:
             if part.name not in not_resumed
         }
         self._packer = StatePacker(reads_device=True)
-        self._lost: set[str] = set()
-        self._stored: Sequence[Any] | None = None
-        self._is_training = self._has_replayed = False
+        self._lost: set[str] = set()  # the keys of the states that no cursor keeps any more
+        self._stored: Sequence[Any] | None = None  # the states in the cursor that was read
+        self._is_training = False  # from then on a lost state is a warning, not a refusal
+        self._has_replayed = False  # `restore` is repeated, but warns once
         self.steps, self.data = 0, None
         self.counters: TrainerCounters | None = None
 
@@ -170,9 +171,9 @@ class TrainerProgress:
         self._restore_schedule(counts, rate, schedule)
         states = unpack_state(zlib.decompress(parts))
         for key, part in self._parts.items():
-            if states.get(key, b"") is None:
+            if key in states and states[key] is None:
                 self.refuse(part.name, "the cursor could not keep it")
-            elif key in states:
+            elif key in states:  # an empty state is not stored
                 try:
                     part.set(unpack_state(states[key]))
                 except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -200,22 +201,22 @@ class TrainerProgress:
 
     def cursor(self, data: Any, counters: TrainerCounters) -> dict[str, Any]:
         """While it is too large, leaves out a replayable schedule, then the largest state."""
-        states = {key: self._try(key, partial(self._pack_part, key)) for key in self._parts}
-        schedule = self._try("", self._compress_schedule)
+        packed = {key: self._pack(key) for key in (*self._parts, _SCHEDULE)}
         head = [list(counters), self._schedule.counts, self._schedule.rate]
         short = {"steps": self.steps, "data": data}
         while True:
-            kept = {key: state for key, state in states.items() if state != b""}
-            cursor = {**short, "trainer": [*head, schedule, zlib.compress(self._packer.pack(kept))]}
+            parts = {key: packed[key] for key in self._parts if packed[key] != b""}
+            states = [packed[_SCHEDULE], zlib.compress(self._packer.pack(parts))]
+            cursor = {**short, "trainer": [*head, *states]}
             if len(pack(cursor)) <= CURSOR_BYTES_MAX:
                 return cursor
-            sizes = {key: len(state) for key, state in {**kept, "": schedule}.items() if state}
+            sizes = {key: len(state) for key, state in packed.items() if state}
             if not sizes:
                 return short  # the loader's state takes all the room
-            is_spare = schedule and self._schedule.is_replayable
-            key = "" if is_spare else max(sizes, key=sizes.__getitem__)
+            is_spare = _SCHEDULE in sizes and self._schedule.is_replayable
+            key = _SCHEDULE if is_spare else max(sizes, key=sizes.__getitem__)
             self._lose(key, _TOO_LARGE)
-            states, schedule = ({**states, key: None}, schedule) if key else (states, None)
+            packed[key] = None
 
     def _restore_schedule(self, counts: Sequence[int], rate: Any, stored: bytes | None) -> None:
         schedule = self._schedule
@@ -232,90 +233,95 @@ class TrainerProgress:
         if not schedule.is_replayable:
             warn(f"{schedule.name} starts over, because its settings have changed")
         elif schedule.rate != rate:
-            warn(f"the rate was {rate} before the restart; {schedule.name} gives {schedule.rate}")
+            warn(
+                f"the learning rate was {rate} before the restart; {schedule.name} gives "
+                f"{schedule.rate}"
+            )
 
-    def _compress_schedule(self) -> bytes:
-        compressor = zlib.compressobj(zdict=self._schedule.built)
-        return compressor.compress(self._schedule.pack()) + compressor.flush()
-
-    def _pack_part(self, key: str) -> bytes:
-        state = self._parts[key].get()
-        return self._packer.pack(state, key) if state else b""
-
-    def _try(self, key: str, pack_state: Callable[[], bytes]) -> bytes | None:
+    def _pack(self, key: str) -> bytes | None:
+        """No bytes for an empty state, and None for one that cannot be kept."""
+        if key in self._lost:
+            return None
         try:
-            return None if key in self._lost else pack_state()
+            if key == _SCHEDULE:
+                compressor = zlib.compressobj(zdict=self._schedule.built)
+                return compressor.compress(self._schedule.pack()) + compressor.flush()
+            state = self._parts[key].get()
+            return self._packer.pack(state, key) if state else b""
         except ValueError as error:
             self._lose(key, str(error))
             return None
 
     def _lose(self, key: str, why: str) -> None:
-        """The key of the schedule is empty. What is lost once costs no time in later steps."""
-        if key or not self._schedule.is_replayable:
-            self.refuse(self._parts[key].name if key else self._schedule.name, why)
+        """What is lost once costs no time in later steps."""
+        if key != _SCHEDULE:
+            self.refuse(self._parts[key].name, why)
+        elif not self._schedule.is_replayable:
+            self.refuse(self._schedule.name, why)
         self._lost.add(key)
 
 
-def load_rates(groups: Sequence[dict[str, Any]], rates: Sequence[Mapping[str, Any]]) -> None:
-    """Raises ValueError if the number of groups differs."""
-    for group, values in list(zip(groups, rates, strict=True)):
-        for key, value in values.items():
-            is_shared = isinstance(group[key], torch.Tensor)  # a compiled step refers to it
-            group[key] = group[key].copy_(torch.as_tensor(value)) if is_shared else value
+# By msgpack extension code: a type, its plain form, and the way back. Only append to it.
+_KINDS: tuple[tuple[type, Any, Any], ...] = (
+    (
+        torch.Tensor,
+        lambda tensor: [tensor.tolist(), str(tensor.dtype).removeprefix("torch.")],
+        lambda plain: torch.tensor(plain[0], dtype=getattr(torch, plain[1])),
+    ),
+    (tuple, list, tuple),
+    (set, sorted, set),
+    (Counter, dict, Counter),
+    (OrderedDict, dict, OrderedDict),
+    (deque, lambda queue: [list(queue), queue.maxlen], lambda plain: deque(*plain)),
+)
+_CODES = {kind: code for code, (kind, _, _) in enumerate(_KINDS)}
 
 
-def has_stopped(callback: Any, waited: int, patience: int) -> bool:
-    """Whether early stopping had ended an earlier incarnation. It would act only an epoch later."""
-    if has_waited := waited >= max(1, patience):
-        name = type(callback).__name__
-        warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it train on")
-    return has_waited
+class StatePacker:
+    """Packs the small `state_dict` of a scheduler or a callback, so that its types come back.
 
-
-def step_count(scheduler: Any) -> int | None:
-    """How often it has stepped, if it knows. A ChainedScheduler leaves that to its members."""
-    members = getattr(scheduler, "_schedulers", None)
-    if hasattr(scheduler, "last_epoch"):
-        return int(scheduler.last_epoch)
-    return step_count(members[0]) if members else None
-
-
-def is_replayable(scheduler: Any) -> bool:
-    """Whether its rates depend only on how often it has stepped."""
-    arguments = inspect.signature(scheduler.step).parameters.values()
-    needs_value = any(each.default is each.empty and each.kind <= 1 for each in arguments)
-    return not (needs_value or hasattr(scheduler, "patience"))
-
-
-@contextmanager
-def warn_if_replaced(model: nn.Module, has_checkpoint: object) -> Iterator[None]:
-    """Put it around `join`, which overwrites what the trainer has loaded from a checkpoint."""
-
-    def sums() -> list[float]:
-        tensors = model.parameters() if has_checkpoint else ()
-        return [float(local_tensor(each).detach().float().sum()) for each in tensors]
-
-    before = sums()
-    yield
-    if sums() != before:
-        warn(
-            "training continues from the run's weights, not from those of the trainer's "
-            "checkpoint; to train those, open a new run"
-        )
-
-
-def tokens_in(batch: Any) -> int:
-    """The token ids of a batch, with padding, or else its samples. Reads only a shape.
-
-    The input is `input_ids`, or the batch's first item.
+    It reads a device tensor only when it is new or has changed, because that waits for it.
     """
-    if isinstance(batch, Mapping) and batch:
-        return tokens_in(batch.get("input_ids", next(iter(batch.values()))))
-    if isinstance(batch, (list, tuple)) and batch:
-        return tokens_in(batch[0])
-    if isinstance(batch, torch.Tensor) and batch.ndim:
-        return batch.numel() if batch.dtype in (torch.int32, torch.int64) else len(batch)
-    raise AskedWrongly(
-        f"cannot count the tokens of a {type(batch).__name__}; pass count_tokens to the callback "
-        "or to `join`"
-    )
+
+    def __init__(self, reads_device: bool) -> None:
+        self._reads_device = reads_device
+        self._known: dict[str, dict[tuple[int, int], Any]] = {}
+
+    def pack(self, state: Any, owner: str = "") -> bytes:
+        """Raises ValueError, which says what cannot be packed."""
+        before = self._known.get(owner, {})
+        known = self._known[owner] = {}
+
+        def packed(value: Any) -> bytes:
+            return bytes(msgpack.packb(value, default=extend, strict_types=True, buf_size=1024))
+
+        def extend(value: Any) -> Any:
+            if isinstance(value, np.generic):
+                return value.item()
+            kind = torch.Tensor if isinstance(value, torch.Tensor) else type(value)
+            if kind not in _CODES:
+                raise ValueError(f"it holds a {kind.__name__}, which is no plain value")
+            if kind is torch.Tensor and value.numel() > TENSOR_ELEMENTS_MAX:
+                raise ValueError(f"it holds a tensor of {value.numel():,} elements")
+            if kind is not torch.Tensor or value.device.type == "cpu":
+                return msgpack.ExtType(_CODES[kind], packed(_KINDS[_CODES[kind]][1](value)))
+            if not self._reads_device:
+                raise ValueError(f"it holds a tensor on {value.device}")
+            stamp = id(value), 0 if value.is_inference() else value._version
+            # The reference to the tensor keeps its id from being used again.
+            known[stamp] = before.get(stamp) or (value, extend(value.detach().cpu()))
+            return known[stamp][1]
+
+        try:
+            return packed(state)
+        except (TypeError, RuntimeError) as error:  # a DTensor, or a set that has no order
+            raise ValueError(str(error)) from None
+
+
+def unpack_state(packed: bytes) -> Any:
+    """Tensors come back on the CPU, as from a trainer's own checkpoint."""
+
+    def restore(code: int, plain: bytes) -> Any:
+        return _KINDS[code][2](unpack_state(plain))
+
+    return msgpack.unpackb(packed, ext_hook=restore, strict_map_key=False)

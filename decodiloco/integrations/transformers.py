@@ -1,39 +1,39 @@
-"""Makes a `transformers.Trainer` a learner."""
+"""Makes a `transformers.Trainer` a learner: translates its hooks for the `TrainerDriver`.
+
+With a shared length, `global_step` counts this learner's steps. `epoch` and the schedule follow the
+run, and `max_steps` is an estimate that `global_step` reaches with the final model.
+"""
 
 from __future__ import annotations
 
+import math
 import signal
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections import ChainMap
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
-from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers import EarlyStoppingCallback, ProgressCallback, TrainerCallback
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
 from decodiloco.config import Config
-from decodiloco.integrations.data import DataSource, ResumableBatches, warn
-from decodiloco.integrations.length import measure_data
-from decodiloco.integrations.progress import (
-    Schedule,
-    StatePart,
-    TrainerCounters,
-    TrainerProgress,
-    has_stopped,
-    tokens_in,
-    warn_if_replaced,
-)
-from decodiloco.integrations.transformers_script import SharedTrainer
-from decodiloco.integrations.trl import Generations, state_of_trl
-from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.session import Session, join
-from decodiloco.learner.step_hook import Loss, SkippedSteps
-from decodiloco.open_run import open_run
+from decodiloco.integrations.driver import Phase, TrainerDriver, has_stopped
+from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
+from decodiloco.integrations.trl import Generations, run_defaults, state_of_trl
+from decodiloco.learner.step_hook import Loss
+from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
+from decodiloco.process.launch import Launch
 from decodiloco.process.signals import handle_sigterm
+from decodiloco.session import warn
+from decodiloco.session.alone import endless
+from decodiloco.session.data_order import DataSource, loader_of
+from decodiloco.session.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.session import Session
 from streams.errors import AskedWrongly
 
 _STATE_KEPT = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen")
@@ -46,7 +46,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     Without `config`, the run is the launcher's. Its learners then share the trainer's epochs or
     steps, and evaluations and checkpoints are of the merged weights. With one, each learner keeps
-    the trainer's own length and schedule.
+    the trainer's own length and schedule. With neither config nor launcher, it trains alone.
 
     Data, `global_step`, epochs, the schedule and the state of callbacks continue from the cursor.
     State that cannot is refused, unless its class name is in the set `not_resumed`. `data` replaces
@@ -55,9 +55,13 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     """
 
     session: Session
-    _batches: ResumableBatches
-    _progress: TrainerProgress
-    _at: TrainerCounters
+    _at: TrainerCounters  # ours, since the trainer's own place begins anew at each start
+    _loss: Loss  # of the step that is not reported yet, like `_tokens`
+    _tokens: int
+    _script_epochs: int  # the trainer's own plan, like `_script_steps`, before we change it
+    _script_steps: int
+    _pace_from: tuple[int, float]  # a `global_step` of this incarnation, and the run's progress
+    _kept: set[str]  # the checkpoints of earlier starts, which are never overwritten
 
     def __init__(
         self,
@@ -70,51 +74,160 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         count_tokens: Callable[[Any], int] = tokens_in,
     ) -> None:
         self.not_resumed: set[str] = set()
-        self._trainer, self._config, self._learner = trainer, config, learner
+        self._trainer, self._driver = trainer, TrainerDriver(config, learner)
         self._data, self._use_state, self._count_tokens = data, use_state, count_tokens
-        self._exits, self._changed_arguments = ExitStack(), ExitStack()
-        self._tokens = self._epochs_max = self._first_step = 0
-        self._loss: Loss = 0.0
-        self._leave: LeaveReason | None = None
+        self._starting = ExitStack()  # changes that last until the first epoch begins
+        self._first_step: int | None = None  # of this incarnation, if the trainer does not keep it
+        self._metrics: list[Any] | None = None  # of evaluations, while they see the merged weights
         self._schedule: Schedule | None = None
-        self._checkpoint: Any = None
-        self._kept: set[str] = set()
-        self._has_stepped = self._is_skipped = self._is_starting = self._is_after_step = False
-        self._lacks_first_step = self._ignores_data_skip = False
-        self._shared = SharedTrainer(trainer) if config is None else None
-        self._generations = Generations.of(trainer)
+        if self._driver.phase is Phase.ALONE:
+            if data is not None:  # no hook or attribute takes a loader
+                self._wrap("get_batch_samples", partial(_read_from, endless(loader_of(data, 0))))
+            return
+        is_shared, self._generations = self._driver.is_shared, Generations.of(trainer)
+        self._defaults = run_defaults(trainer) if is_shared else None
         if self._generations and count_tokens is tokens_in:
-            self._count_tokens = self._generations.limit if self._shared else self._generations.used
-        wrappers: dict[str, Callable[..., Any]] = {
-            "train": self._train,
-            "set_initial_training_values": self._plan,
-            "create_scheduler": self._create_scheduler,
-            "get_batch_samples": self._get_batch_samples,
-            "training_step": self._training_step,
-            "_maybe_log_save_evaluate": self._evaluate_and_report,
-            "_save_checkpoint": self._save,
-        }
-        for name, wrapper in wrappers.items():
-            setattr(trainer, name, partial(wrapper, getattr(trainer, name)))
+            self._count_tokens = self._generations.limit if is_shared else self._generations.used
+        # No hook gets an error, or the checkpoint that training resumes from.
+        self._wrap("train", self._train)
+        # The number of epochs is a local variable, and its argument also stretches the schedule.
+        self._wrap("set_initial_training_values", self._plan)
+        # No hook runs between the scheduler's creation and the loading of a checkpoint into it.
+        self._wrap("create_scheduler", self._create_scheduler)
+        # No hook can supply batches, and none sees a batch or its loss.
+        self._wrap("get_batch_samples", self._get_batch_samples)
+        self._wrap("training_step", self._training_step)
+        # Hooks only follow an evaluation and a checkpoint, and none runs if neither is due.
+        self._wrap("_maybe_log_save_evaluate", self._evaluate_and_report)
+        # `should_save` cannot prevent one: save_strategy="best" sets it after the last hook.
+        self._wrap("_save_checkpoint", self._save)
+        if is_shared and (launch := Launch.read()).role == "sibling":
+            # Each deletes its older checkpoints. `args.output_dir` would move other files too.
+            folder = Path(trainer.args.output_dir, f"learner-{launch.learner}")
+            trainer._get_output_dir = lambda trial: str(folder)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        trainer, handler = self._trainer, self._trainer.callback_handler
-        self._tokens, self._loss, self._leave, self._has_stepped = 0, 0.0, None, False
+        trainer, handler, driver = self._trainer, self._trainer.callback_handler, self._driver
+        optimizer, loader = given["optimizer"], given["train_dataloader"]
+        trained = UserModel(trainer.model_wrapped, as_optimizers(optimizer))
+        if driver.phase is Phase.ALONE:
+            self.session = driver.run_alone(trained)
+            return
         # First in line, so that the others see the right `state.epoch`.
         handler.callbacks = [self, *(each for each in handler.callbacks if each is not self)]
         stateful = [each for each in handler.callbacks if isinstance(each, ExportableState)]
         parts = [_state_of(each) for each in (state, *stateful)] + state_of_trl(trainer)
-        schedule = self._schedule or Schedule([given["optimizer"]], [given["lr_scheduler"]])
-        self._progress = TrainerProgress(schedule, parts, self.not_resumed)
-        self._progress.check()
-        self._join(given["optimizer"], given["train_dataloader"])
-        self._resume(args, state, given["train_dataloader"])
+        schedule = self._schedule or self._watch_scheduler(0)  # a subclass may create it elsewhere
+        driver.prepare(trainer, TrainerProgress(schedule, parts, self.not_resumed))
+        measure = partial(self._measure, loader)
+        self.session = driver.join(trained, measure, bool(self._checkpoint), self._defaults)
+        if trainer.accelerator.scaler is not None:
+            driver.watch([optimizer.optimizer])
+        self._resume(args, state, loader)
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
         for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
             waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
             control.should_training_stop |= has_stopped(each, waited, patience)
+        self._find_kept_checkpoints(args, state)
+        if handle_sigterm(partial(setattr, driver, "leave", "preempted")):
+            driver.exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+        # The trainer divides its logged loss and speed by what it has done since these.
+        trainer._globalstep_last_logged = state.global_step
+        if hasattr(trainer, "_initial_global_step"):
+            trainer._initial_global_step = state.global_step
+            trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
+        else:
+            self._first_step = state.global_step
+        if args.eval_on_start:
+            self._starting.enter_context(self._merged_weights())
+
+    def on_epoch_begin(self, *_: Any, **given: Any) -> None:
+        self._starting.close()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        driver, accelerator = self._driver, self._trainer.accelerator
+        if driver.phase is Phase.ALONE:
+            driver.alone.advance(state.global_step / state.max_steps)
+            return
+        self._set_place(state, self._at)
+        control.should_epoch_stop |= self._at.batches == self._at.length  # it may have begun late
+        if accelerator.scaler is None and not accelerator.optimizer_step_was_skipped:
+            driver.note_step()  # with a scaler, only the optimizer's hook can tell
+        if driver.phase is not Phase.STEPPED:
+            self._tokens, self._loss = 0, 0.0
+        if driver.reports_at_once:
+            self._report()
+        if driver.is_shared:
+            self._follow_run(state)
+            control.should_epoch_stop |= self.session.is_epoch_over(self._at.epochs)
+            if self.session.finished and args.eval_strategy != "epoch":
+                control.should_evaluate = self._trainer.eval_dataset is not None
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
+            self._at = self._at._replace(epochs=self._at.epochs + 1, batches=0)
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any, **given: Any) -> None:
+        if self._metrics is not None:
+            self._metrics.append(metrics)
+
+    def on_log(self, args: Any, state: Any, control: Any, logs: Any = (), **given: Any) -> None:
+        """transformers 5.0 divides the final loss and speed by the steps of all incarnations."""
+        if self._first_step is not None and "train_loss" in logs:
+            steps = state.global_step - self._first_step
+            logs["train_loss"] *= state.global_step / max(1, steps)
+            for name in ("train_samples_per_second", "train_steps_per_second"):
+                logs[name] = logs.get(name, 0) * steps / state.max_steps
+            state.log_history[-1].update(logs)
+
+    def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
+        setattr(self._trainer, name, partial(wrapper, getattr(self._trainer, name)))
+
+    def _watch_scheduler(self, steps: int) -> Schedule:
+        self._driver.follow([self._trainer.lr_scheduler])
+        return Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], steps)
+
+    def _measure(self, loader: Any) -> ScriptLength:
+        self._script_steps = self._trainer.state.max_steps
+        for schedule in self._driver.schedules.values():
+            schedule.total = self._script_steps
+        data = measure_data(loader if self._data is None else self._data, self._count_tokens)
+        accumulated = self._trainer.args.gradient_accumulation_steps
+        return data.for_steps(self._script_steps, accumulated, _length(loader))
+
+    def _resume(self, args: Any, state: Any, loader: Any) -> None:
+        driver, progress, loaded_steps = self._driver, self._driver.progress, state.global_step
+        state.global_step = steps = progress.steps or loaded_steps
+        state.num_train_epochs = self._script_epochs
+        accumulated, length = args.gradient_accumulation_steps, _length(loader)
+        at = progress.counters or TrainerCounters.after(steps, accumulated, length)
+        if progress.steps and progress.counters is None:
+            progress.restore_from_counts([progress.steps])
+        at = driver.resume(at.scaled(length), loaded_steps)
+        self._set_place(state, at._replace(epochs=self.session.next_epoch(at.epochs)))
+        self._check_best(state)
+        data = loader if self._data is None else self._data
+        repeats = self._generations.repeats if self._generations and self._data is None else 1
+        self._batches = self.session.deal(data, progress.data, self._use_state, repeats)
+        if driver.starts_at_checkpoint and not self._ignores_data_skip:
+            self._batches.seek(at.epochs, at.batches)
+        if progress.steps:
+            self._change(args, "eval_on_start", False)  # it would count against the patience
+        if self._generations:
+            self._generations.begin(self.session)
+        self._tokens, self._loss = 0, 0.0
+        if driver.is_shared:
+            self._pace_from = steps, self.session.progress
+            self._follow_run(state)
+
+    def _check_best(self, state: Any) -> None:
+        if not Path(state.best_model_checkpoint or ".").is_dir():
+            warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
+            state.best_model_checkpoint = None
+
+    def _find_kept_checkpoints(self, args: Any, state: Any) -> None:
         saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
-        is_overwritten = self._shared and not self._checkpoint  # as by the script alone
+        is_overwritten = self._driver.is_shared and not self._checkpoint  # as by the script alone
         self._kept = set() if is_overwritten else {each.parent.name for each in saved}
         is_new = not (self._checkpoint or state.global_step)
         if is_new and self._kept and args.load_best_model_at_end:
@@ -123,104 +236,35 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
                 "overwritten and which load_best_model_at_end could load; use another output_dir, "
                 "or pass resume_from_checkpoint"
             )
-        if handle_sigterm(self._on_sigterm):
-            self._exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
-        # The trainer divides its logged loss and speed by what it has done since these.
-        self._lacks_first_step = not hasattr(trainer, "_initial_global_step")
-        self._first_step = trainer._globalstep_last_logged = state.global_step
-        if not self._lacks_first_step:
-            trainer._initial_global_step = state.global_step
-            trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        self._set_place(state, self._at)
-        control.should_epoch_stop |= self._at.batches == self._at.length  # it may have begun late
-        is_skipped = self._is_skipped or self._trainer.accelerator.optimizer_step_was_skipped
-        self._has_stepped, self._is_after_step = not is_skipped, True
-        if is_skipped:
-            self._tokens, self._loss = 0, 0.0
-        if self._shared:
-            self._report()
-            self._shared.after_step(self._at.epochs)
-        elif self.session.clock.closing:  # so that the last checkpoint has the final parameters
-            self._report()
-
-    def on_log(self, args: Any, state: Any, control: Any, logs: Any = (), **given: Any) -> None:
-        """transformers 5.0 divides the final loss and speed by the steps of all incarnations."""
-        if self._lacks_first_step and "train_loss" in logs:
-            steps = state.global_step - self._first_step
-            logs["train_loss"] *= state.global_step / max(1, steps)
-            for name in ("train_samples_per_second", "train_steps_per_second"):
-                logs[name] = logs.get(name, 0) * steps / state.max_steps
-            state.log_history[-1].update(logs)
-
-    def _join(self, optimizer: Any, loader: Any) -> None:
-        model, skipped = self._trainer.model_wrapped, SkippedSteps()
-        with warn_if_replaced(model, self._checkpoint):
-            if self._config is not None:
-                open_run(self._config, model, exist_ok=True)
-                session = join(self._config, self._learner, model, optimizer)
-            else:
-                assert self._shared
-                data = measure_data(
-                    loader if self._data is None else self._data, self._count_tokens
-                )
-                session = self._shared.join(self._learner, optimizer, loader, data)
-            self.session = self._exits.enter_context(session)
-
-        def after_step(inner: Any, *_: object) -> None:
-            self._is_skipped = skipped.is_skipped(inner)
-
-        if self._trainer.accelerator.scaler is not None:
-            self._exits.enter_context(optimizer.optimizer.register_step_post_hook(after_step))
-
-    def _resume(self, args: Any, state: Any, loader: Any) -> None:
-        progress, accumulated = self._progress, args.gradient_accumulation_steps
-        progress.read(self.session.cursor)
-        state.global_step = progress.steps or state.global_step  # or else that of a checkpoint
-        state.num_train_epochs = self._epochs_max
-        length = len(loader) if has_length(loader) else 0
-        at = progress.counters or TrainerCounters.after(state.global_step, accumulated, length)
-        self._set_place(state, at.scaled(length))
-        data = loader if self._data is None else self._data
-        if self._shared:
-            self._at = TrainerCounters(self._shared.session.next_epoch(0), 0, length)
-            repeats = self._generations.repeats if self._generations and self._data is None else 1
-            self._batches = self._shared.session.deal(data, progress.data, self._use_state, repeats)
-            self._shared.set_place()
-        else:
-            self._batches = ResumableBatches(
-                data, self.session.slot, progress.data, self._use_state
-            )
-            if not (progress.steps or progress.data or self._ignores_data_skip):
-                self._batches.seek(self._at.epochs, self._at.batches)
-        if progress.steps and progress.counters is None:
-            progress.restore_from_counts([progress.steps])
-        if progress.steps:
-            self._change(args, "eval_on_start", False)  # it would count against the patience
-        if self._generations:
-            self._generations.begin(self.session)
-        self._restore(state)
-        self._is_starting = True
-
-    def _restore(self, state: Any) -> None:
-        self._progress.restore()
-        if not Path(state.best_model_checkpoint or ".").is_dir():
-            warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
-            state.best_model_checkpoint = None
 
     def _set_place(self, state: Any, at: TrainerCounters) -> None:
         length = at.length or state.max_steps * self._trainer.args.gradient_accumulation_steps
         self._at, state.epoch = at, at.epochs + at.batches / length
 
+    def _follow_run(self, state: Any) -> None:
+        """Estimates `max_steps` from this learner's steps and the run's progress meanwhile."""
+        progress, (first_step, first_progress) = self.session.progress, self._pace_from
+        state.epoch = progress * self.session.length.epochs
+        steps, gained = state.global_step - first_step, progress - first_progress
+        if gained < 0:  # a later end turns the progress back
+            self._pace_from = state.global_step, progress
+        elif gained:
+            state.max_steps = state.global_step + math.ceil(steps * (1 - progress) / gained)
+        state.max_steps = max(state.max_steps, state.global_step + 1)
+        if self.session.finished:
+            state.max_steps = max(1, state.global_step)
+        # That estimate jumps, so the bar counts the script's own steps, as all learners make them.
+        for each in self._trainer.callback_handler.callbacks:
+            if isinstance(each, ProgressCallback) and each.training_bar is not None:
+                each.training_bar.update(int(progress * self._script_steps) - each.training_bar.n)
+                each.current_step = state.global_step  # so it adds no step itself
+
     def _is_at_limit(self, state: Any) -> bool:
-        if self._shared:
-            return False
-        return bool(state.global_step >= state.max_steps or self._at.epochs >= self._epochs_max)
+        is_over = state.global_step >= state.max_steps or self._at.epochs >= self._script_epochs
+        return is_over and not self._driver.is_shared
 
     def _change(self, args: Any, name: str, value: bool) -> None:
-        """Until the first batch."""
-        self._changed_arguments.callback(setattr, args, name, getattr(args, name))
+        self._starting.callback(setattr, args, name, getattr(args, name))
         setattr(args, name, value)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -228,89 +272,104 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             raise AskedWrongly("pass the TransformersLearner to trainer.add_callback")
         self._checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
         self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
-        with self._exits, self._changed_arguments:
+        with self._driver.exits, self._starting:
             output = train(*args, **kwargs)
         state = self._trainer.state
         best = state.best_model_checkpoint
-        is_final = self._shared and state.best_global_step == state.global_step
+        is_final = self._driver.is_shared and state.best_global_step == state.global_step
         if self._trainer.args.load_best_model_at_end and best and not is_final:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
-        if self._lacks_first_step:
+        if self._first_step is not None:
             output = output._replace(training_loss=output.metrics["train_loss"])
         return output
 
-    def _plan(self, plan: Callable[..., Any], args: Any, *others: Any) -> Any:
+    def _plan(self, plan: Callable[..., Any], args: Any, dataloader: Any, *others: Any) -> Any:
         """A checkpoint may be ahead of the cursor, so the trainer must not skip by it."""
-        self._exits.close()  # `auto_find_batch_size` begins again after an error
+        self._starting.close()  # `auto_find_batch_size` begins again after an error
+        self._driver.exits.close()
         self._change(args, "ignore_data_skip", True)
-        self._epochs_max, *rest = plan(args, *others)
-        if self._shared:  # only the run ends it
+        self._script_epochs, *rest = plan(args, dataloader, *others)
+        if self._driver.is_shared:  # only the run ends it
             return sys.maxsize, *rest
-        return self._epochs_max * (2 if self._checkpoint else 1), *rest
+        return self._script_epochs * (2 if self._checkpoint else 1), *rest
 
     def _create_scheduler(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._schedule is not None:
             self._schedule.rewind()  # `auto_find_batch_size` keeps the optimizer
         scheduler = create(*args, **kwargs)
         # The state of a LambdaLR does not show for how many steps it was made.
-        steps = kwargs.get("num_training_steps", 0) * hasattr(scheduler, "lr_lambdas")
-        if (optimizer := self._trainer.optimizer) is not None:  # a user may call it before `train`
-            self._schedule = Schedule([optimizer], [self._trainer.lr_scheduler], steps)
-            if self._shared:
-                self._shared.watch_scheduler()
+        steps = kwargs.get("num_training_steps", 0) if hasattr(scheduler, "lr_lambdas") else 0
+        if self._trainer.optimizer is not None:  # a user may call it before `train`
+            self._schedule = self._watch_scheduler(steps)
         return scheduler
 
-    def _get_batch_samples(self, get: Callable[..., Any], _: Any, count: int, *args: Any) -> Any:
-        trainer, at = self._trainer, self._at
-        if self._is_starting:
-            self._is_starting = False
-            self._changed_arguments.close()
-            if at.batches:  # the hooks for the start of this epoch have run a second time
-                self._restore(trainer.state)
-            self._progress.check()
-        if self._shared:
-            self._shared.before_step()
+    def _get_batch_samples(
+        self, get: Callable[..., Any], epoch_iterator: Any, num_batches: int, device: Any
+    ) -> Any:
+        trainer, at, count = self._trainer, self._at, num_batches
+        if self._driver.phase is Phase.RESUMED:
+            # Within an epoch, the hooks for its start have run a second time.
+            self._driver.begin(restores=bool(at.batches))
+            self._check_best(trainer.state)
+        self._driver.before_batch()
         if trainer.control.should_training_stop:  # it checks that only after a step
             count = 0
         elif at.length:
             count = min(count, at.length - at.batches)
             trainer.control.should_epoch_stop |= not count
         self._at = at._replace(batches=at.batches + count)
-        return get(self._batches, count, *args)
+        return get(self._batches, count, device)
 
-    def _training_step(self, step: Callable[..., Any], model: Any, batch: Any, *args: Any) -> Any:
-        self._tokens += 0 if self._generations else self._count_tokens(batch)
-        share = step(model, batch, *args)  # the shares of a step add up to its mean loss
-        self._tokens += self._count_tokens(batch) if self._generations else 0
-        self._loss = self._loss + share.detach().float()
-        return share
+    def _training_step(
+        self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        self._tokens += 0 if self._generations else self._count_tokens(inputs)
+        part = step(model, inputs, *args, **kwargs)  # the parts of a step add up to its mean loss
+        self._tokens += self._count_tokens(inputs) if self._generations else 0
+        self._loss = self._loss + part.detach().float()
+        return part
 
     def _evaluate_and_report(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Follows each step, and then each epoch. So the cursor has what the step has caused."""
-        is_after_step, self._is_after_step = self._is_after_step, False
-        evaluate(*args, **kwargs)
+        control = self._trainer.control
+        # One merge for both, so that the best checkpoint has the weights that were the best.
+        is_needed = control.should_evaluate or control.should_save
+        with self._merged_weights() if is_needed else nullcontext():
+            evaluate(*args, **kwargs)
         if self._generations:
             self._generations.forget_sent_weights()
-        control = self._trainer.control
+        control = self._trainer.control  # a callback may have replaced it
         if control.should_epoch_stop:
-            if is_after_step:
-                return
-            done = self._at.epochs + 1
-            epochs = self._shared.session.next_epoch(done) if self._shared else done
-            self._at = self._at._replace(epochs=epochs, batches=0)
+            if self._at.batches:
+                return  # `on_epoch_end` and a second call are still to come
+            self._at = self._at._replace(epochs=self.session.next_epoch(self._at.epochs))
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
         self._report()
 
+    @contextmanager
+    def _merged_weights(self) -> Iterator[None]:
+        self._metrics = []
+        with self._driver.merged_weights():
+            yield
+            self._report_loss()
+
+    def _report_loss(self) -> None:
+        metrics, self._metrics = ChainMap(*self._metrics or ()), None
+        if "eval_reward" in metrics:  # the loss of a policy gradient is noise around zero
+            metrics = ChainMap({"eval_loss": -metrics["eval_reward"]})
+        if metrics:
+            self._driver.report_loss(metrics, "eval_loss")
+
     def _report(self) -> None:
-        if self._has_stepped:
-            self._has_stepped, self._progress.steps = False, self._trainer.state.global_step
-            cursor = self._progress.cursor(self._batches.cursor, self._at)
-            self.session.step(self._tokens, self._loss, cursor, self._leave)
+        if self._driver.phase is Phase.STEPPED:
+            steps = self._trainer.state.global_step
+            self._driver.report(self._tokens, self._loss, steps, self._batches.cursor, self._at)
             self._tokens, self._loss = 0, 0.0
         if self.session.finished or self.session.leave_reason:
             self._trainer.control.should_training_stop = True
 
     def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        self._report_loss()  # the run waits only so long for the final one
         state = self._trainer.state
         folder = self._output_dir() / f"checkpoint-{state.global_step}"
         is_kept = [folder.name in self._kept and folder.is_dir()]
@@ -326,8 +385,13 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def _output_dir(self) -> Path:
         return Path(self._trainer._get_output_dir(None))
 
-    def _on_sigterm(self, *_: object) -> None:
-        self._leave = "preempted"
+
+def _read_from(batches: Any, get: Any, epoch_iterator: Any, num_batches: int, device: Any) -> Any:
+    return get(batches, num_batches, device)
+
+
+def _length(loader: Any) -> int:
+    return len(loader) if has_length(loader) else 0
 
 
 def _state_of(owner: Any) -> StatePart:

@@ -6,13 +6,12 @@ from typing import Any
 
 from blake3 import blake3
 
-from decodiloco.config import RunConfig
 from decodiloco.fragments.part import local_tensor
-from decodiloco.integrations.data import warn
 from decodiloco.integrations.progress import StatePart
-from decodiloco.integrations.script import reseed
-from decodiloco.learner.session import Session
 from decodiloco.learner.tensors.user_model import mark_kept
+from decodiloco.session import warn
+from decodiloco.session.length import reseed
+from decodiloco.session.session import Session
 
 DIGESTED_ELEMENTS = 4096  # of each tensor; training changes all of them
 _ENTROPY_CONTROL = ("entropy_coef", "_last_world_entropy")
@@ -37,7 +36,7 @@ class Generations:
     def begin(self, session: Session) -> None:
         """Starts a whole generation, with other samples than any learner has drawn."""
         self._trainer._step, self._trainer._buffered_inputs = 0, []  # with None, TRL sets `_step`
-        reseed(session)
+        reseed(session.incarnation, session.clock.step)
 
     def used(self, prompts: Any) -> int:
         """The completion tokens of the slice that was trained last."""
@@ -62,15 +61,6 @@ def run_defaults(trainer: Any) -> dict[str, Any]:
     """The settings with which the trainer opens a run. Call it before training."""
     is_generating = Generations.of(trainer) is not None
     return {"reference_digest": _reference_digest(trainer), "evaluates_reward": is_generating}
-
-
-def compare_reference(run: RunConfig, defaults: dict[str, Any]) -> None:
-    """A join replaces the trained weights, but not a reference that was copied from them."""
-    if len({run.reference_digest, defaults["reference_digest"]} - {None}) > 1:
-        warn(
-            f"this script's reference model is not that of the script which opened run {run.name}; "
-            "start every learner from the same weights, never from a checkpoint of this run"
-        )
 
 
 def _reference_digest(trainer: Any) -> str | None:

@@ -35,13 +35,14 @@ from decodiloco.fragments.part import local_tensor, part_of
 from decodiloco.fragments.partition import partition
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.device_link import DeviceLink
-from decodiloco.learner.session import Session, join
 from decodiloco.local.rank_processes import die_with_parent, stay_on_loopback
 from decodiloco.open_run import open_run
 from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.doctor import DoctorReport
 from decodiloco.process.logs import configure_logging
 from decodiloco.process.threads import NetworkThread
+from decodiloco.session.join import join
+from decodiloco.session.session import Session
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.syncer.service import run_syncer

@@ -38,8 +38,9 @@ from decodiloco.health.problems import format_age
 from decodiloco.health.token_rate import seconds_left
 from decodiloco.learner.data_start import first_window
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import get_logger
+from decodiloco.session.join import join
+from decodiloco.session.session import Session
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.devices import check_compiler, choose_precision

@@ -15,9 +15,9 @@ import torch
 from decodiloco.config import Config, HereConfig
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
-from decodiloco.learner.session import join
 from decodiloco.merger.service import run_merger
 from decodiloco.open_run import append_opening
+from decodiloco.session.join import join
 from decodiloco.syncer.service import run_syncer
 from replay.world.bad_data import poison_offer
 from replay.world.branches import LOGGED_BRANCHES

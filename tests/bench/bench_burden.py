@@ -23,7 +23,7 @@ from torch.distributed.fsdp import fully_shard
 
 import decodiloco
 from decodiloco.config import Config
-from decodiloco.learner.session import Session
+from decodiloco.session.session import Session
 from decodiloco.training.gpt import Gpt, build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.trainer import train_one_step

@@ -15,11 +15,11 @@ from torch import nn
 import decodiloco
 from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import RunAddress
-from decodiloco.learner.session import Session
 from decodiloco.merger.service import run_merger
 from decodiloco.operate.keys import read_roster
 from decodiloco.process.logs import configure_logging
 from decodiloco.process.threads import NetworkThread
+from decodiloco.session.session import Session
 from decodiloco.syncer.service import run_syncer
 from decodiloco.training.evaluator import _run as run_evaluator
 from decodiloco.training.gpt import build_gpt

@@ -12,14 +12,12 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import decodiloco
-from decodiloco.integrations.dealing import Deal, DealtBatches, dealt_order
-from decodiloco.integrations.length import measure_data
-from decodiloco.integrations.loop import next_step
-from decodiloco.integrations.progress import tokens_in
-from decodiloco.integrations.rates import FollowedSchedule, scale_rates
 from decodiloco.local.placement import share_gpus
 from decodiloco.local.script_folder import script_tables
 from decodiloco.local.script_output import ScriptOutput
+from decodiloco.session.data_order import Deal, DealtBatches, dealt_order
+from decodiloco.session.length import measure_data, next_step, tokens_in
+from decodiloco.session.schedules import FollowedSchedule, scale_rates
 from streams.errors import AskedWrongly
 from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
 

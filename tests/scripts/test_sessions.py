@@ -2,8 +2,10 @@
 
 import asyncio
 import signal
+from bdb import BdbQuit
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from contextlib import contextmanager
+from itertools import islice, pairwise
 
 import pytest
 import torch
@@ -113,13 +115,59 @@ def test_an_evaluation_that_fails_leaves_the_model_as_it_was():
         loop.model[1].eval()
         own = weights_of(loop.model)
 
-        with pytest.raises(AskedWrongly, match="must return the held-out loss"):
+        with pytest.raises(AskedWrongly, match="must return the validation loss"):
             session.evaluate(lambda: None)
         with pytest.raises(AskedWrongly, match="must not be trained"):
             session.evaluate(session.step, 1, 1.0)
 
     torch.testing.assert_close(weights_of(loop.model), own, rtol=0, atol=0)
     assert [each.training for each in loop.model] == [True, False, True]
+
+
+@contextmanager
+def shared_loop(*optimizers_of):
+    """The session of a loop that has stated its length, and its optimizers."""
+    cluster, model = MemoryCluster(end={"tokens": 8000}), small_model()
+    optimizers = [torch.optim.SGD(model[layer].parameters(), 0.1) for layer in optimizers_of]
+    joined = cluster.config, "a", model, optimizers, cluster.backends
+    before = signal.getsignal(signal.SIGTERM)
+    try:
+        with cluster.syncer(), decodiloco.join(*joined, steps=1000, tokens_per_step=8) as session:
+            yield session, *optimizers
+            session.leave("preempted")
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def test_a_forgotten_step_is_named_once_after_a_few_steps_of_the_optimizer(recwarn):
+    with shared_loop(1) as (session, optimizer):
+        warned = [optimizer.step() or len(recwarn) for _ in islice(session.steps(), 20)]
+
+    assert warned == [0] * 7 + [1] * 13
+    assert "call session.step(loss=loss)" in str(recwarn[0].message)
+
+
+@pytest.mark.filterwarnings("error:decodiloco")
+def test_accumulation_and_optimizers_that_take_turns_are_no_forgotten_step():
+    with shared_loop(1, 2) as (session, critic, generator):
+        for number, _ in enumerate(islice(session.steps(), 100), 1):
+            critic.step()
+            if number % 50 == 0:
+                for _ in range(10):
+                    generator.step()
+                session.step(loss=1.0)
+
+
+@pytest.mark.parametrize(("error", "refused"), [(BdbQuit, 1), (AskedWrongly, 1), (KeyError, 0)])
+def test_a_script_is_not_restarted_when_its_user_quits_the_debugger(
+    tmp_path, monkeypatch, error, refused
+):
+    monkeypatch.setenv("DECODILOCO_STAGE_FILE", str(tmp_path / "stages"))
+
+    with pytest.raises(error), shared_loop(1):
+        raise error("it ends")
+
+    assert (tmp_path / "stages").read_text().split() == ["joined", *["refused"] * refused, "left"]
 
 
 def count_steps(path):

@@ -18,7 +18,13 @@ from tests.tidy.repository import (
 )
 
 VAGUE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager", "worker", "epoch"}
-WITH_EPOCHS = ("decodiloco/integrations/", "examples/scripts/", "tests/scripts/")  # over the data
+# Where an epoch is a pass over the data.
+WITH_EPOCHS = (
+    "decodiloco/integrations/",
+    "decodiloco/session/",
+    "examples/scripts/",
+    "tests/scripts/",
+)
 NO_FILES = VAGUE_NAMES | {"base"}
 NO_IMPORTS = {"pickle", "cPickle", "dill", "joblib", "marshal", "shelve"}
 NO_CALLS = {"torch.load", "torch.save", "eval", "exec", "numpy.load", "np.load"}

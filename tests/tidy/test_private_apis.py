@@ -41,6 +41,8 @@ def inherited_names(path: str) -> Iterator[str]:
     bases = {ast.unparse(base) for node in classes for base in node.bases}
     for node in nodes_of(path):
         match node:
+            case ast.ClassDef(name, body=body) if name in bases:
+                yield from (each.name for each in body if isinstance(each, ast.FunctionDef))
             case ast.ImportFrom(module, names) if bases & {alias.name for alias in names}:
                 if (other := f"{module.replace('.', '/')}.py") in python_files(*PACKAGES):
                     yield from own_names(other)

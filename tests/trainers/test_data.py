@@ -9,7 +9,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from decodiloco.integrations.data import ResumableBatches
-from decodiloco.integrations.progress import Schedule, TrainerProgress, tokens_in
+from decodiloco.integrations.progress import Schedule, TrainerProgress
+from decodiloco.session.length import tokens_in
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX

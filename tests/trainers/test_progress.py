@@ -9,9 +9,15 @@ import torch
 from torch.optim import SGD
 from torch.optim.lr_scheduler import ChainedScheduler, ExponentialLR, ReduceLROnPlateau
 
-from decodiloco.integrations.data import STATE_BYTES_MAX
-from decodiloco.integrations.packing import StatePacker, unpack_state
-from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
+from decodiloco.integrations.progress import (
+    Schedule,
+    StatePacker,
+    StatePart,
+    TrainerCounters,
+    TrainerProgress,
+    unpack_state,
+)
+from decodiloco.session.data_order import STATE_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX

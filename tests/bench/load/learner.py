@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 import decodiloco
-from decodiloco.learner.session import Session
+from decodiloco.session.session import Session
 from tests.bench.load.cluster import small_model
 
 TOKENS = 100

@@ -23,8 +23,9 @@ import torch
 from decodiloco.config import Config, TrainingConfig, load_config
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.learner import runtime
-from decodiloco.learner.session import Session, join
 from decodiloco.process.logs import configure_logging
+from decodiloco.session.join import join
+from decodiloco.session.session import Session
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import read_corpus

@@ -5,7 +5,6 @@ from dataclasses import replace
 from decodiloco.config.changes import values_at
 from decodiloco.errors import LifeEnded
 from decodiloco.learner.machine.state import LearnerState
-from decodiloco.learner.session import Session
 from decodiloco.merge.order import StoredMerge
 from decodiloco.protocol import (
     commands,
@@ -20,6 +19,7 @@ from decodiloco.protocol import (
 from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.quorum import WindowDecision
 from decodiloco.protocol.state import PendingOffers, RunState
+from decodiloco.session.session import Session
 from streams.event_parts import ChangedSetting
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
 

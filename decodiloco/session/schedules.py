@@ -6,17 +6,18 @@ other learners have trained.
 
 from __future__ import annotations
 
+import inspect
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 from warnings import catch_warnings, filterwarnings
 
 import torch
 
-from decodiloco.integrations.data import warn
-from decodiloco.integrations.progress import SCHEDULED, is_replayable, load_rates, step_count
+from decodiloco.session import warn
 
+SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
 LEAD_SHARE = 0.02  # of its length; a schedule that is no further ahead is not turned back
 MISSED_CALLS_MAX = 20  # a gradient scaler skips about 16 steps to find its scale
 
@@ -35,14 +36,20 @@ def followable(schedulers: Iterable[Any]) -> list[Any]:
     return found
 
 
+class _Saved(NamedTuple):
+    steps: int
+    rates: Any
+    state: Any
+
+
 class FollowedSchedule:
     """`total` is how often the script alone would step it. If that is 0, `observe` finds it out."""
 
     def __init__(self, scheduler: Any, total: float = 0) -> None:
         self.total = total
         self._scheduler = scheduler
-        self._built = self._last = self._save()
-        self._seen = self._count()
+        self._built = self._last = self._save()  # a scheduler goes back only by loading a state
+        self._seen = self._count()  # so that any further step is known to be the script's
         self._calls: list[int] = []  # the batches before each of the script's first two
         self._idle_batches = 0  # since its last call
         self._offset = 0  # steps that it lacks, because the script began to step it late
@@ -89,13 +96,13 @@ class FollowedSchedule:
             self._has_warned = True
             warn(
                 f"the script steps {type(self._scheduler).__name__} only some of the time, so a "
-                "learner that restarts or joins late gets a wrong rate; combine the phases in a "
-                "SequentialLR that is always stepped"
+                "learner that restarts or joins late gets a wrong learning rate; combine the "
+                "phases in a SequentialLR that is always stepped"
             )
 
     def _move_to(self, count: int) -> None:
         if count < self._count():
-            self._load(*(self._last if self._last[0] <= count else self._built)[1:])
+            self._load(self._last if self._last.steps <= count else self._built)
         self._advance(count - self._count())
         self._last, self._seen = self._save(), self._count()
 
@@ -111,14 +118,40 @@ class FollowedSchedule:
                 filterwarnings("ignore", message=r".*`optimizer\.step\(\)`")
                 self._scheduler.step()
 
-    def _save(self) -> tuple[int, Any, Any]:
-        groups = self._scheduler.optimizer.param_groups
-        rates = [{key: each[key] for key in SCHEDULED if key in each} for each in groups]
-        return self._count(), _copied(rates), _copied(self._scheduler.state_dict())
+    def _save(self) -> _Saved:
+        rates = rates_of(self._scheduler.optimizer.param_groups)
+        return _Saved(self._count(), _copied(rates), _copied(self._scheduler.state_dict()))
 
-    def _load(self, rates: Any, state: Any) -> None:
-        self._scheduler.load_state_dict(_copied(state))
-        load_rates(self._scheduler.optimizer.param_groups, rates)
+    def _load(self, saved: _Saved) -> None:
+        self._scheduler.load_state_dict(_copied(saved.state))
+        load_rates(self._scheduler.optimizer.param_groups, saved.rates)
+
+
+def step_count(scheduler: Any) -> int | None:
+    """How often it has stepped, if it knows. A ChainedScheduler leaves that to its members."""
+    members = getattr(scheduler, "_schedulers", None)
+    if hasattr(scheduler, "last_epoch"):
+        return int(scheduler.last_epoch)
+    return step_count(members[0]) if members else None
+
+
+def is_replayable(scheduler: Any) -> bool:
+    """Whether its rates depend only on how often it has stepped."""
+    arguments = inspect.signature(scheduler.step).parameters.values()
+    needs_value = any(each.default is each.empty and each.kind <= 1 for each in arguments)
+    return not (needs_value or hasattr(scheduler, "patience"))
+
+
+def rates_of(groups: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    return [{key: each[key] for key in SCHEDULED if key in each} for each in groups]
+
+
+def load_rates(groups: Sequence[dict[str, Any]], rates: Sequence[Mapping[str, Any]]) -> None:
+    """Raises ValueError if the number of groups differs."""
+    for group, values in list(zip(groups, rates, strict=True)):
+        for key, value in values.items():
+            is_shared = isinstance(group[key], torch.Tensor)  # a compiled step refers to it
+            group[key] = group[key].copy_(torch.as_tensor(value)) if is_shared else value
 
 
 def _copied(value: Any) -> Any:

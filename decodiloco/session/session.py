@@ -7,57 +7,46 @@
             if session.finished:
                 break
 
-The training thread only copies fragments, adopts versions and reads small state. Everything else
-runs in the background, and the next `step` raises its errors.
+The training thread only copies fragments, applies merged weights and reads small state. Everything
+else runs in the background, and the next `step` raises its errors.
+
+Calls go one way: `Session`, then its loop, the policy for the length, and the member of the run.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar, get_args
 
 import torch
-from torch import nn
 
-from decodiloco.config import Config, RunConfig
+from decodiloco.config import RunConfig
 from decodiloco.config.changes import changed_settings
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, learning_rate
 from decodiloco.config.times import LEAVE_SECONDS_MAX
-from decodiloco.connect.backends import Backends
 from decodiloco.fragments.part import local_tensor
-from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.device_link import is_gpu
 from decodiloco.learner.inner_rate import InnerRate
-from decodiloco.learner.joining import as_config
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.members import join_as_rank
-from decodiloco.learner.membership import Member, Membership, StepReport
-from decodiloco.learner.ranks.wire import Wire, find_group
-from decodiloco.learner.runtime import LearnerRuntime
+from decodiloco.learner.membership import StepReport
 from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
-from decodiloco.learner.tensors.model import LearnerTensors
-from decodiloco.learner.tensors.user_model import (
-    Masters,
-    OnAdopt,
-    OutsideWatch,
-    UserModel,
-    as_optimizers,
-    mark_kept,
-)
+from decodiloco.learner.tensors.user_model import OutsideWatch, UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.signals import watching_signals
-from decodiloco.store.run.opening import Opening
+from decodiloco.session import warn
+from decodiloco.session.alone import AloneLoop, AloneMember
+from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.length import OwnLength, SharedLength, SharedLoop
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
-from streams.subjects import check_name
 
 T = TypeVar("T")
 
@@ -80,73 +69,37 @@ class SessionClock:
 Clock = SessionClock  # its released name
 
 
-def join(
-    config: Path | str | Config,
-    learner: str | None,
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer],
-    places: Backends | None = None,
-    *,
-    group: torch.distributed.ProcessGroup | None = None,
-    masters: Masters | None = None,
-    on_adopt: OnAdopt | None = None,
-) -> Session:
-    """`decodiloco.join` for a loop that keeps its own length, schedule and data."""
-    trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
-    member = join_member(as_config(config), learner, trained, places, group)
-    return Session(member, REAL_HOST if places is None else places.host, trained.optimizers, model)
-
-
-def join_member(
-    config: Config,
-    learner: str | None,
-    trained: UserModel,
-    places: Backends | None,
-    group: torch.distributed.ProcessGroup | None,
-) -> Member:
-    """Joins as a whole learner, or as one of its ranks."""
-    learner = config.here.id if learner is None else learner
-    if learner is None:
-        raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
-    check_name(learner, "learner")
-    model = trained.module
-    mark_kept(model, trained.masters.values())
-    host = REAL_HOST if places is None else places.host
-    ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
-    if ranks is not None:
-        return join_as_rank(config, learner, trained, Wire(ranks, host), places)
-
-    def open_tensors(opening: Opening) -> LearnerTensors:
-        tensors = LearnerTensors(opening, trained)
-        trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
-        return tensors
-
-    return Membership(LearnerRuntime(config, learner, places), open_tensors)
-
-
 class Session:
     """A learner's membership in a run: the context manager that `join` returns.
 
     Call all methods on the training thread, between two optimizer steps, and on every rank.
+
+    A script that has stated its length needs no `with`. On SIGTERM it leaves and exits, so no
+    unfinished model is saved.
     """
 
     def __init__(
         self,
-        member: Member,
+        trained: UserModel,
+        policy: OwnLength,
+        loop: SharedLoop | AloneLoop | None = None,
         host: Host = REAL_HOST,
-        optimizers: Sequence[torch.optim.Optimizer] = (),
-        model: nn.Module | None = None,
     ) -> None:
-        self._model = nn.Module() if model is None else model
-        self._host = host
-        self._member = member
+        self.length = policy.length
+        self._model, self._policy, self._host = trained.module, policy, host
+        self._member = policy.member
+        self._loop = loop  # hands out batches or steps; None if the caller draws its own
+        self._is_alone = isinstance(self._member, AloneMember)
         self._losses = LossReader()
-        self._rate = InnerRate(optimizers)
-        self._outside = OutsideWatch(optimizers) if host is REAL_HOST and optimizers else None
+        self._rate = InnerRate(trained.optimizers)
+        is_watched = host is REAL_HOST and not self._is_alone  # a simulation has many learners here
+        self._outside = OutsideWatch(trained.optimizers) if is_watched else None
         self._hook: StepHook | None = None
-        self._knows_settings = False  # the loop reads them, or was told to
+        self._knows_settings = policy.scales_rates  # or the loop reads them, or was told to
         self._shown_losses: list[float] | None = None  # while the model has the merged weights
         self._stays = False  # in the run after its end, to evaluate the final model
+        if isinstance(policy, SharedLength):
+            self._stay()
 
     @property
     def finished(self) -> bool:
@@ -181,18 +134,18 @@ class Session:
     def clock(self) -> SessionClock:
         """The run's progress as of the newest merge in this model.
 
-        `step` and `tokens` change only on joining and on adoption, so a schedule based on them can
-        be recomputed from the tape. `closing` changes at the latest in the next `step`.
+        `step` and `tokens` change only at the join and when a merge is applied, so a schedule based
+        on them can be recomputed from the tape. `closing` changes at the latest in the next `step`.
         """
         return SessionClock(*self._member.view.clock)
 
     @property
     def progress(self) -> float:
-        """How much of the run is done, from 0 to 1; 0 while it has no end.
+        """How much of the run is done, from 0 to 1. Without an end: of the script's length, or 0.
 
         It includes this learner's newest steps, so it is smoother than `clock` and ahead of it.
         """
-        return self._member.view.progress or 0.0
+        return self._policy.progress
 
     @property
     def settings(self) -> RunConfig:
@@ -215,7 +168,9 @@ class Session:
         Epochs that the run has passed are left out. After the last one the model is the run's
         final one. The batches have the loader's attributes, and the length of the whole epoch.
         """
-        raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
+        if self._loop is None or not self._loop.has_data:
+            raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
+        return self._loop.epochs(start)
 
     def steps(self) -> Iterator[int]:
         """Yields the step at which the script alone would be, until the model is the final one.
@@ -223,7 +178,9 @@ class Session:
         Numbers are skipped for the other learners' steps. Round ones are kept: tests of `step` or
         `step + 1` for a multiple of 50 still hold. The last number may come several times.
         """
-        raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
+        if self._loop is None or self._loop.has_data:
+            raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
+        return self._loop.steps()
 
     def step(
         self,
@@ -253,25 +210,30 @@ class Session:
         """
         if loss is None:
             raise AskedWrongly("session.step: pass the loss, as in session.step(loss=loss)")
-        tokens = self._counted_tokens() if tokens is None else tokens
+        if tokens is None:
+            if self._loop is None:
+                raise AskedWrongly("session.step: pass `tokens`, or state a length in `join`")
+            tokens = self._loop.tokens
         self._check_report("step", tokens, leave)
         if self._hook is not None:
             raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
         self._step(int(tokens), loss, _pack_cursor("step", cursor), leave)
 
     def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Calls `function` while the model holds the merged weights, and records the held-out loss.
+        """Calls `function` while the model holds the merged weights, and records its loss.
 
-        That is its result, the first item of a tuple, or `val_loss`, `eval_loss`, `val` or `loss`
-        of a dict; under several ranks, that of rank 0. It runs in evaluation mode and without
-        gradients. Meanwhile the host holds a copy of the learner's own weights.
+        The validation loss is its result, the first item of a tuple, or `val_loss`, `eval_loss`,
+        `val` or `loss` of a dict; under several ranks, that of rank 0. It runs in evaluation mode
+        and without gradients. Meanwhile the host holds a copy of the learner's own weights.
         """
+        if self._is_alone:
+            return function(*args, **kwargs)
         modes = {module: module.training for module in self._model.modules()}
         try:
             self._model.eval()
             with self.merged_weights() as report, torch.no_grad():
                 result = function(*args, **kwargs)
-                report(_held_out_loss(result))
+                report(_validation_loss(result))
         finally:
             for module, mode in modes.items():
                 module.training = mode
@@ -281,10 +243,13 @@ class Session:
     def merged_weights(self) -> Iterator[Callable[[float], None]]:
         """In this block the model holds the weights of a recent merge, to save or evaluate them.
 
-        Its value is a function that records their held-out loss. Only the first loss that a
+        Its value is a function that records their validation loss. Only the first loss that a
         learner has for a merge is recorded.
         """
         member, losses = self._member, list[float]()
+        if self._is_alone:
+            yield losses.append
+            return
         if self._shown_losses is not None:  # within another such block
             yield self._shown_losses.append
             return
@@ -317,7 +282,7 @@ class Session:
         """
         if self._hook is not None:
             raise AskedWrongly("session.attach: call it once, with a list of all optimizers")
-        if not self._member.view.has_ended:
+        if not (self._member.view.has_ended or self._is_alone):
             self._hook = StepHook(optimizer, self._report_step)
 
     def record(
@@ -333,16 +298,20 @@ class Session:
         the sum of the tokens, their mean loss, and the last cursor.
         """
         self._check_report("record", tokens, leave)
-        if self._hook is None:
+        packed = _pack_cursor("record", cursor)
+        if self._is_alone:  # no hook sees the optimizer, so each batch counts as progress
+            self._step(int(tokens), loss, packed, leave)
+        elif self._hook is None:
             raise AskedWrongly("session.record: call session.attach(optimizer) first")
-        self._hook.record(int(tokens), loss, _pack_cursor("record", cursor), leave)
+        else:
+            self._hook.record(int(tokens), loss, packed, leave)
 
     def leave(
         self, reason: LeaveReason = "asked", within_seconds: float = LEAVE_SECONDS_MAX
     ) -> bool:
         """Writes a checkpoint, sends `LearnerLeft` and ends the session. The run continues.
 
-        The checkpoint also goes to the store if that fits the time, at the rate of the last deltas.
+        The checkpoint also goes to the store if that fits the time, at the last uploads' speed.
 
         Returns whether the message is on the tape or in the inbox for the next leader. Waits at
         most `within_seconds`, even if store, network or GPU hang; a checkpoint that does not fit
@@ -351,16 +320,41 @@ class Session:
         """
         _check_reason(reason)
         self._detach()
-        if not self._member.view.has_ended:
-            self._member.leave(reason, within_seconds)
-        elif self._stays:
-            self._member.conclude(None)
+        with self._policy.leaving(reason):
+            if not self._member.view.has_ended:
+                self._member.leave(reason, within_seconds)
+            elif self._stays:
+                self._member.conclude(None)
         _STAYING.pop(self, None)
         return self._member.view.has_left
 
     def close(self) -> None:
         """Leaves, if the session has not ended yet."""
         self.leave(self.leave_reason or "asked")
+
+    # What a trainer's driver asks. Scripts of 0.4 could call these too, so they keep their names.
+
+    @property
+    def has_left_early(self) -> bool:
+        return self._member.view.has_ended and not self.finished
+
+    def next_epoch(self, done: int) -> int:
+        return self._policy.next_epoch(done)
+
+    def is_epoch_over(self, epoch: int) -> bool:
+        return self._policy.is_epoch_over(epoch)
+
+    def deal(
+        self, data: DataSource, cursor: Any, use_state: bool = False, repeats: int = 1
+    ) -> ResumableBatches:
+        return self._policy.deal(data, cursor, use_state, repeats)
+
+    def warn_if_resumed(self, checkpoint_steps: int) -> None:
+        if checkpoint_steps and not self.progress:
+            warn(
+                f"the trainer's checkpoint has {checkpoint_steps} steps, but this run is new: it "
+                "trains the script's whole length, from the start of its schedule"
+            )
 
     def __enter__(self) -> Session:
         return self
@@ -371,6 +365,7 @@ class Session:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._policy.note_error(error)
         if isinstance(error, Exception) and not self._member.view.has_ended:
             self._member.fail(error)
         self.close()
@@ -393,22 +388,25 @@ class Session:
         self._stays = True
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
-        member, rate, factor = self._member, self._rate, self._rate_factor()
-        rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor
-        member.step(StepReport(tokens, self._losses.read(loss), cursor, leave, *rates, self._stays))
-        self._warn_of_unread_rate()
-        if self._outside is not None:  # a simulation has other processes in this one
-            self._outside.after_step()
-        if member.view.is_held:
-            with watching_signals() as signals:
-                while member.view.is_held:
-                    member.hold(bool(signals))
-
-    def _counted_tokens(self) -> int:
-        raise AskedWrongly("session.step: pass `tokens`, or state a length in decodiloco.join")
-
-    def _rate_factor(self) -> float:
-        return 1.0
+        member, rate = self._member, self._rate
+        if self._loop is not None:
+            cursor = self._loop.end_step(tokens, cursor)
+        with self._policy.stepping(leave) as leave:
+            factor = self._policy.rate_factor()
+            rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor
+            member.step(
+                StepReport(tokens, self._losses.read(loss), cursor, leave, *rates, self._stays)
+            )
+            self._warn_of_unread_rate()
+            if self._outside is not None:
+                self._outside.after_step()
+            if member.view.is_held:
+                with watching_signals() as signals:
+                    while member.view.is_held:
+                        member.hold(bool(signals))
+        if self._policy.handles_sigterm and self.leave_reason == "preempted" and not self.finished:
+            self.leave("preempted")
+            raise SystemExit(128 + signal.SIGTERM)
 
     def _report_step(self, done: MicroBatches) -> None:
         try:
@@ -441,14 +439,14 @@ def _close_at_exit() -> None:
         session.__exit__(error and type(error), error, None)
 
 
-def _held_out_loss(result: Any) -> float:
+def _validation_loss(result: Any) -> float:
     if isinstance(result, Mapping):
         result = next((result[key] for key in LOSS_KEYS if key in result), result)
     try:
         return float(result[0] if isinstance(result, tuple) else result)
     except (TypeError, ValueError, IndexError, RuntimeError):
         raise AskedWrongly(
-            "session.evaluate: the function must return the held-out loss, a tuple that begins "
+            "session.evaluate: the function must return the validation loss, a tuple that begins "
             f"with it, or a dict with one of the keys {', '.join(LOSS_KEYS)}; got {result!r:.80}"
         ) from None
 

@@ -1,0 +1,247 @@
+"""What every trainer does as a learner: join, resume, report each step, and end.
+
+An adapter translates its trainer's hooks into calls of `TrainerDriver`. `TRANSITIONS` says in which
+order they may come. Without a config the learners share the trainer's length; with one, each keeps
+its own.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from enum import Enum, auto
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from decodiloco.config import Config
+from decodiloco.fragments.part import local_tensor
+from decodiloco.integrations.progress import TrainerCounters, TrainerProgress
+from decodiloco.learner.machine.state import LeaveReason
+from decodiloco.learner.step_hook import Loss, SkippedSteps
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.open_run import open_run
+from decodiloco.session import warn
+from decodiloco.session.alone import AloneMember, is_alone
+from decodiloco.session.join import join, join_script
+from decodiloco.session.length import OwnLength, ScriptLength
+from decodiloco.session.schedules import FollowedSchedule, followable
+from decodiloco.session.session import Session
+
+# The first and the last minor version, as in pyproject.toml and constraints.txt.
+TESTED_VERSIONS = {
+    "lightning": ((2, 4), (2, 6)),
+    "pytorch_lightning": ((2, 4), (2, 6)),
+    "transformers": ((5, 0), (5, 27)),
+    "trl": ((1, 20), (1, 20)),
+}
+
+
+class Phase(Enum):
+    """Where a trainer is in one call of `train` or `fit`."""
+
+    ALONE = auto()  # there is no run, and no transition leads from here
+    IDLE = auto()
+    PREPARED = auto()  # the trainer's state is known to fit a cursor
+    JOINED = auto()  # the model has the run's weights, and the cursor is read
+    RESUMED = auto()  # the trainer is at the cursor, but its start hooks may still reset state
+    READY = auto()  # between two steps
+    COMPUTING = auto()  # it trains on the batches of a step
+    STEPPED = auto()  # an optimizer has changed the weights, and the run has not heard of it yet
+
+
+# By the driver's method. Besides, closing `TrainerDriver.exits` leads from any phase to IDLE.
+TRANSITIONS = {
+    "prepare": {Phase.IDLE: Phase.PREPARED},
+    "join": {Phase.PREPARED: Phase.JOINED},
+    "resume": {Phase.JOINED: Phase.RESUMED},
+    "begin": {Phase.RESUMED: Phase.READY},
+    "before_batch": {
+        Phase.READY: Phase.COMPUTING,
+        Phase.COMPUTING: Phase.COMPUTING,  # gradient accumulation, or a scaler skipped the step
+        Phase.STEPPED: Phase.COMPUTING,  # a step by hand between two epochs joins the next one
+    },
+    "note_step": {Phase.COMPUTING: Phase.STEPPED},
+    "report": {Phase.STEPPED: Phase.READY},
+}
+
+
+class TrainerDriver:
+    """Leads one trainer through `TRANSITIONS`. A call out of order is a bug of the adapter."""
+
+    session: Session
+    progress: TrainerProgress
+    alone: AloneMember  # only in phase ALONE
+
+    def __init__(self, config: Path | str | Config | None, learner: str | None) -> None:
+        self.phase = Phase.ALONE if is_alone(config) else Phase.IDLE
+        self.is_shared = config is None
+        self.exits = ExitStack()  # undoes all that one training has started
+        self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, if the length is shared
+        self.leave: LeaveReason | None = None  # for the next report
+        self._config, self._learner = config, learner
+        self._skipped_epochs: int | None = None  # until the first batch of the next one
+
+    @property
+    def has_joined(self) -> bool:
+        return self.phase not in (Phase.ALONE, Phase.IDLE, Phase.PREPARED)
+
+    @property
+    def starts_at_checkpoint(self) -> bool:
+        """Whether the data begins at the trainer's counters, since the run has no cursor for it."""
+        return not (self.is_shared or self.progress.steps or self.progress.data)
+
+    @property
+    def reports_at_once(self) -> bool:
+        """Whether a step is reported before the evaluation and checkpoint that follow it.
+
+        They depend on it if it ends a shared epoch, or brings the final model. Otherwise the report
+        comes after them, so that its cursor has all state that the step has caused.
+        """
+        return self.is_shared or self.session.clock.closing
+
+    def run_alone(self, trained: UserModel) -> Session:
+        """A session that shows the progress which the adapter gives to `alone.advance`."""
+        self.alone = AloneMember(trained.optimizers, ScriptLength())
+        return Session(trained, OwnLength(self.alone))
+
+    def follow(self, schedulers: Sequence[Any]) -> None:
+        """Call it before a checkpoint is loaded into them."""
+        if self.is_shared:
+            self.schedules = {each: FollowedSchedule(each) for each in followable(schedulers)}
+
+    def prepare(self, trainer: Any, progress: TrainerProgress) -> None:
+        """Raises AskedWrongly for state that cannot come back after a restart."""
+        self._move("prepare")
+        self.exits.callback(setattr, self, "phase", Phase.IDLE)
+        self.progress, self.leave = progress, None
+        for package in TESTED_VERSIONS:
+            if comes_from(trainer, package):
+                _warn_if_untested(package, sys.modules[package].__version__)
+        progress.check()
+
+    def join(
+        self,
+        trained: UserModel,
+        measure: Callable[[], ScriptLength],
+        has_checkpoint: bool,
+        defaults: Mapping[str, Any] | None = None,
+    ) -> Session:
+        """`measure` and `defaults` serve a shared length; see `join_script`."""
+
+        def sums() -> list[float]:
+            tensors = trained.module.parameters() if has_checkpoint else ()
+            return [float(local_tensor(each).detach().float().sum()) for each in tensors]
+
+        before = sums()
+        if self._config is None:
+            policy = join_script(None, self._learner, trained, measure(), defaults=defaults)
+            session = Session(trained, policy)
+        else:
+            open_run(self._config, trained.module, exist_ok=True)
+            session = join(self._config, self._learner, trained.module, trained.optimizers)
+        self.session = self.exits.enter_context(session)
+        self._move("join")
+        if sums() != before:
+            warn(
+                "training continues from the run's weights, not from those of the trainer's "
+                "checkpoint; to train those, create a new run"
+            )
+        self.progress.read(session.cursor)
+        return session
+
+    def watch(self, optimizers: Collection[Any]) -> None:
+        """Calls `note_step` when one of them steps, unless a gradient scaler makes it skip."""
+        skipped = SkippedSteps()
+
+        def after_step(optimizer: Any, *_: object) -> None:
+            if not skipped.is_skipped(optimizer) and self.phase is Phase.COMPUTING:
+                self.note_step()  # in another phase it is a second optimizer, or a tuner
+
+        for optimizer in optimizers:
+            self.exits.enter_context(optimizer.register_step_post_hook(after_step))
+
+    def resume(self, at: TrainerCounters, checkpoint_steps: int) -> TrainerCounters:
+        """Restores the cursor's state, and returns where to go on. The run picks a shared epoch."""
+        self._move("resume")
+        self.progress.restore()
+        if not self.is_shared:
+            return at
+        self.session.warn_if_resumed(checkpoint_steps)
+        return at._replace(epochs=0, batches=0)
+
+    def begin(self, restores: bool) -> None:
+        """After the trainer's start hooks. With `restores`, what they did to state is undone."""
+        self._move("begin")
+        if restores:
+            self.progress.restore()
+        self.progress.check()
+
+    def next_epoch(self, done: int, current: int) -> int:
+        """`done` epochs are behind this learner, and its schedulers are at epoch `current`."""
+        epoch = self.session.next_epoch(done)
+        self._skipped_epochs = epoch - current
+        return epoch
+
+    def before_batch(self) -> None:
+        self._move("before_batch")
+        for schedule in self.schedules.values():
+            if self._skipped_epochs is not None and self.session.length.batches:
+                schedule.begin_epoch(self._skipped_epochs)
+            schedule.follow(self.session.progress)
+        self._skipped_epochs = None
+
+    def after_batch(self) -> None:
+        """For schedulers that the script steps by hand."""
+        for schedule in self.schedules.values() if self.session.length.batches else ():
+            schedule.observe(self.session.length.batches, self.session.progress)
+
+    def note_step(self) -> None:
+        self._move("note_step")
+
+    def report(self, tokens: int, loss: Loss, steps: int, data: Any, at: TrainerCounters) -> None:
+        """Sends step number `steps`, with a cursor of the data's cursor and the trainer's state."""
+        self._move("report")
+        self.progress.steps = steps
+        self.session.step(tokens, loss, self.progress.cursor(data, at), self.leave)
+
+    def merged_weights(self) -> AbstractContextManager[Any]:
+        """For evaluations and checkpoints. With its own length, a trainer keeps its own weights."""
+        return self.session.merged_weights() if self.is_shared else nullcontext()
+
+    def report_loss(self, metrics: Mapping[str, Any], usual: str) -> None:
+        """In `merged_weights`: the metric `usual`, or else the shortest name with `loss` in it."""
+        names = [name for name in metrics if "loss" in name.lower()]
+        if self.is_shared and names:
+            with self.session.merged_weights() as report:
+                report(float(metrics[usual if usual in names else min(names, key=len)]))
+        elif self.is_shared:
+            warn(f"the run gets no validation loss: the evaluation has no metric like {usual}")
+
+    def _move(self, call: str) -> None:
+        assert self.phase in TRANSITIONS[call], f"`{call}` came in phase {self.phase.name}"
+        self.phase = TRANSITIONS[call][self.phase]
+
+
+def comes_from(trainer: Any, package: str) -> bool:
+    return any(kind.__module__.startswith(f"{package}.") for kind in type(trainer).__mro__)
+
+
+def has_stopped(callback: Any, waited: int, patience: int) -> bool:
+    """Whether early stopping had ended an earlier incarnation. It would act only an epoch later."""
+    if has_waited := waited >= max(1, patience):
+        name = type(callback).__name__
+        warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it train on")
+    return has_waited
+
+
+@cache
+def _warn_if_untested(package: str, version: str) -> None:
+    first, last = TESTED_VERSIONS[package]
+    if not first <= tuple(map(int, re.findall(r"\d+", version)[:2])) <= last:
+        warn(
+            f"{package} {version} is outside the tested versions, {first[0]}.{first[1]} to "
+            f"{last[0]}.{last[1]}; if restarts, evaluations or checkpoints fail, use one of those"
+        )

@@ -1,0 +1,140 @@
+"""Stands in for the run when a script has neither a launcher nor a config.
+
+The script must then give the same bits as without decodiloco. So nothing here starts a thread,
+writes a file, installs a hook, draws a random number or reads a batch ahead.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, cached_property
+from itertools import count, islice
+from typing import Any
+
+import torch.distributed as dist
+
+from decodiloco.config import RunConfig
+from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.learner.machine.state import LeaveReason
+from decodiloco.learner.membership import SessionView, StepReport
+from decodiloco.process.launch import Launch
+from decodiloco.session.length import EpochBatches, ScriptLength
+from streams.errors import AskedWrongly
+
+
+def is_alone(config: object) -> bool:
+    return config is None and not Launch.read().run
+
+
+@cache
+def _announce() -> None:
+    """Once in a process, and on the first rank only."""
+    if not (dist.is_available() and dist.is_initialized() and dist.get_rank()):
+        line = "this script runs alone; `decodiloco up -- COMMAND` trains it with several learners"
+        print(f"decodiloco: {line}", file=sys.stderr)
+
+
+class AloneMember:
+    """The `Member` of no run. Its settings have the script's peak learning rate and its length."""
+
+    def __init__(self, optimizers: Sequence[Any], length: ScriptLength) -> None:
+        _announce()
+        # Tokens are not counted. A batch stands for one, so that `clock` and `lr` still advance.
+        self._tokens = length.tokens or math.ceil(length.batches) or 1
+        training = {"lr": InnerRate(optimizers).peak or 1.0}
+        settings = {"name": "alone", "training": training, "end": {"tokens": self._tokens}}
+        self.opened = RunConfig.model_validate(settings)
+        self.view = SessionView(0, 0, b"", (0, 0, False), None, False, False, False)
+
+    def advance(self, progress: float) -> None:
+        """Only a leave ends the session, so a script may train beyond the length that it stated."""
+        progress = min(1.0, progress)
+        clock = 0, round(progress * self._tokens), progress == 1
+        self.view = self.view._replace(progress=progress, clock=clock, is_finished=progress == 1)
+
+    def step(self, report: StepReport) -> None:
+        self.view = self.view._replace(leave_reason=self.view.leave_reason or report.leave)
+
+    def leave(self, reason: LeaveReason, seconds: float) -> None:
+        self.view = self.view._replace(has_ended=True, has_left=True)
+
+    def _ignore(self, *_: object) -> None:
+        """There is nobody to wait for or report to, and the model's weights are the merged ones."""
+
+    hold = show_merged = hide_merged = conclude = fail = _ignore
+
+
+class AloneLoop:
+    """Hands a plain loop all of its epochs or steps, and estimates its progress by its reports."""
+
+    tokens = 0  # of the next step: no batch is looked at
+
+    def __init__(self, member: AloneMember, length: ScriptLength, loader: Any) -> None:
+        self.has_data = loader is not None
+        self._member, self._length, self._loader = member, length, loader
+        self._total = math.ceil(round(length.batches, 6))  # 1.1 epochs of 10 are not 12 batches
+        self._part = range(self._total)  # the batches of the current epoch or step
+        self._reports = 0  # in that part
+        self._epoch_reports = 0  # the most in an epoch so far; with accumulation, not its batches
+
+    def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
+        loader, whole = self._loader, self._length.pass_batches
+        for epoch, batches in enumerate(self._parts(whole or self._total), start):
+            first = islice(endless(loader), batches)
+            yield epoch, loader if batches == whole else EpochBatches(loader, first)
+            self._epoch_reports = max(self._epoch_reports, self._reports)
+
+    def steps(self) -> Iterator[int]:
+        return (step for step, _ in enumerate(self._parts(1)))
+
+    def end_step(self, tokens: int, cursor: bytes) -> bytes:
+        self._reports += 1
+        batches = self._reports
+        if self._epoch_reports:
+            batches = self._reports * self._length.pass_batches // self._epoch_reports
+        self._member.advance((self._part.start + min(batches, len(self._part))) / self._total)
+        return cursor
+
+    def _parts(self, size: int) -> Iterator[int]:
+        """Yields the number of batches in each part of the length, until the script leaves."""
+        for first in range(0, self._total, size):
+            if self._member.view.has_ended:
+                return
+            self._part, self._reports = range(first, min(first + size, self._total)), 0
+            yield len(self._part)
+            self._member.advance(self._part.stop / self._total)
+
+
+class LateLoader:
+    """The loader of slot 0, made at its first use: its sampler may need a process group."""
+
+    def __init__(self, make: Callable[[int], Any]) -> None:
+        self._make = make
+
+    @cached_property
+    def _loader(self) -> Any:
+        return self._make(0)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._loader)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # as when it is pickled for a spawned rank
+            raise AttributeError(name)
+        return getattr(self._loader, name)
+
+
+def endless(loader: Any) -> Iterator[Any]:
+    """Pass after pass, as a run reads a loader that is shorter than the script's steps."""
+    for number in count(1):
+        is_empty = True
+        for batch in loader:
+            is_empty = False
+            yield batch
+        if is_empty:
+            raise AskedWrongly(f"pass {number} over the data has no batch")

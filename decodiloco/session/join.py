@@ -1,0 +1,325 @@
+"""`decodiloco.join`: chooses the session's policy, and opens the run for a script if necessary.
+
+session = decodiloco.join(model=model, optimizer=optimizer, data=loader, epochs=3)
+for epoch, loader in session.epochs():
+    for batch in loader:
+        loss = train_one_step(model, optimizer, batch)
+        session.step(loss=loss)
+    session.evaluate(validation_loss)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from numbers import Real
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.changes import changed_settings
+from decodiloco.config.resolving import with_defaults
+from decodiloco.config.settings import EndConfig
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.close import random_incarnation
+from decodiloco.connect.guest import await_host
+from decodiloco.connect.run_connection import RunAddress, connect_run
+from decodiloco.errors import ConfigDiffers
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.fragments.untrained import add_shards, untrained_shards
+from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.learner.joining import as_config
+from decodiloco.learner.members import join_as_rank
+from decodiloco.learner.membership import Member, Membership
+from decodiloco.learner.ranks.wire import Wire, find_group
+from decodiloco.learner.runtime import LearnerRuntime
+from decodiloco.learner.tensors.model import LearnerTensors
+from decodiloco.learner.tensors.user_model import (
+    Masters,
+    OnAdopt,
+    UserModel,
+    as_optimizers,
+    mark_kept,
+)
+from decodiloco.open_run import open_run
+from decodiloco.process.host import REAL_HOST
+from decodiloco.process.launch import Launch
+from decodiloco.process.threads import run_blocking
+from decodiloco.session import warn
+from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
+from decodiloco.session.data_order import DataSource, loader_of
+from decodiloco.session.length import (
+    OwnLength,
+    ScriptLength,
+    SharedLength,
+    SharedLoop,
+    measure_data,
+    size_data,
+    tokens_in,
+)
+from decodiloco.session.schedules import FollowedSchedule, followable
+from decodiloco.session.session import Session
+from decodiloco.store.run.opening import Opening
+from streams.access.key_file import read_key
+from streams.errors import AskedWrongly
+from streams.event_parts import ChangedSetting
+from streams.events import SettingsChanged
+from streams.subjects import check_name
+
+SAME_LENGTH_SHARE = 0.05  # estimates differ, and so does the padding of other batch sizes
+# A round costs a round trip and a merge however small it is, and a small model has short steps.
+FRAGMENTS_MIN, FRAGMENT_PARAMETERS_MIN = 4, 10**6
+
+_launched: list[tuple[Member, Any]] = []  # this process's last join, and a parameter of its model
+
+
+def join(
+    config: Path | str | Config | None = None,
+    learner: str | None = None,
+    model: nn.Module | None = None,
+    optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer] | None = None,
+    places: Backends | None = None,
+    *,
+    group: torch.distributed.ProcessGroup | None = None,
+    masters: Masters | None = None,
+    on_adopt: OnAdopt | None = None,
+    data: DataSource | None = None,
+    epochs: float | None = None,
+    steps: int | None = None,
+    tokens_per_step: int | None = None,
+    scheduler: Any = None,
+    count_tokens: Callable[[Any], int] = tokens_in,
+) -> Session:
+    """Joins a run as `learner` and overwrites the model with the run's newest parameters.
+
+    Without `config`, run and id are those that `decodiloco up` or `join` gives to its command.
+    Without those too, the script runs alone: it must state its length, and nothing is started.
+
+    A script states its length as `epochs` over the loader `data`, or as `steps` with
+    `tokens_per_step` on each rank. The first learner then opens the run with that end, and
+    `session.epochs` or `session.steps` divides it. `scheduler`, one or a list, follows the run's
+    progress. `count_tokens` gives the size of a batch: by default its token ids, or its samples.
+
+    `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
+    `here.id`.
+
+    The optimizer's state comes from this learner's last checkpoint, on its disk (`here.disk`) or in
+    the store, else from the newest one of any learner in the store, else it starts fresh. A later
+    join with the same id ends this session. If the run is closed, the model gets its final
+    parameters and `finished` is true.
+
+    Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of
+    `group`, are one learner. `masters` maps parameters to the optimizer's own copies of them.
+    `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them;
+    of a tensor that is split by rows, only `parameters.rows[name]` were written.
+
+    Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
+    not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
+    no syncer admits the learner within `orphan_seconds_max`.
+
+    `places` are open backends to use instead of the config's addresses; they are left open.
+    """
+    if model is None or optimizer is None:
+        raise AskedWrongly("decodiloco.join needs model=... and optimizer=...")
+    _check_length(data, scheduler, epochs=epochs, steps=steps, tokens_per_step=tokens_per_step)
+    trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
+    if config is not None and not (epochs or steps):
+        host = REAL_HOST if places is None else places.host
+        member = join_member(as_config(config), learner, trained, places, group)
+        return Session(trained, OwnLength(member), host=host)
+    length = ScriptLength(steps or 0, batch_tokens=tokens_per_step or 0)
+    if is_alone(config) and (epochs or steps):
+        return _run_alone(trained, length, data, epochs)
+    if data is not None:
+        length = _length_over(measure_data(data, count_tokens), epochs, length.batches)
+    schedulers = scheduler if isinstance(scheduler, list | tuple) else filter(None, [scheduler])
+    schedules = [FollowedSchedule(each) for each in followable(schedulers)]
+    policy = join_script(config, learner, trained, length, places, group)
+    if not length.batches:  # a launched loop that counts its own tokens, until the run's end
+        return Session(trained, policy)
+    count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
+    loop = SharedLoop(policy, count, None if scheduler is None else schedules)
+    session = Session(trained, policy, loop)
+    if data is not None:  # only now, so that the session leaves the run if this is refused
+        loop.open(data, session.cursor)
+    return session
+
+
+def _run_alone(
+    trained: UserModel, length: ScriptLength, data: DataSource | None, epochs: float | None
+) -> Session:
+    loader = None if data is None else loader_of(data, 0)
+    if loader is not None:
+        length = _length_over(size_data(loader), epochs, length.batches)
+    member = AloneMember(trained.optimizers, length)
+    return Session(trained, OwnLength(member), AloneLoop(member, length, loader))
+
+
+def _check_length(data: DataSource | None, scheduler: Any, **numbers: Any) -> None:
+    given = {name: value for name, value in numbers.items() if value is not None}
+    for name, value in given.items():
+        if not (isinstance(value, Real) and 0 < float(value) < math.inf):
+            raise AskedWrongly(f"decodiloco.join: {name} must be a number above 0, got {value!r}")
+    forms = ([], ["steps", "tokens_per_step"]) if data is None else (["epochs"], ["steps"])
+    if [*given] not in forms:
+        raise AskedWrongly(
+            "decodiloco.join: state the length as `data` and `epochs`, as `data` and `steps` (its "
+            "batches), or as `steps` and `tokens_per_step`"
+        )
+    if scheduler is not None and not given:
+        raise AskedWrongly("decodiloco.join: a scheduler needs `epochs` or `steps`")
+
+
+def _length_over(one: ScriptLength, epochs: Any, steps: float) -> ScriptLength:
+    """From one pass over the data."""
+    if steps:
+        return one._replace(batches=steps, epochs=steps / (one.batches or steps))
+    if not one.batches:
+        raise AskedWrongly("decodiloco.join: `data` has no length; give `steps`, not `epochs`")
+    return one._replace(batches=epochs * one.batches, epochs=epochs)
+
+
+def join_member(
+    config: Config,
+    learner: str | None,
+    trained: UserModel,
+    places: Backends | None,
+    group: torch.distributed.ProcessGroup | None,
+) -> Member:
+    """Joins as a whole learner, or as one of its ranks."""
+    learner = config.here.id if learner is None else learner
+    if learner is None:
+        raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
+    check_name(learner, "learner")
+    model = trained.module
+    mark_kept(model, trained.masters.values())
+    host = REAL_HOST if places is None else places.host
+    ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
+    if ranks is not None:
+        return join_as_rank(config, learner, trained, Wire(ranks, host), places)
+
+    def open_tensors(opening: Opening) -> LearnerTensors:
+        tensors = LearnerTensors(opening, trained)
+        trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
+        return tensors
+
+    return Membership(LearnerRuntime(config, learner, places), open_tensors)
+
+
+def join_script(
+    config: Path | str | Config | None,
+    learner: str | None,
+    trained: UserModel,
+    length: ScriptLength,
+    places: Backends | None = None,
+    group: dist.ProcessGroup | None = None,
+    *,
+    defaults: Mapping[str, Any] | None = None,
+) -> SharedLength:
+    """Without a config, run and id are the launcher's. The policy has the length over all ranks.
+
+    `defaults` are further settings with which the script opens the run.
+    """
+    launch, is_first_rank = Launch.read(), True
+    is_launched, parameter = config is None, next(trained.module.parameters(), None)
+    if is_launched and any(x.view.is_finished or own is not parameter for x, own in _launched):
+        raise AskedWrongly(
+            "this script trains a second time, but a run is one training of one model; start the "
+            "launcher once for each fold, seed or stage"
+        )
+    config = await_host(launch.config()) if config is None else as_config(config)
+    if dist.is_available() and dist.is_initialized():
+        tokens: list[Any] = [None] * dist.get_world_size(group)
+        dist.all_gather_object(tokens, length.batch_tokens, group)
+        length, is_first_rank = length._replace(batch_tokens=sum(tokens)), not dist.get_rank(group)
+    run = config.run if config.here.fork_of else fitted_run(config.run, trained, length)
+    run = with_defaults(run, defaults) if defaults else run
+    with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
+        fitted = config.model_copy(update={"run": run})
+        open_run(fitted, trained.module, places, exist_ok=True, group=group)
+    if launch.role == "opener":
+        launch.mark("finished")
+        raise SystemExit(0)
+    member = join_member(config, learner or launch.learner or None, trained, places, group)
+    if is_launched:
+        _launched[:] = [(member, parameter)]
+    if is_first_rank and not member.view.has_ended:
+        run = changed_settings(member.opened, member.view.changed)
+        if member.view.progress is None and length.tokens and not run.is_scripted:
+            is_sent = places is None and run_blocking(_propose_end(config, length.tokens))
+            run = (
+                run.model_copy(update={"end": EndConfig(tokens=length.tokens)}) if is_sent else run
+            )
+        _compare(run, length, InnerRate(trained.optimizers).peak)
+    # A join replaces the trained weights, but not a reference model that was copied from them.
+    references = {member.opened.reference_digest, (defaults or {}).get("reference_digest")}
+    if len(references - {None}) > 1:
+        warn(
+            f"this script's reference model is not that of the script which created run {run.name}"
+            "; start every learner from the same weights, never from a checkpoint of this run"
+        )
+    return SharedLength(member, length, trained.optimizers)
+
+
+def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunConfig:
+    """The settings with which this script opens a run, where the config leaves them out."""
+    specs = trained_tensors(trained.module).specs
+    parameters = sum(math.prod(each.shape) for each in specs)
+    rate = InnerRate(trained.optimizers).peak or 1.0
+    values: dict[str, Any] = {"training.lr": rate, "training.script_lr": rate}
+    if length.tokens and run.end == EndConfig():
+        values["end.tokens"] = length.tokens
+    if run.partition == "balanced" and run.preset == "none":
+        wanted = max(FRAGMENTS_MIN, parameters // FRAGMENT_PARAMETERS_MIN)
+        values["fragments"] = min(wanted, run.fragments, len(specs))
+    return with_defaults(run, values)
+
+
+def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:
+    end, tokens, opened_rate = run.end, length.tokens, run.training.script_lr
+    if end == EndConfig():
+        warn(
+            f"run {run.name} has no end, so this script trains until `decodiloco close`; give it "
+            f"one with `decodiloco set RUN end.tokens={tokens or 'N'}`"
+        )
+    elif tokens and (end.steps or abs((end.tokens or 0) / tokens - 1) > SAME_LENGTH_SHARE):
+        ends = {"merges": end.steps, "tokens": end.tokens}
+        stated = " or ".join(f"{count:,} {unit}" for unit, count in ends.items() if count)
+        warn(
+            f"this script would train {tokens:,} tokens, but run {run.name} ends after {stated}; "
+            "the run's end holds, and the script's epochs and schedule are fitted to it"
+        )
+    if opened_rate and rate and not math.isclose(rate, opened_rate):
+        warn(
+            f"this script's learning rate is {rate:g}, but that of the script which created run "
+            f"{run.name} was {opened_rate:g}; each keeps its own, so check the arguments"
+        )
+    if opened_rate and run.training.lr != opened_rate:
+        warn(
+            f"run {run.name} has training.lr = {run.training.lr:g}, so this script's learning "
+            f"rates are multiplied by {run.training.lr / opened_rate:.3g}"
+        )
+
+
+async def _propose_end(config: Config, tokens: int) -> bool:
+    """For a run that was opened by hand. Returns False if this machine's key may not steer it."""
+    here = config.here
+    if (key := here.nats_key) is not None and read_key(key).identity.role != "operator":
+        return False
+    address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
+    async with connect_run(address, "script") as connection:
+        change = SettingsChanged(
+            speaker="script",
+            round=0,
+            values=(ChangedSetting(key="end.tokens", value=str(tokens)),),
+            reason="the length of the script",
+            life=random_incarnation(),
+            said=1,
+        )
+        await connection.inbox.send(change)
+    return True
