@@ -34,7 +34,7 @@ def show_data(
     loads no weights. Counts of more than a few megabytes are estimated.
     """
     from decodiloco.config.loading import read_tables
-    from decodiloco.local.local_config import local_config
+    from decodiloco.launch.config import local_config
 
     path = find_config(run)
     config, _ = local_config(read_tables(path), str(path), settings or (), None)

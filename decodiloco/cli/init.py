@@ -134,7 +134,7 @@ def _with_options(
     text: str, model: str | None, data: str | None, lora: bool, load_in_4bit: bool
 ) -> str:
     from decodiloco.config.resolving import flatten
-    from decodiloco.local.settings import toml_literal
+    from decodiloco.launch.config import toml_literal
 
     for key, value in (("from", model), ("data", data)):
         if value is not None:
@@ -180,7 +180,7 @@ def _with_end(text: str, path: Path) -> str:
 def _survey(path: Path) -> Survey:
     """Prints what is not trained. A refusal says where to follow its advice."""
     from decodiloco.config.loading import read_tables
-    from decodiloco.local.local_config import local_config
+    from decodiloco.launch.config import local_config
     from decodiloco.training.hf_model import check_bitsandbytes
     from decodiloco.training.text.audit import unused_warning
     from decodiloco.training.text.survey import survey_data

@@ -47,7 +47,7 @@ def invite(
 
     For a name that is invited already, it has the same keys and the run's current address.
     """
-    from decodiloco.local import invitations
+    from decodiloco.launch import invitations
 
     path = output or Path(f"{name}.invite")
     for line in invitations.invite(_run_folder(run, folder), name, viewer, path, store_profile):
@@ -56,7 +56,7 @@ def invite(
 
 def revoke(name: GuestName, run: ConfigArgument = None, folder: RunFolder = None) -> None:
     """Withdraw an invitation. Its machine is disconnected at once, and cannot come back."""
-    from decodiloco.local import invitations
+    from decodiloco.launch import invitations
 
     for line in invitations.revoke(_run_folder(run, folder), name):
         typer.echo(sanitize_lines(line))
@@ -93,20 +93,17 @@ def join(
     if not command:
         roles.learner(path, settings=settings, wait_seconds=wait_seconds)
         return
-    from decodiloco.connect.guest import stay
-    from decodiloco.connect.wait_for_open import wait_for_open
-    from decodiloco.local.guest_script import run_guest
+    from decodiloco.launch.user_script import run_guest
 
     config, _ = prepare_process(path, settings, "learner", None)
-    stay(config, wait_seconds, lambda served: wait_for_open(served, "learner", wait_seconds))
-    if not run_guest(config, path, settings or (), command):
+    if not run_guest(config, path, settings or (), command, wait_seconds):
         raise typer.Exit(INTERRUPTED)
 
 
 def _run_folder(run: Path | None, given: Path | None) -> Path:
     """The folder that `up` uses for the same arguments."""
     from decodiloco.config.loading import read_tables
-    from decodiloco.local.local_config import local_config
+    from decodiloco.launch.config import local_config
 
     if run is None and given is None and not Path(DEFAULT_RUN).exists():
         return Path(default_run())

@@ -22,7 +22,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # implicit
 
 from decodiloco import cli
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
-from decodiloco.local.rank_processes import die_with_parent, stay_on_loopback
+from decodiloco.launch.placement import die_with_parent, stay_on_loopback
 from decodiloco.process.signals import handled_signals
 
 LOOPBACK = "127.0.0.1"

@@ -36,9 +36,9 @@ def archive(
     """Copy the tape to the object store, so that the run survives losing its NATS servers."""
     import asyncio
 
+    from decodiloco.connect.archiver import run_archive
     from decodiloco.connect.run_connection import resolve_run
     from decodiloco.connect.wait_for_open import wait_for_open
-    from decodiloco.operate.archiver import run_archive
     from decodiloco.process.logs import configure_logging
 
     address = resolve_run(run, store_endpoint)
@@ -88,7 +88,7 @@ def restore(
         raise AskedWrongly("give either --replace or --give-up-lost-events, not both")
     path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
-    from decodiloco.local.run_folder import embedded_server
+    from decodiloco.launch.folder import embedded_server
     from decodiloco.operate.restore import restore_run
 
     with embedded_server(path.parent, loaded.here.nats, local):
@@ -131,13 +131,19 @@ def retain(
     unpin: Annotated[
         list[int] | None, typer.Option(min=0, metavar="MERGE", help="Remove a pin; repeatable.")
     ] = None,
+    shrink: Annotated[
+        bool,
+        typer.Option(
+            "--shrink", help="Of a finished run folder, keep the final, best and pinned states."
+        ),
+    ] = False,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,
 ) -> None:
     """Show which states a run keeps, pin one, or change how much is kept.
 
     Pins take effect at once. --budget-mb and --keep-merges show what would be deleted; --apply
-    sets them.
+    sets them. --shrink deletes at once; afterwards no merge can be recomputed.
     """
     import asyncio
 
@@ -145,6 +151,14 @@ def retain(
     from decodiloco.operate.retain import retain as retain_run
 
     is_unchanged = keep_merges is None and budget_mb is None
+    if shrink:
+        from decodiloco.operate.shrink import shrink_folder
+
+        if not is_unchanged or pin or unpin:
+            raise AskedWrongly("--shrink decides what is kept; leave out the other options")
+        shrunk = shrink_folder(Path(run).parent if run.endswith(".toml") else Path(run))
+        typer.echo(to_json(shrunk._asdict()) if as_json else str(shrunk))
+        return
     if apply and is_unchanged and not (pin or unpin):
         raise AskedWrongly("--apply needs --keep-merges or --budget-mb")
     address = resolve_run(run, store_endpoint)

@@ -207,7 +207,7 @@ def doctor(
     fragment, and computes the line, cores, mergers, memory, disk and store that the run needs.
     """
     from decodiloco.config.loading import load_config, read_tables
-    from decodiloco.local.local_config import local_config
+    from decodiloco.launch.config import local_config
     from decodiloco.operate.run_outline import match_count
     from streams.json_text import to_json
 

@@ -63,7 +63,7 @@ def _is_only_the_run(words: list[str]) -> bool:
 
 def given_command(context: typer.Context) -> tuple[str, ...]:
     """The user's command, checked; empty if there is none."""
-    from decodiloco.local.script_learners import check_command
+    from decodiloco.launch.scripts import check_command
 
     if command := tuple(context.meta.get("command", ())):
         check_command(command)
@@ -91,7 +91,7 @@ def find_folder(
     settings: list[str] | None = None,
 ) -> Path | None:
     """The folder of `up`: --dir, or the run folder that RUN is or whose run.toml it names."""
-    from decodiloco.local.run_folder import folder_of_config, is_run_folder, was_locked_by_up
+    from decodiloco.launch.folder import folder_of_config, is_run_folder, was_locked_by_up
 
     if given is not None:
         return given

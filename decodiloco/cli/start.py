@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -28,10 +28,21 @@ if TYPE_CHECKING:
     from decodiloco.config import Config, RunConfig
     from decodiloco.config.origins import Setting
 
-WithPage = Annotated[bool, typer.Option(help="Serve the page of `replay watch` on 127.0.0.1.")]
+WithPage = Annotated[bool, typer.Option(help="Serve the dashboard on 127.0.0.1.")]
 PagePort = Annotated[
     int | None,
     typer.Option(min=0, max=65535, help="Its port. Default: 8642, or any if that is in use."),
+]
+Syncers = Annotated[
+    int | None,
+    typer.Option(
+        help="Number of syncers: a leader and standbys. Default 2; with a command, the second "
+        "starts only if the first falls silent."
+    ),
+]
+SpotTrace = Annotated[
+    Path | None,
+    typer.Option(metavar="TRACE", help="A trace file with the number of extra learners over time."),
 ]
 
 DEMO_MERGES = 150
@@ -74,10 +85,10 @@ def demo(
 
     Run the command again to continue an interrupted run or to see the summary of a finished one.
     """
-    from decodiloco.local import demo as local_demo
+    from decodiloco.launch.demo import DemoOptions, demo
 
     overrides = [*([] if model is None else [f"model.from={model}"]), *(settings or ())]
-    options = local_demo.DemoOptions(
+    options = DemoOptions(
         folder,
         learners,
         either_spelling({"--merges": merges, "--steps": steps}) or DEMO_MERGES,
@@ -90,7 +101,7 @@ def demo(
         page,
         page_port,
     )
-    raise typer.Exit(local_demo.demo(options, as_json))
+    raise typer.Exit(demo(options, as_json))
 
 
 def up(
@@ -100,16 +111,11 @@ def up(
     learners: Annotated[
         int | None, typer.Option(help="Number of learners; default 3, or 1 with a command.")
     ] = None,
-    syncers: Annotated[int, typer.Option(help="Number of syncers: a leader and standbys.")] = 2,
+    syncers: Syncers = None,
     mergers: Annotated[
         int, typer.Option(help="Number of mergers; with 0 the leading syncer merges.")
     ] = 0,
-    spot: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="TRACE", help="A trace file with the number of extra learners over time."
-        ),
-    ] = None,
+    spot: SpotTrace = None,
     folder: RunFolder = None,
     settings: Settings = None,
     as_json: AsJson = False,
@@ -144,8 +150,8 @@ def up(
     """
     from decodiloco.config.spot_trace import read_trace
     from decodiloco.gateway.address import ListenAddress
-    from decodiloco.local import demo as local_demo
-    from decodiloco.local.cluster import ClusterSize
+    from decodiloco.launch.plan import ClusterSize
+    from decodiloco.launch.up import up
 
     if bind is not None and listen is None:
         raise AskedWrongly("--bind needs --listen, the address that other machines use")
@@ -158,11 +164,14 @@ def up(
             "`torchrun --nproc-per-node N ...`"
         )
     count = (1 if command else 3) if learners is None else learners
-    size = ClusterSize(count, syncers, mergers, trace, ranks, page, page_port, address, (), command)
+    size = ClusterSize(
+        count, 2 if syncers is None else syncers, mergers, trace, ranks, page, page_port, address
+    )
+    size = replace(size, has_idle_standby=syncers is not None or not command)
     path = None
     if run or config or not command or Path(DEFAULT_RUN).exists():
         folder, path = find_folder(run, folder, config, settings), find_config(run, config)
-    raise typer.Exit(local_demo.up(path, settings or (), folder, size, as_json))
+    raise typer.Exit(up(path, settings or (), folder, size, command, as_json))
 
 
 def show_config(
@@ -184,7 +193,7 @@ def show_config(
     from decodiloco.config.loading import read_tables
     from decodiloco.config.origins import config_schema, list_settings
     from decodiloco.config.recipe import with_recipe
-    from decodiloco.local.local_config import local_config
+    from decodiloco.launch.config import local_config
     from decodiloco.merge.outer_steps.registry import with_chosen_outer
 
     if schema:
@@ -206,7 +215,7 @@ def show_config(
 
 def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
     from decodiloco.config.origins import redacted_text
-    from decodiloco.local.earlier_run import stored_settings
+    from decodiloco.launch.earlier_run import stored_settings
     from streams.sanitize import sanitize_lines
 
     try:

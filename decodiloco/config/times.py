@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 # The start of any process:
 OPEN_WAIT_SECONDS = Timeout(900.0, "the run to be opened", "the command fails")
-OPEN_POLL_SECONDS = Timeout(0.5, "the run to be opened, between looks at the tape", "another look")
+OPEN_POLL_SECONDS = Timeout(0.2, "the run to be opened, between looks at the tape", "another look")
 OPEN_LOG_SECONDS = Timeout(30.0, "the run to be opened", "a line in the log, a look at the store")
 HOST_WAIT_SECONDS = Timeout(12 * 3600.0, "an invitation's host to answer", "the guest fails")
 HOST_POLL_SECONDS = Timeout(1.0, "that host, between requests", "another request")
@@ -249,6 +249,11 @@ DISK_PROBE_SECONDS = Timeout(
 
 # `demo` and `up`, on one machine:
 SUPERVISOR_POLL_SECONDS = Timeout(0.25, "a change of the supervised processes", "another look")
+FIRST_STEP_POLL_SECONDS = Timeout(
+    0.05, "the first step of a script that has joined", "another look"
+)
+RANKS_POLL_SECONDS = Timeout(10.0, "new processes of a script that trains", "another look")
+LOG_POLL_SECONDS = Timeout(2.0, "a log to grow, or to name missing text", "another look")
 TAPE_IDLE_SECONDS_MAX = Timeout(180.0, "any event on the tape of an open run", "the command fails")
 SLOW_TAPE_IDLE_SECONDS_MAX = Timeout(
     1800.0, "any event of a run with model.from or training.compile", "the command fails"

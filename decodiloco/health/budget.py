@@ -27,6 +27,7 @@ from streams.event_parts import KEPT_MAX
 MB = 10**6
 AMPLE_BYTES, AMPLE_FACTOR = 20 * 10**9, 2  # the default budget: so much, or so many times the least
 FREE_SHARE = 0.5  # the rest is for learners that join later, tokens, logs and other programs
+SCRIPT_CYCLES, SCRIPT_STATES = 3, 3  # the newest merges and the older states that a script keeps
 FILE_BYTES, TENSOR_BYTES = 4096, 512  # what a blob takes besides its elements
 
 
@@ -121,13 +122,14 @@ class StoreBudget:
             return given
         least_mb, fitted = self.least_mb(given), _least(given)
         if budget_mb is None:
-            usual_mb = math.ceil(self.peak_bytes(given) / MB)
+            usual = self._usual(given)
+            usual_mb = math.ceil(self.peak_bytes(usual) / MB)
             ample_mb = usual_mb if has_merges else max(AMPLE_BYTES // MB, AMPLE_FACTOR * least_mb)
             budget_mb = max(least_mb, int(min(usual_mb, ample_mb, room_bytes / MB)))
             # A fork may lower a recorded budget, but must not change a number that was given.
             recorded = {} if has_merges else {"budget_mb": budget_mb}
             if budget_mb == usual_mb:
-                return given.model_copy(update=recorded)
+                return usual.model_copy(update=recorded)
             fitted = fitted.model_copy(update=recorded)
         elif budget_mb < least_mb:
             raise ConfigInvalid(
@@ -169,6 +171,20 @@ class StoreBudget:
                 "free some space, or move here.store or here.disk to another disk"
             )
             warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    def _usual(self, given: RetentionConfig) -> RetentionConfig:
+        """What is kept if there is room.
+
+        A script's author expects a folder of the size of a few checkpoints, and compares it with
+        the model. The cycles let a learner that is behind catch up by patches.
+        """
+        if not self.run.is_scripted or "keep_merges" in given.model_fields_set:
+            return given
+        states_mb = math.ceil(SCRIPT_STATES * self.state_bytes / MB)
+        fewer = {"keep_merges": SCRIPT_CYCLES * self.layout.fragments, "states_mb": states_mb}
+        return given.model_copy(
+            update=fewer | given.model_dump(exclude_unset=True, exclude_none=True)
+        )
 
     def _space(self, store_url: str, disks: Path | None) -> tuple[float, int]:
         """The store's free space, and what learners take of it if `disks` is on its file system."""

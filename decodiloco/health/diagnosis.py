@@ -146,7 +146,9 @@ def _quorum(
         yield Problem("too_few_joined", f"{len(learners)} of {quorum.to_start} have joined{names}")
         return
     if quorum.current < quorum.configured:
-        detail = f"K = {quorum.current} instead of {quorum.configured}, after a quarantine"
+        detail = (
+            f"a merge needs {quorum.current} instead of {quorum.configured}, after a quarantine"
+        )
         yield Problem("quorum_lowered", detail, subject=str(quorum.current))
     missing = [
         (name, learner)
@@ -160,7 +162,7 @@ def _quorum(
     who = format_some([f"{name} ({_absence(each, now_seconds)})" for name, each in missing])
     since_seconds = missing[quorum.current - live - 1][1].seen_seconds
     age = "" if since_seconds is None else f" for {format_age(now_seconds - since_seconds)}"
-    detail = f"K = {quorum.current}, {live} live; too few{age}; missing: {who}"
+    detail = f"a merge needs {quorum.current}, {live} live; too few{age}; missing: {who}"
     yield Problem("no_quorum", detail, since_seconds)
 
 

@@ -24,11 +24,11 @@ class Hold:
         awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
         if awaited == "other learners" != runtime.waits.held_for:
             runtime.log_info(
-                f"holds back until {commands.learners_needed(state)} learners have joined, as "
+                f"waits until {commands.learners_needed(state)} learners have joined, as "
                 "run.learners_min or run.quorum demands"
             )
         elif awaited == "last merges" != runtime.waits.held_for:
-            runtime.log_info("holds back for the last merges: the run has all its tokens")
+            runtime.log_info("waits for the last merges: the run has reached its length")
         runtime.waits.held_for, self.is_active = awaited, bool(awaited)
         self._since_seconds = runtime.host.monotonic()
 

@@ -52,7 +52,7 @@ class WaitLog:
         self._reasons[what] = why
         if kind not in kinds:
             kinds.add(kind)
-            self._log.warning(f"waits for the {name}", reason=why)
+            self._log.warning(f"waits for the {name}", reason=why, waits_for=name)
 
     def end(self, what: str) -> None:
         """Logs the end of a wait, if there was one."""

@@ -34,8 +34,8 @@ from decodiloco.errors import DeviceFailed, Disagreement
 from decodiloco.fragments.part import local_tensor, part_of
 from decodiloco.fragments.partition import partition
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.launch.placement import die_with_parent, stay_on_loopback
 from decodiloco.learner.device_link import DeviceLink
-from decodiloco.local.rank_processes import die_with_parent, stay_on_loopback
 from decodiloco.open_run import open_run
 from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.doctor import DoctorReport

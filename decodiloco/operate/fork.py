@@ -32,9 +32,8 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.budget import MB, StoreBudget
 from decodiloco.health.problems import format_size, format_some
-from decodiloco.learner.disk import checked_parts, disk_name
-from decodiloco.local.local_config import EMBEDDED_NATS_URL, folder_store
-from decodiloco.local.run_folder import (
+from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
+from decodiloco.launch.folder import (
     COMMAND_FILE,
     OPTIONS_FILE,
     TEXT_ID_FILE,
@@ -44,6 +43,7 @@ from decodiloco.local.run_folder import (
     repeated_options,
     write_config,
 )
+from decodiloco.learner.disk import checked_parts, disk_name
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
 from decodiloco.operate.set_settings import (
     ChangedValues,

@@ -14,7 +14,7 @@ from typing import Any
 
 from decodiloco.config import Config
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.run_folder import write_atomically
+from decodiloco.launch.folder import write_file
 from decodiloco.store.blobs import hide_credentials
 from decodiloco.store.run.policies import deny_overwrites, policy_of
 from streams.access.accounts import accounts_text
@@ -77,9 +77,9 @@ def make_keys(config: Config, folder: Path, wanted: Sequence[KeyRequest]) -> lis
     for identity in new:
         key = make_key(folder, identity)
         roster[key.public] = identity
-        write_atomically(folder / ROSTER_FILE, _roster_text(config.run.name, roster))
+        write_file(folder / ROSTER_FILE, _roster_text(config.run.name, roster))
         paths.append(key.path)
-    write_atomically(folder / ACCOUNTS_FILE, accounts_text(config.run.name, roster))
+    write_file(folder / ACCOUNTS_FILE, accounts_text(config.run.name, roster))
     return paths
 
 

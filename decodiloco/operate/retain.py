@@ -164,7 +164,8 @@ async def retain(
         if state.closing is not None:
             raise AskedWrongly(
                 f"run {state.run} is {'closed' if state.closed else 'closing'}, so its retention "
-                "cannot change. Delete its whole prefix in the store when you no longer need it"
+                "cannot change. `decodiloco retain RUN --shrink` frees most of a finished run "
+                "folder; elsewhere, delete its whole prefix in the store when you no longer need it"
             )
         if budget_mb is not None:
             assignments = [f"{key}={value}" for key, value in stated.items()]

@@ -21,6 +21,7 @@ from streams.sanitize import sanitize_lines
 
 INTERRUPTED = 130  # the shell's code for SIGINT
 DEFAULT_RUN = "run.toml"
+PAGE_PORT = 8642  # of the dashboard, if it is free
 COMMAND_FILE = "command.txt"  # of a user's script; it is shown and compared, never run
 
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON object as the last line of stdout.")]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, fields
@@ -15,8 +16,11 @@ from streams.errors import AskedWrongly
 
 PREFIX = "DECODILOCO_"
 
-Stage = Literal["joined", "stepped", "steady", "preempted", "finished", "refused", "left"]
-"""`steady` is after H steps, `finished` with the final model, `refused` for a usage error."""
+Stage = Literal[
+    "joined", "stepped", "steady", "preempted", "finished", "refused", "debugged", "left"
+]
+"""`steady` is after H steps, `finished` with the final model, `refused` for a usage error, and
+`debugged` when the user has quit a debugger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +54,11 @@ class Launch:
             with suppress(OSError), Path(self.stage_file).open("a", encoding="ascii") as file:
                 file.write(f"{stage}\n")  # every rank does
 
-    def ranks_at(self, stage: Stage) -> int:
-        """How many have reached it."""
+    def stages(self) -> Counter[str]:
+        """For each stage, how many ranks have reached it."""
         with suppress(FileNotFoundError):
-            return Path(self.stage_file).read_text("ascii").split().count(stage)
-        return 0
+            return Counter(Path(self.stage_file).read_text("ascii").split())
+        return Counter()
 
     def forget_stages(self) -> None:
         Path(self.stage_file).unlink(missing_ok=True)

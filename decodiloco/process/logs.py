@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import MutableMapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
+from typing import Any, NoReturn
 
 import structlog
 
@@ -36,6 +37,24 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
         cache_logger_on_first_use=False,
     )
     structlog.contextvars.bind_contextvars(**bound)
+
+
+@contextmanager
+def diverted_logging(take: Callable[[Mapping[str, Any]], None]) -> Iterator[None]:
+    """In this block, `take` gets every entry: a launcher's stderr is the user's terminal."""
+
+    def divert(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> NoReturn:
+        take(_order_keys(_logger, _method, line))
+        raise structlog.DropEvent
+
+    if not structlog.is_configured():
+        configure_logging()
+    usual = structlog.get_config()["processors"]
+    structlog.configure(processors=[*usual[:-2], divert])  # without the layout and the renderer
+    try:
+        yield
+    finally:
+        structlog.configure(processors=usual)
 
 
 def _shorten(_logger: Any, _method: str, line: MutableMapping[str, Any]) -> dict[str, Any]:

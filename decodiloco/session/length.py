@@ -217,7 +217,7 @@ class SharedLength(OwnLength):
     def note_error(self, error: BaseException | None) -> None:
         """A restart helps neither after a usage error nor when the user has quit the debugger."""
         if isinstance(error, AskedWrongly | BdbQuit):
-            self._launch.mark("refused")
+            self._launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
 
     def _epoch_from(self, first: int) -> int:
         reached = int(self.progress * self.length.epochs + 1e-9)

@@ -103,6 +103,16 @@ def execute_retention(
     """
     if isinstance(command, RaiseHorizon):
         return raise_horizon(store, state, command, events)
+    return draft_events.from_sweep(command, *sweep_below_horizon(store, state, events, check))
+
+
+def sweep_below_horizon(
+    store: BlobStore,
+    state: RunState,
+    events: Collection[PositionedBlobEvent],
+    check: Callable[[], None],
+) -> tuple[int, int]:
+    """Deletes what the horizon has released. Returns the blobs and bytes for `StoreSwept`."""
     horizon = state.retention.horizon
     assert horizon is not None
     deletable = deletable_blobs(state.run, events, horizon.position, horizon.kept)
@@ -113,8 +123,7 @@ def execute_retention(
     if state.config.retention.checkpoints_kept:  # most were deleted when they were superseded
         prefix = prefixes_of(state.run)["checkpoint"]
         deletable = tuple(each for each in deletable if not each[0].startswith(prefix))
-    size_bytes = sum(manifest.bytes for _, manifest in deletable)
-    return draft_events.from_sweep(command, len(deletable), size_bytes)
+    return len(deletable), sum(manifest.bytes for _, manifest in deletable)
 
 
 def raise_horizon(

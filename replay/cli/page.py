@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import socket
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -62,6 +63,7 @@ def watch(
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
+    socket_on_stdin: Annotated[bool, typer.Option("--socket-on-stdin", hidden=True)] = False,
 ) -> None:
     """Serve a page that shows a run, live and at any earlier position, until stopped.
 
@@ -84,10 +86,14 @@ def watch(
         )
         return
     from replay.page.indexed_run import shell_arguments
-    from replay.page.server import listen
+    from replay.page.server import Listener, listen
 
     runs = _finders(place, others, store, store_endpoint)
-    arguments, listener = shell_arguments(place, store, store_endpoint), listen(host, port, token)
+    arguments = shell_arguments(place, store, store_endpoint)
+    if socket_on_stdin:  # `up` has listened there, and starts this for the first browser
+        listener = Listener(socket.socket(fileno=0), LOOPBACK, None)
+    else:
+        listener = listen(host, port, token)
     with listener.socket:
         _serve(runs, arguments, listener, at[-1] if at else None, as_json)
 

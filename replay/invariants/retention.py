@@ -85,7 +85,7 @@ class HorizonKeepsNeededBlobs(Invariant):
             case SnapshotStored():
                 self._snapshots.setdefault(event.position, (event.manifest, ledger.step))
             case HorizonRaised():
-                self._check_raised(ledger, event, position)
+                self._check_raised(ledger, event, position, envelope.writer)
                 for pin in pinned:
                     fault = f"the horizon {event.position} does not keep the pinned merge {pin}"
                     self.require(self._states.has(pin), fault, position)
@@ -108,7 +108,9 @@ class HorizonKeepsNeededBlobs(Invariant):
         ended = sorted(waiting - self._waiting_offers)
         self._ended_offers.update((each, ledger.position) for each in ended)
 
-    def _check_raised(self, ledger: Ledger, event: HorizonRaised, position: int) -> None:
+    def _check_raised(
+        self, ledger: Ledger, event: HorizonRaised, position: int, writer: str
+    ) -> None:
         manifest, step = self._snapshots.get(event.position, (None, 0))
         fault = f"the horizon {event.position} is not a stored snapshot"
         self.require(manifest == event.snapshot, fault, position)
@@ -118,7 +120,10 @@ class HorizonKeepsNeededBlobs(Invariant):
         self.require(self._swept == last, f"the horizon {last} is not swept yet", position)
         after = ledger.step - step
         fault = f"{after} merges follow the horizon; {self._keep_merges} must be kept"
-        self.require(0 < (self._keep_merges or 0) <= after, fault, position)
+        # An operator may shrink a closed run to its last state. No syncer does that by itself.
+        is_shrunk = ledger.closed is not None and writer == "shrink"
+        self.require(bool(self._keep_merges), fault, position)
+        self.require(is_shrunk or (self._keep_merges or 0) <= after, fault, position)
         kept = frozenset(event.kept)
         for what, needed in self._needed(event.position):
             fault = f"the horizon {event.position} does not keep {needed}: {what}"

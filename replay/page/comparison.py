@@ -169,7 +169,10 @@ def _gap(run: RunCurves, points: list[Point], hit: Point, start: Point) -> Itera
     before = max(each.seconds for each in (start, *points[: points.index(hit)]))
     if hit.seconds - before > SPARSE_SHARE * (hit.seconds - start.seconds):
         since = _duration(before - start.seconds)
-        yield f"Run {run.label} has few losses, and may have got there soon after {since}."
+        yield (
+            f"Run {run.label} was evaluated rarely, so this comparison is approximate: it may "
+            f"have reached that loss at any time after {since}."
+        )
 
 
 def _starting_point(run: RunCurves, other: RunCurves) -> Point | None:

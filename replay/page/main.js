@@ -119,7 +119,6 @@ function drawTimeline() {
   const { name, parameters, is_adapter: isAdapter } = timeline.model;
   const size = `${compact(parameters)} ${isAdapter ? "adapter " : ""}parameters`;
   setText("model", name ? `${name} · ${size}` : size);
-  setText("last", `of ${whole(timeline.position)}`);
 }
 
 function showMode() {
@@ -151,6 +150,8 @@ function showMoment(moment) {
   if (!slider.matches(":active")) slider.value = past ? axis.share(position) : 1;
   slider.ariaValueText = `position ${position}, merge ${moment.step}`;
   if (document.activeElement !== byId("position")) byId("position").value = position;
+  // An update may arrive while the timeline loads.
+  setText("last", `of ${whole(Math.max(position, timeline.position))}`);
   byId("latest").disabled = !past;
   setText("time", `${elapsed(moment.time - timeline.began)} into the run · ${date(moment.time)}`);
   setText("command", `replay state ${latest.arguments} --at ${position}`);

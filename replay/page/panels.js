@@ -31,6 +31,9 @@ const figure = (id, name, value, detail) =>
     html("dd", {}, html("b", { id }, value), html("small", {}, detail)),
   );
 
+/** As people write a learning rate: 20, 0.1, 3.00e-4. */
+const rateText = (lr) => (lr >= 0.01 ? `${+lr.toPrecision(3)}` : (lr?.toExponential(2) ?? "–"));
+
 export function showFigures(moment, timeline, isStale) {
   const { step, tokens, end_steps: steps, end_tokens: budget, lr, phase } = moment;
   const share = Math.max(steps && step / steps, budget && tokens / budget);
@@ -46,7 +49,7 @@ export function showFigures(moment, timeline, isStale) {
     figure("done", "Progress", percent(done && Math.floor(100 * done) / 100), merges),
     figure("left", ...timeFigure(moment, timeline, isMoving)),
     figure("loss", ...lossFigure(moment)),
-    figure("lr", "Learning rate", lr?.toExponential(2) ?? "–", lr ? "now" : "not recorded"),
+    figure("lr", "Learning rate", rateText(lr), lr ? "now" : "shown while learners train"),
     figure("rate", "Tokens a second", compact(rate), trained),
     figure("goodput", "Goodput", percent(moment.goodput), merged),
   ]);
@@ -91,9 +94,9 @@ function verdictOf(phase, problems, missing, isStale) {
 }
 
 /** The nearest merge at or before `step` whose state retention has kept, and how to fork it. */
-function forkAt(step, { run, kept }, source) {
+function forkAt(step, { run, kept, step: drawn }, source) {
   const [first, last] = kept.findLast((range) => range[0] <= step) ?? kept[0],
-    at = Math.max(first, Math.min(step, last));
+    at = step > drawn ? step : Math.max(first, Math.min(step, last)); // it is newer than `kept`
   return [at, `decodiloco fork ${source} --name ${run.slice(0, 16)}-from-${at} --at-merge ${at}`];
 }
 

@@ -22,6 +22,7 @@ from ipaddress import ip_address
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from decodiloco.process.command_line import PAGE_PORT
 from replay.page.bundle import render_page
 from replay.page.moments import Plain
 from replay.page.watcher import RunWatcher
@@ -40,8 +41,6 @@ HEADERS = {
     "X-Accel-Buffering": "no",
     "X-Content-Type-Options": "nosniff",
 }
-
-DEFAULT_PORT = 8642
 
 
 class RequestQueue:
@@ -198,7 +197,7 @@ def listen(host: str, port: int | None, with_token: bool) -> Listener:
     """Without a port, takes the default one or else any. Raises AskedWrongly."""
     if port is None:
         with suppress(AskedWrongly):
-            return listen(host, DEFAULT_PORT, with_token)
+            return listen(host, PAGE_PORT, with_token)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         bound = socket.create_server((host, port or 0), family=family)

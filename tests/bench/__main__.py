@@ -25,6 +25,7 @@ from tests.bench import (
     bench_hivemind,
     bench_large_learner,
     bench_large_merge,
+    bench_launcher,
     bench_load,
     bench_merge,
     bench_outer_step,
@@ -56,6 +57,7 @@ SUITES: dict[str, Suite] = {
     "large-merge": bench_large_merge.figures,
     "host-memory": bench_device_memory.figures,
     "start": bench_start.figures,
+    "launcher": bench_launcher.figures,
     "torchft": bench_torchft.figures,
     "hivemind": bench_hivemind.figures,
 }

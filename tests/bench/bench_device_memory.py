@@ -29,7 +29,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import decodiloco
 from decodiloco.fragments.part import local_tensor
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from decodiloco.process import kernel_loading
 from streams.nats.server import NatsServer
 from tests.bench.figures import Figure, at_most

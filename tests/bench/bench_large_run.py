@@ -31,7 +31,7 @@ import psutil
 
 from decodiloco.gateway.quota import bytes_in
 from decodiloco.health.budget import MB
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.run.stored_opening import find_opening
 from replay import open_tape

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from torch.multiprocessing import set_forkserver_preload, start_processes
 
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from streams.nats.server import NatsServer
 from tests.bench import memory_learner
 from tests.bench.figures import Figure, at_most

@@ -48,7 +48,7 @@ COMMANDS: Mapping[str, tuple[str, ...]] = {
 IMPORTED = {  # what a role loads before it can do anything
     "syncer": "decodiloco.syncer.service",
     "recorder": "replay.tape.recording",
-    "archive": "decodiloco.operate.archiver",
+    "archive": "decodiloco.connect.archiver",
     "learner": "decodiloco.training.trainer",
 }
 SHOW_MAX = 30.0  # times an empty interpreter: pydantic, typer and the events are most of it

@@ -21,7 +21,8 @@ from pathlib import Path
 
 import numpy as np
 
-from decodiloco.local.settings import LEARNERS, demo_tables, to_toml
+from decodiloco.launch.config import to_toml
+from decodiloco.launch.demo import LEARNERS, demo_tables
 from decodiloco.store.keys import blobs_named_by
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.source import find_source

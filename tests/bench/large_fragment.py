@@ -32,10 +32,10 @@ QUICK_SHAPES = {name: SHAPES[name] for name in ("attention.0", "down.0", "norm.0
 Shapes = Mapping[str, tuple[int, ...]]
 
 
-def old_release(folder: Path) -> Path:
+def old_release(folder: Path, commit: str = OLD_RELEASE) -> Path:
     folder.mkdir()
-    command = ["git", "-C", ROOT, "archive", OLD_RELEASE, "decodiloco", "streams", "tests/support"]
-    command.append("tests/__init__.py")
+    command = ["git", "-C", ROOT, "archive", commit, "decodiloco", "streams", "replay"]
+    command += ["tests/support", "tests/__init__.py"]
     archive = subprocess.run(command, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
     return folder

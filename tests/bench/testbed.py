@@ -12,7 +12,7 @@ import time
 from contextlib import closing, suppress
 from pathlib import Path
 
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from replay import open_tape
 from streams.nats.server import NatsServer
 from tests.support.s3_server import S3Server

@@ -19,7 +19,7 @@ from subprocess import PIPE, STDOUT, Popen
 
 import pytest
 
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from streams.codec import make_envelope
 from streams.nats.connection import connect
 from streams.nats.server import NatsServer

@@ -11,7 +11,7 @@ from contextlib import aclosing, asynccontextmanager, contextmanager
 import psutil
 
 from decodiloco.connect.backends import open_backends
-from decodiloco.local.settings import to_toml
+from decodiloco.launch.config import to_toml
 from decodiloco.store.run.stored_opening import read_opening
 from streams.nats.server import NatsServer
 from tests.support.builders import closing

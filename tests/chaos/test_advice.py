@@ -13,7 +13,7 @@ from safetensors import safe_open
 
 from decodiloco.health.merged_share import _ADVICE
 from decodiloco.health.problems import KINDS
-from decodiloco.local.settings import to_toml
+from decodiloco.launch.config import to_toml
 from replay import open_tape
 from replay.page.finished_status import finished_status
 from replay.world.campaign import FailedSeed
@@ -234,7 +234,7 @@ def test_the_advice_opens_a_fork_on_a_secured_server(tmp_path):
 
 
 @pytest.mark.advice("replay state -o", "replay state --at", "replay state --from-start")
-@pytest.mark.advice("replay export -o", "replay export ...", "replay show --learner")
+@pytest.mark.advice("replay export ...", "replay show --learner")
 @pytest.mark.advice("decodiloco export -o", "decodiloco export --best -o", "decodiloco export ...")
 @pytest.mark.advice("replay table ...")
 def test_the_advice_reads_a_finished_run(finished_demo):

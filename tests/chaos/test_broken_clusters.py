@@ -23,7 +23,11 @@ STORES = {
 PROCESSES = {
     "nobody joins": (0, "waiting for learners: 0 of 2 have joined", "`decodiloco learner --id ID`"),
     "full disk": (0, "the store is full: learner [ab].*cannot write", "free space"),
-    "no quorum": (0, r"the quorum cannot be met: K = 2.* for \d+ s; missing: .*b \(", "start the"),
+    "no quorum": (
+        0,
+        r"the quorum cannot be met: a merge needs 2.* for \d+ s; missing: .*b \(",
+        "start the",
+    ),
     "two of one id": (0, "two processes use one learner id: a was replaced 3 times", "own --id"),
     "no leader": (0, "no syncer leads: one led last", "`decodiloco syncer --id ID`"),
     "old log": (1, r"the log is an old copy: .*position \d+", "`decodiloco restore`"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decodiloco.config import load_config
-from decodiloco.local.settings import explicit_settings, to_toml
+from decodiloco.launch.config import explicit_settings, to_toml
 from streams.nats.server import NatsServer
 from tests.support.forked import ForkedProcess, json_output, run_forked
 from tests.support.process_cluster import until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from tests.chaos.cluster import ForkedCluster, assert_error, run_python
 from tests.support.forked import decodiloco, json_output, replay
 from tests.support.process_cluster import tiny, until

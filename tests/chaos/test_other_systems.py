@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from decodiloco.local.rank_processes import loopback_interface
+from decodiloco.launch.placement import loopback_interface
 from streams.events import FragmentMerged
 from tests.chaos.cluster import assert_error, run_python, watched_cluster
 from tests.chaos.test_trainer_ranks import TRAINING, is_gone

@@ -1,5 +1,6 @@
 """The page in Chromium: on live runs that lose processes, on tapes, and as a report."""
 
+import asyncio
 import io
 import math
 import os
@@ -10,14 +11,14 @@ import socket
 import time
 from dataclasses import replace
 from urllib.parse import urlsplit
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from playwright.sync_api import expect
 
-from decodiloco.local.display import Display
-from decodiloco.local.page import running_page
-from decodiloco.local.plan import page_process
-from decodiloco.local.supervisor import Supervisor
+from decodiloco.launch.display import Display
+from decodiloco.launch.servers import running_page
+from decodiloco.launch.supervisor import Supervisor
 from streams.event_parts import Traffic
 from streams.events import DeltaOffered, DeltaRefused, WindowClosed
 from streams.nats.server import NatsServer
@@ -109,24 +110,33 @@ async def test_a_busy_port_costs_a_cluster_only_its_page(tmp_path):
     notes = io.StringIO()
     display = Display(notes, time.monotonic)
     with socket.create_server(("127.0.0.1", 0)) as busy:
-        spec = page_process(str(tmp_path), busy.getsockname()[1])
-        async with running_page(spec, Supervisor(tmp_path, display.note), display):
+        async with running_page(
+            tmp_path, busy.getsockname()[1], Supervisor(tmp_path, display.note), display
+        ):
             await until(notes.getvalue, "a note", 120)
 
-    assert re.search("page: cannot listen .* the run continues without", notes.getvalue())
+    assert re.search("cannot listen .* the run continues without", notes.getvalue())
 
 
-async def test_a_killed_page_is_restarted_and_a_frozen_one_is_ended(tmp_path, monkeypatch):
-    monkeypatch.setattr("decodiloco.local.page.PAGE_EXIT_SECONDS", 0.1)
+async def test_the_page_starts_for_a_browser_is_restarted_and_is_ended_if_frozen(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("decodiloco.launch.servers.PAGE_EXIT_SECONDS", 0.1)
     saved_run(tmp_path)
-    output = io.StringIO()
-    display = Display(output, time.monotonic)
-    supervisor = Supervisor(tmp_path, display.note)
+    display = Display(io.StringIO(), time.monotonic)
+    supervisor, browser = Supervisor(tmp_path, display.note), build_opener(ProxyHandler({}))
 
-    async with running_page(page_process(str(tmp_path), 0), supervisor, display):
+    async def status():
+        with await asyncio.to_thread(browser.open, display.page_url, timeout=120) as answer:
+            return answer.status
+
+    async with running_page(tmp_path, 0, supervisor, display):
         await until(lambda: display.page_url, "an address", 120)
-        supervisor.kill("page")
-        await until(lambda: output.getvalue().count("watch the run at") == 2, "another", 120)
+        assert not (tmp_path / "logs/page.log").exists()
+        assert await status() == 200
+        killed = supervisor.kill("page")
+        await until(lambda: supervisor.pid("page") != killed, "its end")
+        assert await status() == 200  # at the same address
         os.kill(supervisor.pid("page"), signal.SIGSTOP)
 
     assert supervisor.pid("page") is None

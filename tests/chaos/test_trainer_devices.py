@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 
-from decodiloco.local.settings import to_toml
+from decodiloco.launch.config import to_toml
 from tests.chaos.cluster import watched_cluster
 from tests.chaos.test_trainer_ranks import launch
 from tests.support.forked import json_output

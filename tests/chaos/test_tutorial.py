@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.local.summary import next_commands, summary_lines
+from decodiloco.launch.summary import next_commands, summary_lines
 from tests.support.documented_commands import commands_in
 from tests.tidy.repository import ROOT, text_of
 
@@ -111,7 +111,7 @@ def test_the_first_tutorial_quotes_the_summary_of_a_demo(finished_demo):
         "outages": [{"syncer": "syncer-1", "learners_stepped": dict.fromkeys("ab", 1)}],
     }
 
-    printed = [*summary_lines(summary), *next_commands(summary, ".venv/bin/replay")]
+    printed = [*summary_lines(summary), *next_commands(summary, ".venv/bin/")]
 
     wanted = {masked(line) for line in quoted if line and not line.startswith("The run is in")}
     assert wanted - {masked(line) for line in printed} == set()

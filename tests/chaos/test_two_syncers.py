@@ -17,7 +17,7 @@ import pytest
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, open_backends
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from decodiloco.protocol.machine import fold, initial_state
 from streams.events import FragmentMerged, RunClosing, SyncerTookOver
 from streams.nats.connection import connect

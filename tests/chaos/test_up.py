@@ -3,8 +3,8 @@
 import pytest
 
 from decodiloco.config import load_config
-from decodiloco.local.run_folder import holds_tape
-from decodiloco.local.settings import to_toml
+from decodiloco.launch.config import to_toml
+from decodiloco.launch.folder import holds_tape
 from streams.nats.server import NatsServer
 from tests.chaos.cluster import ForkedCluster, assert_error, watched_cluster
 from tests.support.forked import ForkedProcess, decodiloco

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from decodiloco.health.liveness import send_heartbeats
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.stored_opening import read_opening

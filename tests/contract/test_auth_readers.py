@@ -17,8 +17,8 @@ import pytest
 import decodiloco
 from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import RunAddress
-from decodiloco.local.run_folder import write_config
-from decodiloco.local.settings import explicit_settings
+from decodiloco.launch.config import explicit_settings
+from decodiloco.launch.folder import write_config
 from decodiloco.operate.keys import ACCOUNTS_FILE, KeyRequest, make_keys, store_policies
 from decodiloco.process.threads import NetworkThread
 from decodiloco.store.backends.open_store import open_store

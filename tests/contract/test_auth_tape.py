@@ -9,7 +9,7 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from decodiloco.operate.archiver import archive
+from decodiloco.connect.archiver import archive
 from decodiloco.operate.keys import read_roster
 from decodiloco.operate.restore import restore
 from decodiloco.store.backends.open_store import open_store

@@ -14,8 +14,8 @@ from decodiloco.connect.guest import REJOINS_MAX, await_host, stay
 from decodiloco.errors import BlobMissing, LifeEnded, Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.problems import KINDS, Problem, for_guest
 from decodiloco.health.relay import problem_values
+from decodiloco.launch import invitations
 from decodiloco.learner.wait_log import WaitLog
-from decodiloco.local import invitations
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.text.blocks import await_block
 from streams.access.invitation import read_invitation

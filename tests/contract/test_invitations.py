@@ -16,7 +16,7 @@ from decodiloco.connect.run_connection import resolve_run
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import UPLOADS_MAX
-from decodiloco.local import invitations
+from decodiloco.launch import invitations
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.backends.s3 import S3Store
 from decodiloco.store.backends.s3_client import Credentials

@@ -9,7 +9,7 @@ from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from decodiloco.operate.archiver import Archiver
+from decodiloco.connect.archiver import Archiver
 from decodiloco.store.backends.memory import MemoryStore
 from replay import open_tape
 from replay.errors import Differs, NotReached

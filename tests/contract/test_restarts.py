@@ -6,12 +6,12 @@ import pytest
 
 from decodiloco import open_run
 from decodiloco.config import parse_config
+from decodiloco.connect.archiver import run_archive
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.errors import ConfigDiffers, TapeBehind, TapeLost
-from decodiloco.operate.archiver import run_archive
 from decodiloco.operate.restore import give_up_run, restore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import decodiloco
-from decodiloco.operate.archiver import archive
+from decodiloco.connect.archiver import archive
 from decodiloco.operate.restore import restore_run
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt

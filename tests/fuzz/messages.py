@@ -10,7 +10,7 @@ from functools import cache
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.health.liveness import Liveness
 from decodiloco.health.relay import problems_in
-from decodiloco.local.progress import RunProgress
+from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage, admit

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.config import Config
-from decodiloco.local.run_folder import write_config
-from decodiloco.local.settings import demo_tables
+from decodiloco.launch.demo import demo_tables
+from decodiloco.launch.folder import write_config
 from tests.geo.net import ROUND_TRIP_MS, RegionNetwork
 from tests.geo.servers import GEO, GeoServer, free_ports, stop_process
 from tests.geo.store_cache import StoreCache

@@ -15,7 +15,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.settings import to_toml
+from decodiloco.launch.config import to_toml
 from decodiloco.training.ranks import Ranks
 from tests.lowest.pins import lowest, requirements
 from tests.support.forked import json_output

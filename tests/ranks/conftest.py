@@ -8,7 +8,7 @@ import pytest
 
 import decodiloco
 import replay
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from streams.nats.connection import connect
 from streams.nats.server import NatsServer
 from tests.ranks.models import Uneven

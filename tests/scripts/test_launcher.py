@@ -1,8 +1,10 @@
 """`decodiloco up -- COMMAND` with real servers and processes."""
 
 import json
+import os
 import re
 import shlex
+import signal
 import socket
 import sys
 from collections import Counter
@@ -15,8 +17,9 @@ from safetensors.torch import load_file
 from replay import open_tape
 from streams.access.invitation import read_invitation
 from streams.events import EvaluationReported, FragmentMerged, RunClosed
+from tests.chaos.cluster import supervised_pids
 from tests.scripts import tiny
-from tests.support.forked import ForkedProcess, decodiloco
+from tests.support.forked import ForkedProcess, decodiloco, json_output
 from tests.support.progress import Progress
 
 pytestmark = pytest.mark.long
@@ -77,6 +80,9 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
     assert sum(min(3, count) for count in seen.values()) > 0.9 * 3 * tiny.SAMPLES
     assert max(a[-1][1], b[-1][1]) < 0.03 * tiny.RATE
     assert "decodiloco: " not in output
+    assert (
+        re.findall(r"fence|isotropic|held-out|tokens\b(?!=)|K = |\br\d+ f\d|replay ", output) == []
+    )
     assert_all_saved_the_final_model()
 
 
@@ -84,7 +90,7 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
 def test_a_killed_loop_is_restarted_and_the_printed_commands_train_on():
     output = succeeded(up("loop", "dies", "--debug"))
 
-    assert "learner-b was ended by SIGKILL; restarting" in output
+    assert "learner b was ended by SIGKILL; restarting" in output
     assert_all_saved_the_final_model()
     forked = run_printed("fork", output)
     refusal = decodiloco("up", "runs/script-2")
@@ -95,6 +101,63 @@ def test_a_killed_loop_is_restarted_and_the_printed_commands_train_on():
     assert "would train 2,400 tokens, but run script-2 ends after 4,800 tokens" in longer
     assert 0.35 * tiny.RATE < steps_of("a")[before + 2][1] < 0.5 * tiny.RATE
     assert events_of(RunClosed, "script-2")[0].tokens >= 4800
+
+
+@pytest.mark.advice("decodiloco retain --shrink", "decodiloco verify", "decodiloco export -o")
+def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
+    output = succeeded(up("loop", "broken", learners=3))
+
+    assert "WARNING: learner b is given up" in output and "logs/learner-b.log" in output
+    assert "the other learners ended with the same model" in output
+    assert len(steps_of("a") + steps_of("c")) >= tiny.STEPS
+    assert "agreed" in succeeded(decodiloco("verify", "runs/script"))
+    succeeded(decodiloco("export", "runs/script", "--best", "-o", "best"))
+
+    shrunk = json_output(decodiloco("retain", "runs/script", "--shrink", "--json"))
+
+    assert shrunk["folder_bytes"] < shrunk["folder_bytes_before"]
+    fragments, store = len(events_of(RunClosed)[0].versions), Path("runs/script/store/script")
+    kinds = Counter(x.relative_to(store).parts[0] for x in store.rglob("*") if x.is_file())
+    assert kinds["report"] <= 3 * fragments and not kinds["delta"]  # the best, and the last two
+    assert "agreed" in succeeded(decodiloco("verify", "runs/script", "--invariants"))
+    succeeded(decodiloco("export", "runs/script", "-o", "final"))
+    succeeded(decodiloco("export", "runs/script", "--best", "-o", "best-again"))
+    for folder, file in (("final", "a.safetensors"), ("best-again", "best/model.safetensors")):
+        exported = load_file(f"{folder}/model.safetensors")
+        torch.testing.assert_close(exported, load_file(file), rtol=0, atol=0)
+    run_printed("fork", output)
+
+
+@pytest.mark.advice("decodiloco set quorum=")
+def test_one_syncer_is_restarted_if_killed_and_gets_a_standby_if_frozen(tmp_path):
+    settings = [f"--set={each}" for each in ("inner_steps=12", "times.lost_seconds=5")]
+    words = "up", "--no-page", *settings, "--", *SCRIPT, "loop"
+    host = ForkedProcess("decodiloco.cli", *words, stdout=tmp_path / "log")
+    run = Path("runs/script")
+
+    def wait_for(text):
+        progress = Progress(text)
+        while text not in (log := Path("log").read_text()):
+            progress.check(None, log)
+            progress.pause()
+
+    try:
+        wait_for("learner a joined")
+        succeeded(decodiloco("set", run, "end.tokens=99999"))
+        succeeded(decodiloco("set", run, "quorum=1"))
+        assert {*supervised_pids(run)} == {"nats-server", "syncer-1", "learner-a"}
+        os.kill(supervised_pids(run)["syncer-1"], signal.SIGKILL)
+        wait_for("has taken over the merging")
+        os.kill(frozen := supervised_pids(run)["syncer-1"], signal.SIGSTOP)
+        wait_for("syncer-2 has taken over the merging")
+        os.kill(frozen, signal.SIGCONT)
+        succeeded(decodiloco("close", run))
+
+        assert host.wait(120) == 0
+    finally:
+        host.terminate()
+        host.wait()
+    assert "agreed" in succeeded(decodiloco("verify", "--invariants"))
 
 
 def test_a_failing_script_shows_one_traceback_and_its_mended_version_may_stop_early():
@@ -134,9 +197,9 @@ def test_a_host_without_learners_serves_a_guests_script_whose_rate_and_end_can_b
         "decodiloco.cli", "up", *options, "--", *SCRIPT, "loop", stdout=tmp_path / "log"
     )
     try:
-        progress = Progress("the syncer leads")
-        while "leads" not in (log := Path("log").read_text()):
-            progress.check(None, log)
+        progress, details = Progress("the syncer leads"), Path("runs/script/logs/up.log")
+        while not (details.exists() and "leads" in details.read_text()):
+            progress.check(None, Path("log").read_text())
             progress.pause()
         succeeded(decodiloco("set", "runs/script", "end.tokens=800", "training.lr=1e-9"))
         invited = succeeded(decodiloco("invite", "home"))

@@ -12,9 +12,9 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import decodiloco
-from decodiloco.local.placement import share_gpus
-from decodiloco.local.script_folder import script_tables
-from decodiloco.local.script_output import ScriptOutput
+from decodiloco.launch.earlier_run import script_tables
+from decodiloco.launch.logs import ScriptOutput
+from decodiloco.launch.placement import share_gpus
 from decodiloco.session.data_order import Deal, DealtBatches, dealt_order
 from decodiloco.session.length import measure_data, next_step, tokens_in
 from decodiloco.session.schedules import FollowedSchedule, scale_rates

@@ -118,6 +118,8 @@ def main(style, fault=""):
     model, learner = Net(), os.environ["DECODILOCO_LEARNER"]
     optimizer, log = torch.optim.Adam(model.parameters(), RATE), Path(f"{learner}.jsonl")
 
+    assert (fault, learner) != ("broken", "b"), "its GPU has fallen off the bus"
+
     def on_batch(ids):
         assert fault != "raises", "a mistake in the script"
         with log.open("a") as file:

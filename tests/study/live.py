@@ -19,7 +19,7 @@ import torch
 
 import decodiloco
 import replay
-from decodiloco.local.settings import to_toml
+from decodiloco.launch.config import to_toml
 from decodiloco.training.evaluation import load_parameters
 from replay.progress import ignore_progress
 from replay.tape.source import find_source

@@ -8,12 +8,14 @@ environment variables that are read at import. The children of a forked `up` are
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import multiprocessing
 import os
 import resource
 import runpy
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -34,7 +36,8 @@ _LOCK = threading.Lock()  # multiprocessing reads an exit code from a pipe, whic
 class ForkedProcess:
     """The part of `subprocess.Popen` that tests use. Output is appended to files.
 
-    `limits`: `memory_bytes` (address space on top of the imports), `file_bytes` and `own_session`.
+    `limits`: `memory_bytes` (address space on top of the imports), `file_bytes`, `own_session`,
+    and a socket as `stdin`.
     """
 
     def __init__(self, module, *arguments, stdout, stderr=None, env=None, **limits):
@@ -76,11 +79,11 @@ class SupervisedFork(ForkedProcess):
     """The part of `asyncio.subprocess.Process` that the supervisor of `up` uses."""
 
     @classmethod
-    async def start(
-        cls, python, flag, module, *arguments, stdout, start_new_session, env=None, **_
-    ):
+    async def start(cls, python, *words, stdin, stdout, start_new_session, env=None, **_):
+        flag, module, *arguments = words[1:] if words[0] == "-P" else words
         assert (python, flag, start_new_session) == (sys.executable, "-m", True)
-        child = cls(module, *arguments, stdout=Path(stdout.name), env=env, own_session=True)
+        given = {"own_session": True, "stdin": stdin if isinstance(stdin, socket.socket) else None}
+        child = cls(module, *arguments, stdout=Path(stdout.name), env=env, **given)
         with suppress(ProcessLookupError):  # signals go to its group, so that must exist
             while os.getpgid(child.pid) != child.pid and child.poll() is None:
                 wait([child._process.sentinel], 0.002)
@@ -119,6 +122,8 @@ def json_output(done: subprocess.CompletedProcess[str], exit_code: int = 0) -> d
 def _main(argv, outputs, environment, limits) -> None:
     if limits.get("own_session"):
         os.setsid()
+    if limits.get("stdin"):
+        os.dup2(limits["stdin"].fileno(), 0)
     for descriptor, path in enumerate(outputs, 1):
         with path.open("ab") as file:
             os.dup2(file.fileno(), descriptor)
@@ -132,4 +137,7 @@ def _main(argv, outputs, environment, limits) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (limits["file_bytes"],) * 2)
     forkserver._forkserver.ensure_running = lambda: None  # or this fork would start another one
     asyncio.create_subprocess_exec = SupervisedFork.start
+    if gate := environment.get("DECODILOCO_GATE"):  # a fork runs no sitecustomize
+        with Path(gate).open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH)
     runpy.run_module(argv[0], run_name="__main__", alter_sys=True)

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from decodiloco.config import Config
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.local import invitations
-from decodiloco.local.local_config import folder_store
-from decodiloco.local.run_folder import is_reachable, start_server, write_config
+from decodiloco.launch import invitations
+from decodiloco.launch.config import folder_store
+from decodiloco.launch.folder import is_reachable, start_server, write_config
 from streams.nats.connection import connect
 from streams.nats.provision import provision
 from streams.nats.server import NatsServer

@@ -20,11 +20,11 @@ from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
 from decodiloco.gateway import s3 as gateway_s3
 from decodiloco.gateway import server
+from decodiloco.launch import plan
+from decodiloco.launch.invitations import GUESTS_MAX
 from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
 from decodiloco.learner.ranks import wire
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
-from decodiloco.local import plan
-from decodiloco.local.invitations import GUESTS_MAX
 from decodiloco.operate.keys import KeyRequest, make_keys
 from decodiloco.protocol import offer_gates
 from decodiloco.protocol.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage

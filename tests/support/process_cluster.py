@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.config import Config
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from streams.nats.server import NatsServer
 from tests.support.nats_cluster import NatsCluster
 

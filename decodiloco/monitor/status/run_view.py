@@ -84,12 +84,7 @@ class RunView:
                     self.loss_spikes.expect_rise()
                 _size_growth(self)
             case EvaluationReported() as evaluation:
-                known = self.evaluations
-                is_late = any(  # learners that evaluate may overtake each other
-                    each.dataset_digest == evaluation.dataset_digest and each.step > evaluation.step
-                    for each in known[-1:]
-                )
-                known.insert(len(known) - is_late, evaluation)
+                self.evaluations.insert(self._place_of(evaluation), evaluation)
                 self.loss_spikes.add(evaluation.step, evaluation.loss, evaluation.dataset_digest)
             case LearnerJoined(learner=learner):
                 self.traffic.pop(learner, None)  # neither its absence nor its join is in the rate
@@ -125,6 +120,15 @@ class RunView:
             for learner, left in sorted(self.departures.items())
             if closed and left.reason == "finished" and left.digest
         }
+
+    def _place_of(self, evaluation: EvaluationReported) -> int:
+        """Before those of later merges on its data: learners that evaluate overtake each other."""
+        place = len(self.evaluations)
+        for each in reversed(self.evaluations):
+            if each.dataset_digest != evaluation.dataset_digest or each.step <= evaluation.step:
+                break
+            place -= 1
+        return place
 
     def _drop_old_rounds(self) -> None:
         for number in list(self.opened_seconds)[: -RECENT_ROUNDS - 1]:

@@ -178,12 +178,13 @@ async def await_room(store: BlobStore, reserve: int, needs: Needs) -> bool:
     log.warning(
         "the training text cannot be stored for guests; free space on the disk of the store",
         reason=f"its last {format_size(reserve)} are kept for merges",
+        about="text",
     )
     while free_bytes(store.folder) <= reserve:
         if needs.is_closed:
             return False
         await asyncio.sleep(TOKENS_POLL_SECONDS)
-    log.info("the training text can be stored again")
+    log.info("the training text can be stored again", about="text")
     return True
 
 

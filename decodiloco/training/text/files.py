@@ -378,9 +378,10 @@ def wait_out(read: Callable[[], _T], seconds_max: float) -> _T:
             log.warning(
                 f"the training text cannot be downloaded; trying for up to {seconds_max:.0f} s",
                 reason=str(error),
+                about="text",
             )
             time.sleep(SOURCE_RETRY_SECONDS)
         else:
             if began_seconds:
-                log.info("the training text can be downloaded again")
+                log.info("the training text can be downloaded again", about="text")
             return result

@@ -17,7 +17,7 @@ from torch import nn
 
 import decodiloco
 from decodiloco.config import Config
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from streams.nats.server import NatsServer
 
 FRAGMENTS, WIDTH = 3, 32

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from decodiloco.local.plan import ProcessSpec, spot_processes
-from decodiloco.local.supervisor import Supervisor
+from decodiloco.launch.plan import ProcessSpec, spot_processes
+from decodiloco.launch.supervisor import Supervisor
 from tests.chaos.soak.journal import entries
 from tests.chaos.soak.stepping import steps_by_incarnation
 from tests.support.process_cluster import until

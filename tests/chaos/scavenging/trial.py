@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from decodiloco.config.availability import Availability
-from decodiloco.local.plan import learner_ids
-from decodiloco.local.spot_learners import run_spot_learners
+from decodiloco.launch.built_in import run_spot_learners
+from decodiloco.launch.plan import learner_ids
 from replay.goodput.scavenging import extra_by_work, simulate_decoupled
 from streams.events import LearnerLeft, RunClosed, RunClosing
 from tests.chaos.cluster import (

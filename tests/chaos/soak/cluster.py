@@ -16,7 +16,7 @@ import nats
 from nats.aio.client import Client
 
 from decodiloco.config import Config
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from decodiloco.open_run import open_run
 from decodiloco.training.gpt import build_gpt
 from streams.nats.connection import Connection, connect

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from decodiloco.config import Config
-from decodiloco.local.run_folder import write_config
+from decodiloco.launch.folder import write_config
 from decodiloco.open_run import open_run
 from decodiloco.training.evaluation import held_out_loss, load_parameters
 from decodiloco.training.gpt import build_gpt

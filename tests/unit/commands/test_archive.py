@@ -8,6 +8,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decodiloco.connect import archiver
 from decodiloco.connect.archive import (
     encode_archive_segment,
     find_archive_end,
@@ -15,9 +16,8 @@ from decodiloco.connect.archive import (
     read_archive,
     read_segment,
 )
+from decodiloco.connect.archiver import archive
 from decodiloco.errors import StoreUnreachable
-from decodiloco.operate import archiver
-from decodiloco.operate.archiver import archive
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.backends.open_store import open_store
 from replay.errors import PlaceSilent, PlaceUnknown

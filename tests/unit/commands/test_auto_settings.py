@@ -9,7 +9,7 @@ from decodiloco.config.resolving import continued_config, folder_differences, re
 from decodiloco.config.training import FITTED_KEYS
 from decodiloco.errors import BlobCorrupt, ConfigDiffers, ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.local.local_config import with_learners
+from decodiloco.launch.config import with_learners
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import decode_opening, encode_opening

@@ -15,7 +15,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from decodiloco import cli
-from decodiloco.local.run_folder import lock_folder
+from decodiloco.launch.folder import lock_folder
 from tests.tidy.programs import output_of
 
 

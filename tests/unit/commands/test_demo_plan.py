@@ -10,23 +10,10 @@ from decodiloco.cli import start
 from decodiloco.config import Config, load_config, parse_config
 from decodiloco.config.resolving import folder_differences
 from decodiloco.errors import ConfigDiffers, ConfigInvalid
-from decodiloco.local.demo import DemoOptions, demo_config, run_name
-from decodiloco.local.plan import (
-    Kill,
-    archive_process,
-    evaluator_process,
-    find_target,
-    learner_ids,
-    learner_processes,
-    merger_ids,
-    merger_processes,
-    pending_kills,
-    plan_kills,
-    recorder_process,
-    syncer_ids,
-    syncer_processes,
-)
-from decodiloco.local.run_folder import (
+from decodiloco.launch.config import explicit_settings, to_toml
+from decodiloco.launch.demo import LEARNERS, STEPS, DemoOptions, demo_config, run_name
+from decodiloco.launch.folder import (
+    SUMMARY_KEYS,
     check_same_run,
     existing_summary,
     is_reachable,
@@ -34,11 +21,16 @@ from decodiloco.local.run_folder import (
     write_config,
     write_summary,
 )
-from decodiloco.local.settings import (
-    LEARNERS,
-    STEPS,
-    explicit_settings,
-    to_toml,
+from decodiloco.launch.kills import Kill, find_target, pending_kills, plan_kills
+from decodiloco.launch.plan import (
+    evaluator_process,
+    learner_ids,
+    learner_processes,
+    merger_ids,
+    merger_processes,
+    page_process,
+    syncer_ids,
+    syncer_processes,
 )
 from streams.events import HardshipInjected
 from tests.support.builders import fault_injected
@@ -109,15 +101,13 @@ def test_the_number_of_mergers_is_bounded():
 def test_every_role_runs_a_command_on_the_run_folder():
     roles = [*syncer_processes("r", 1), *merger_processes("r", 1), *learner_processes("r", 1)]
     roles.append(evaluator_process("r"))
-    roles += [recorder_process("r"), archive_process("r"), archive_process("r", follow=False)]
+    roles += [page_process("r")]
     assert [(role.name, role.module, " ".join(role.arguments)) for role in roles] == [
-        ("syncer-1", "decodiloco.cli", "syncer r/run.toml --id syncer-1"),
+        ("syncer-1", "decodiloco.cli", "syncer r/run.toml --id syncer-1 --wait-for-open=inf"),
         ("merger-m1", "decodiloco.cli", "merger r/run.toml --id m1"),
         ("learner-a", "decodiloco.cli", "learner r/run.toml --id a"),
         ("evaluator", "decodiloco.cli", "evaluator r/run.toml"),
-        ("recorder", "replay.cli", "record r -o r/run.tape --follow"),
-        ("archive", "decodiloco.cli", "archive r"),
-        ("archive", "decodiloco.cli", "archive r --once"),
+        ("page", "replay.cli", "watch r --socket-on-stdin"),
     ]
 
 
@@ -183,8 +173,8 @@ def test_another_store_is_a_difference():
 
 def test_a_summary_is_kept(tmp_path):
     assert existing_summary(tmp_path) is None
-    write_summary(tmp_path, {"merges": 3})
-    assert existing_summary(tmp_path) == {"merges": 3}
+    write_summary(tmp_path, dict.fromkeys(SUMMARY_KEYS, 3))
+    assert existing_summary(tmp_path) == dict.fromkeys(SUMMARY_KEYS, 3)
 
 
 def test_a_server_is_embedded_only_at_an_unused_local_address():

@@ -42,7 +42,7 @@ def test_a_healthy_closing_or_closed_run_has_no_problem():
 
 def test_an_unmet_quorum_names_k_the_missing_and_since_when():
     assert texts(b.left("b"), heard=[LEADER, A], now=603) == [
-        "the quorum cannot be met: K = 2, 1 live; too few for 10 min; "
+        "the quorum cannot be met: a merge needs 2, 1 live; too few for 10 min; "
         "missing: b (left, last seen 10 min ago)"
     ]
     activity = activity_of()
@@ -55,7 +55,7 @@ def test_a_quarantine_and_the_lowered_quorum_are_named():
     lost = b.lost("b", reason="quarantined", why="extreme norm")
     assert texts(lost, quorum=QuorumSizes(1, 2, 2)) == [
         "a learner is quarantined: b (extreme norm)",
-        "the quorum is lowered: K = 1 instead of 2, after a quarantine",
+        "the quorum is lowered: a merge needs 1 instead of 2, after a quarantine",
     ]
 
 

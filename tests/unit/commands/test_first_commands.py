@@ -15,8 +15,8 @@ from decodiloco.config.table import setting_name
 from decodiloco.config.validation_messages import key_paths
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.local.demo import DemoOptions, demo_config
-from decodiloco.local.local_config import local_config
+from decodiloco.launch.config import local_config
+from decodiloco.launch.demo import DemoOptions, demo_config
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt

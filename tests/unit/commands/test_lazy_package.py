@@ -12,9 +12,10 @@ HEAVY = ("torch", "nats", "numpy", "pydantic")
 HEAVIEST = ("torch", "numba", "llvmlite", "sympy", "botocore", "aiobotocore", "s3fs", "matplotlib")
 TAPE = str(ROOT / "tests/golden/tapes/live.tape")
 ROLES = (
-    "decodiloco.syncer.service", "decodiloco.operate.archiver",
+    "decodiloco.syncer.service", "decodiloco.connect.archiver",
     "decodiloco.monitor.metrics.exporter",
-    "decodiloco.local.demo", "decodiloco.monitor.status.watch", "decodiloco.connect.close",
+    "decodiloco.launch.demo", "decodiloco.launch.built_in",
+    "decodiloco.monitor.status.watch", "decodiloco.connect.close",
     "decodiloco.connect.backends", "replay.tape.recording", "replay.tape.live_reader",
     "replay.tables.printing", "replay.state.rebuild",
 )  # fmt: skip

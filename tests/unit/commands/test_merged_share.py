@@ -6,8 +6,8 @@ import pytest
 
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.merged_share import low_share_problems, merged_shares
-from decodiloco.local.progress import RunProgress
-from decodiloco.local.summary import summarize, summary_lines
+from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.summary import summarize, summary_lines
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.state import Timings

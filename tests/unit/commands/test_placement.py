@@ -6,8 +6,8 @@ from decodiloco.cli.init import init
 from decodiloco.config import load_config, parse_config
 from decodiloco.config.loading import read_tables
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.local.local_config import local_config
-from decodiloco.local.placement import with_batch
+from decodiloco.launch.config import local_config
+from decodiloco.launch.placement import with_batch
 from streams.access.invitation import Invitation
 
 

@@ -11,9 +11,9 @@ from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import flatten, resolve_config
 from decodiloco.errors import ConfigDiffers
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.local.earlier_run import check_finished_run
-from decodiloco.local.run_folder import check_same_run, write_config
-from decodiloco.local.settings import explicit_settings
+from decodiloco.launch.config import explicit_settings
+from decodiloco.launch.earlier_run import check_finished_run
+from decodiloco.launch.folder import check_same_run, write_config
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 import decodiloco
+from decodiloco.connect.archiver import Archiver, archive
 from decodiloco.errors import BlobMissing
-from decodiloco.operate.archiver import Archiver, archive
 from decodiloco.operate.restore import check_archive
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.training.gpt import build_gpt

@@ -8,9 +8,10 @@ import pytest
 from decodiloco.cli.options import find_folder
 from decodiloco.connect.tape_check import compare_with_store
 from decodiloco.errors import TapeLost
-from decodiloco.local.earlier_run import is_replaceable
-from decodiloco.local.run_folder import existing_config, write_config
+from decodiloco.launch.earlier_run import is_replaceable
+from decodiloco.launch.folder import existing_config, existing_summary, write_config
 from decodiloco.store.backends.memory import MemoryStore
+from streams.errors import AskedWrongly
 from streams.memory import MemoryTape
 
 TAPE = "nats/store/jetstream/$G/streams/tape/meta.inf"
@@ -77,3 +78,11 @@ def test_a_store_without_its_tape_is_not_offered_for_deletion(monkeypatch):
     with pytest.raises(TapeLost, match="in its run folder") as caught:
         asyncio.run(compare_with_store(MemoryTape("trial"), store, False))
     assert "delete" not in str(caught.value)
+
+
+@pytest.mark.parametrize("content", [b"", b'{"dir": "x", "ru', b"\0" * 99, b"\xff", b"[]", b"{}"])
+def test_a_damaged_summary_is_refused_with_the_way_out(tmp_path, content):
+    (tmp_path / "summary.json").write_bytes(content)
+
+    with pytest.raises(AskedWrongly, match=r"summary\.json cannot be read: .*; delete it"):
+        existing_summary(tmp_path)

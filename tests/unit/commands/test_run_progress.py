@@ -9,9 +9,12 @@ import pytest
 from rich.console import Console
 
 from decodiloco.config.settings import EndConfig
-from decodiloco.local.display import Display, progress_line, render_screen
-from decodiloco.local.progress import RunProgress
-from decodiloco.local.summary import _later_end, next_commands, summarize, summary_lines
+from decodiloco.launch.display import Display, progress_line, render_screen
+from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.summary import _later_end, next_commands, summarize, summary_lines
+from decodiloco.monitor.status.describe import describe
+from decodiloco.process.logs import diverted_logging
+from streams.codec import make_envelope
 from streams.heartbeats import Heartbeat
 from tests.support.builders import (
     closed,
@@ -19,6 +22,7 @@ from tests.support.builders import (
     digest,
     evaluated,
     fault_injected,
+    joined,
     left,
     lost,
     took_over,
@@ -165,6 +169,7 @@ def test_the_summary_has_the_fields_that_programs_read():
         "verify",
         "show",
         "state",
+        "retain",
     ]
 
 
@@ -178,13 +183,12 @@ def test_different_final_models_are_an_alarm():
 def test_without_a_terminal_the_display_prints_plain_lines():
     out, now = io.StringIO(), [0.0]
     display = Display(out, lambda: now[0])
-    display.begin()
     _, progress = run_of_two()
-    display.note("learner a joins [sic]")
-    display.tick(progress)
-    now[0] = 4.5
-    display.tick(progress)
-    display.end()
+    with display.showing():
+        display.note("learner a joins [sic]")
+        display.tick(progress)
+        now[0] = 4.5
+        display.tick(progress)
     lines = out.getvalue().splitlines()
     assert lines[0] == "   0.0 s  learner a joins [sic]"
     assert lines[1].startswith("   4.5 s  merge 0 of 90") and len(lines) == 2
@@ -239,7 +243,7 @@ def test_a_negative_loss_that_fell_and_a_noisy_reward_are_not_said_to_diverge():
     noisy = summary | {"evaluates_reward": True, "loss_best": -0.45}
 
     assert "ROSE" not in "".join(summary_lines(summary) + summary_lines(noisy))
-    assert "held-out reward of the merged model: 0.200 -> 0.400" in summary_lines(noisy)
+    assert "validation reward of the merged model: 0.200 -> 0.400" in summary_lines(noisy)
 
 
 def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():
@@ -252,7 +256,7 @@ def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():
 
 def test_the_next_commands_can_include_the_export():
     summary = summarize(run_of_two()[1], "runs/demo")
-    assert "replay export runs/demo -o model" in next_commands(summary, with_export=True)[-1]
+    assert "decodiloco export runs/demo -o model" in next_commands(summary, with_export=True)[-2]
 
 
 def test_one_evaluation_is_shown_as_one_number():
@@ -268,3 +272,46 @@ def test_the_advised_end_leaves_something_to_train(trained, expected):
     )
 
     assert _later_end(state) == {"tokens": expected}
+
+
+def test_evaluations_that_arrive_in_reverse_are_ordered_by_their_merges():
+    _, progress = run_of_two()
+    for number, step in enumerate((30, 20, 10), 1):
+        record = make_envelope(
+            number, digest("any"), 1, "s", None, 0.0, evaluated(step=step, loss=9 / step)
+        )
+        progress.view.apply(record, next_state=lambda state, _: state)
+
+    assert [each.step for each in progress.view.evaluations] == [10, 20, 30]
+    assert progress.report(0.0)["loss_first"] == 0.9
+
+
+def test_a_scripts_author_reads_of_learners_and_losses_and_the_log_has_the_protocol():
+    out, logged, now = io.StringIO(), [], [0.0]
+    display, (_, progress) = Display(out, lambda: now[0], is_for_script=True), run_of_two()
+    heartbeat(progress, "a", 24, 0.0)
+    events = took_over("syncer-1", 1), joined("b"), evaluated(step=8, loss=2.5)
+
+    with diverted_logging(logged.append):
+        for event in events:
+            display.event(event, str(describe(event)), progress)
+    now[0] = 10.0
+    display.tick(progress)
+
+    assert [line[10:] for line in out.getvalue().splitlines()] == [
+        "learner b joined",
+        f"validation loss 2.5000 at merge 8, from learner {events[2].speaker}",
+        "0 % done | a: step 24, silent | b: step 0, silent",
+    ]
+    assert logged[0]["event"] == "syncer-1 leads (fence 1)"
+
+
+def test_no_progress_line_interrupts_a_prompt():
+    out, now = io.StringIO(), [0.0]
+    display, (_, progress) = Display(out, lambda: now[0], is_for_script=True), run_of_two()
+
+    display.print("[a] (Pdb) ", is_prompt=True)
+    now[0] = 60.0
+    display.tick(progress)
+
+    assert out.getvalue() == "[a] (Pdb) \n"

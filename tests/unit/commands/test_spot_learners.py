@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import islice
 
 from decodiloco.config.availability import Availability
-from decodiloco.local.plan import ProcessSpec, spot_processes
-from decodiloco.local.spot_learners import run_spot_learners
+from decodiloco.launch.built_in import run_spot_learners
+from decodiloco.launch.plan import ProcessSpec, spot_processes
 
 
 def periods(*spans: tuple[float, float], slot: int) -> list[tuple[float, float]]:

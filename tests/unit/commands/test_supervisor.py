@@ -11,10 +11,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from decodiloco.local import supervisor as supervisor_module
-from decodiloco.local.log_rotation import rotate_logs
-from decodiloco.local.plan import ProcessSpec
-from decodiloco.local.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
+from decodiloco.launch import supervisor as supervisor_module
+from decodiloco.launch.logs import rotate_logs
+from decodiloco.launch.plan import ProcessSpec
+from decodiloco.launch.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
 
 LIMIT_SECONDS = 20.0
 
@@ -136,3 +136,22 @@ def test_a_log_rotates_under_its_writer_and_keeps_two_older_ones(tmp_path):
 
     logs = {path.name: path.read_text() for path in tmp_path.glob("logs/*")}
     assert logs == {"a.log": "end", "a.log.1": "third", "a.log.2": "second"}
+
+
+def test_a_signal_without_a_name_is_reported_by_its_number(tmp_path, modules, monkeypatch):
+    monkeypatch.setattr(supervisor_module, "RESTARTS_MAX", 0)
+    child = modules("import signal\nsignal.raise_signal(35)")
+
+    with pytest.raises(ProcessFailed, match="child was ended by signal 35"):
+        asyncio.run(Supervisor(tmp_path, print).keep_running(child))
+
+
+def test_a_module_in_the_users_folder_replaces_none_of_ours(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("replay", "streams", "tokenize"):
+        Path(f"{name}.py").write_text("raise SystemExit(1)")
+    version = ProcessSpec("page", "page", "replay.cli", ("--version",))
+
+    asyncio.run(Supervisor(tmp_path, print).run_once(version))
+
+    assert Path("logs/page.log").read_text().startswith("replay 0.")

@@ -10,7 +10,7 @@ from torch import nn
 from decodiloco.config import RunConfig
 from decodiloco.fragments.model_identity import is_pruned
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.local.cluster import logged_warnings
+from decodiloco.launch.logs import warnings_in
 from decodiloco.open_run import KEEP_ZEROS, store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from tests.support.stepped_run import SteppedRun
@@ -99,7 +99,7 @@ def test_settings_that_fill_zeros_give_one_warning_that_up_shows(settings, cause
     run, (warning,) = opened(*settings)
     log = warnings.formatwarning(warning.message, warning.category, "open_run.py", 1)
 
-    (shown,) = logged_warnings(log.encode())
+    (shown,) = warnings_in(log.encode().splitlines())
 
     assert f"tensor first looks pruned, and {cause} will" in shown
     assert all(each in shown for each in KEEP_ZEROS)

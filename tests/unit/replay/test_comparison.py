@@ -86,7 +86,7 @@ def test_runs_are_timed_at_the_merges_that_were_evaluated():
         ({"losses": [4, 1, 7]}, {}, 2, "has since risen to 7"),
         ({}, {"losses": [4, 9]}, None, "did not improve"),
         ({"seconds": 0.0}, {}, None, "before it had trained"),
-        ({"every": 2}, {}, 1, "Run x has few losses, and may have got there soon after 20.0 s"),
+        ({"every": 2}, {}, 1, "it may have reached that loss at any time after 20.0 s"),
         ({}, {"every": 0}, 1, "training loss, because no merge of y is evaluated"),
         ({}, {"dataset": b"e"}, 1, "training loss, because the held-out data differ"),
         ({}, {"losses": [4, 3, math.nan, math.inf], "every": 0}, 1, "about as soon: 4"),

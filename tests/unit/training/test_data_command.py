@@ -15,8 +15,8 @@ from decodiloco.cli.init import init
 from decodiloco.config import parse_config
 from decodiloco.config.resolving import with_defaults
 from decodiloco.errors import ConfigInvalid
-from decodiloco.local.cluster import logged_warnings
-from decodiloco.local.local_config import local_config
+from decodiloco.launch.config import local_config
+from decodiloco.launch.logs import warnings_in
 from decodiloco.operate.checks import MeasuredLine
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.run_outline import RunOutline
@@ -237,9 +237,10 @@ def test_up_shows_the_warnings_of_the_opening():
         {"level": "warning", "event": "files are left out", "files": 3, "first": ["a", "b\x1b"]},
         {"level": "warning", "event": "1 of 2 chats"},
     ]
-    log = b"Loading \xff\r100\n" + "\n".join(map(json.dumps, entries)).encode()
+    lines = (json.dumps({"timestamp": "", "part": "text", **each}) for each in entries)
+    log = b"Loading \xff\r100\n" + "\n".join(lines).encode()
 
-    assert [*logged_warnings(log)] == [
+    assert [*warnings_in(log.split(b"\n"))] == [
         r"WARNING: files are left out: a, b\x1b and more",
         "WARNING: 1 of 2 chats",
     ]

@@ -14,9 +14,9 @@ import torch.distributed as dist
 from decodiloco.config import ModelConfig, RunConfig, TrainingConfig, parse_config
 from decodiloco.config.resolving import stored_run_config
 from decodiloco.errors import ConfigInvalid
+from decodiloco.launch.placement import place_learners
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink
-from decodiloco.local.placement import place_learners
 from decodiloco.operate import device_check
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.devices import choose_precision, device_name, usable_device

@@ -15,8 +15,7 @@ from decodiloco.config.resolving import first_difference
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.fragments.untrained import adapter_config, frozen_difference
-from decodiloco.local.local_config import local_config
-from decodiloco.local.settings import explicit_settings, to_toml
+from decodiloco.launch.config import explicit_settings, local_config, to_toml
 from decodiloco.open_run import store_opening
 from decodiloco.operate.run_outline import estimate_outline
 from decodiloco.store.backends.memory import MemoryStore

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+import shutil
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from shlex import quote
 from typing import Any
 
+from decodiloco.errors import Disagreement
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
-from decodiloco.local.progress import RunProgress
-from decodiloco.local.run_folder import free_name_beside
+from decodiloco.health.problems import format_size
+from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_beside
+from decodiloco.launch.progress import RunProgress
 from decodiloco.protocol.state import RunState
+from streams.json_text import to_json
 
 SHOWN_PROBLEMS = ("low_merged_share", "loss_spike", "clipping")
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
@@ -52,18 +57,48 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
             {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
         ],
         "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
+        "given_up": list(progress.given_up),
+        "is_script": state.config.is_scripted,
         "digests_equal": all(matches) if matches else None,
         "digest": state.closed.digest.hex() if state.closed else None,
     }
 
 
+def print_summary(
+    summary: Mapping[str, Any], folder: Path, as_json: bool, has_source: bool
+) -> None:
+    """Raises Disagreement if the learners ended with different models."""
+    size_bytes = folder_bytes(folder)  # not stored, since it changes
+    if as_json:
+        print(to_json({**summary, "folder_bytes": size_bytes}))
+    else:
+        print("\n" + "\n".join(summary_lines(summary)))
+        print(f"\nThe run is in {summary['dir']}, and takes {format_size(size_bytes)}.")
+        with_export = has_source or bool(command_suffix(folder))
+        for command in next_commands(summary, _programs_folder(), with_export=with_export):
+            print(f"  {command}")
+        print(f"To train as long again: {fork_command(summary)}")
+    if summary["digests_equal"] is False:
+        raise Disagreement(f"run {summary['run']}: the learners ended with different models")
+
+
+def _programs_folder() -> str:
+    """Empty if our commands are on the PATH."""
+    if shutil.which("decodiloco") is not None:
+        return ""
+    path = Path(sys.executable).parent
+    return f"{path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path}/"
+
+
 def summary_lines(summary: Mapping[str, Any]) -> list[str]:
-    """The summary as text."""
+    """The summary as text. For a script, tokens may be images, and refusals are in the log."""
     steps = ", ".join(f"{id_} {count}" for id_, count in summary["learner_steps"].items())
+    is_script, refused = summary.get("is_script"), _count(summary["refused"], "message")
+    work = f"{summary['tokens']:,} tokens in {summary['steps']:,} inner steps"
+    work = f"{summary['steps']:,} steps" if is_script else work
     lines = [
-        f"{_count(summary['learners'], 'learner')} trained {summary['tokens']:,} tokens in "
-        f"{summary['steps']:,} inner steps ({steps})",
-        f"{summary['merges']} merges; {_count(summary['refused'], 'message')} refused",
+        f"{_count(summary['learners'], 'learner')} trained {work} ({steps})",
+        f"{summary['merges']} merges" + ("" if is_script else f"; {refused} refused"),
         *_share_lines(summary),
         *_loss_lines(summary),
         *_kill_lines(summary),
@@ -72,27 +107,31 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
     if parent := summary.get("parent"):
         lines.insert(0, f"a fork of {parent['run']} from merge {parent['step']}; since then:")
         lines[2] = f"{summary['merges'] - parent['step']} merges, in all {lines[2]}"
-    lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
+    if not is_script:
+        lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
     lines.extend(_end_lines(summary))
     return lines
 
 
 def next_commands(
-    summary: Mapping[str, Any], replay: str = "replay", *, with_export: bool = False
+    summary: Mapping[str, Any], programs: str = "", *, with_export: bool = False
 ) -> list[str]:
-    """Commands that inspect the run; `replay` is the command's name or path on this machine."""
-    folder = quote(summary["dir"])
+    """Commands that inspect the run; `programs` is their folder, if that is not on the PATH."""
+    folder, decodiloco, replay = quote(summary["dir"]), f"{programs}decodiloco", f"{programs}replay"
     middle = max(1, summary["merges"] // 2)
     if "parent" in summary:  # earlier merges are the parent's; the last one is always kept
         middle = summary["merges"]
     commands = {
-        f"{replay} watch {folder}": "see the run in a browser",
-        f"{replay} verify {folder}": "recompute every merge from the stored deltas",
-        f"{replay} show {folder}": "print the recorded events",
-        f"{replay} state {folder} --merge {middle} -o m.safetensors": "write the model as of then",
+        f"{decodiloco} watch {folder}": "see the run in a browser",
+        f"{decodiloco} verify {folder}": "recompute every kept merge from the stored deltas",
     }
+    if not summary.get("is_script"):
+        commands[f"{replay} show {folder}"] = "print the recorded events"
+        state = f"{replay} state {folder} --merge {middle} -o m.safetensors"
+        commands[state] = "write the model as of then"
     if with_export:
-        commands[f"{replay} export {folder} -o model"] = "write the final model"
+        commands[f"{decodiloco} export {folder} -o model"] = "write the final model"
+    commands[f"{decodiloco} retain {folder} --shrink"] = "keep only the final and the best model"
     width = max(map(len, commands))
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
 
@@ -119,7 +158,7 @@ def _later_end(state: RunState) -> dict[str, int]:
 def _share_lines(summary: Mapping[str, Any]) -> list[str]:
     lines = share_lines(summary.get("learner_shares", {}))  # not in older summaries
     warnings = [f"WARNING: {each['text']}" for each in summary.get("problems", ())]
-    return lines and ["share of the work merged:", *(f"  {line}" for line in lines), *warnings]
+    return lines and ["fraction of the work merged:", *(f"  {line}" for line in lines), *warnings]
 
 
 def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
@@ -127,20 +166,20 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     if first is None:
         return ["the merged model was not evaluated"]
     if summary.get("evaluates_reward"):  # sampled, so its best value is partly luck
-        return [f"held-out reward of the merged model: {-first:.3f} -> {-last:.3f}"]
+        return [f"validation reward of the merged model: {-first:.3f} -> {-last:.3f}"]
     if first == last:
-        return [f"held-out loss of the merged model: {last:.3f}"]
+        return [f"validation loss of the merged model: {last:.3f}"]
     if last is None or not math.isfinite(last):
         last, result = math.inf, "not finite"
     else:
         change = 100.0 * abs(1.0 - last / first) if first else 0.0
         result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
-    line = f"held-out loss of the merged model: {first:.3f} -> {result}"
+    line = f"validation loss of the merged model: {first:.3f} -> {result}"
     best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
     if best is None or last <= best + LOSS_RISE_MIN * abs(best):
         return [line]
     return [
-        f"held-out loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
+        f"validation loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
         f"merge {step}, {last:.3f} at the end",
         "  it overfits or diverges: use more data, a shorter run or a lower training.lr",
         f"  the best model: decodiloco export {quote(summary['dir'])} --best -o best",
@@ -150,6 +189,9 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
 def _end_lines(summary: Mapping[str, Any]) -> list[str]:
     early = ", ".join(summary["left_early"])
     lines = [f"left before the end: {early}"] if early else []
+    for id_ in summary.get("given_up", ()):  # not in older summaries
+        log = f"{summary['dir']}/logs/learner-{id_}.log"
+        lines.append(f"WARNING: learner {id_} kept failing and was given up; see {log}")
     if summary["digests_equal"]:
         who = "the other learners" if early else "all learners"
         return [*lines, f"{who} ended with the same model: {summary['digest'][:16]}"]

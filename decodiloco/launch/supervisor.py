@@ -10,25 +10,60 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Awaitable, Callable, Sequence
+import socket
+import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from subprocess import DEVNULL
+from typing import cast
 
 import psutil
 
 from decodiloco.config.times import (
+    LEARNER_EXIT_SECONDS_MAX,
     RESTART_PAUSE_SECONDS,
     RESTART_PAUSE_SECONDS_MAX,
     RESTARTS_RESET_SECONDS,
     SIGKILL_SECONDS,
     SIGTERM_SECONDS,
 )
-from decodiloco.local.plan import ProcessSpec
+from decodiloco.launch.plan import ProcessSpec
+from streams.atomic_file import write_atomically
 from streams.errors import Trouble
+from streams.times import doubling_pauses
 
 RESTARTS_MAX = 5
 BACKGROUND_NICENESS = 10
 LOG_TAIL_BYTES = 4096
+
+Input = int | socket.socket | None  # as for `subprocess`: None is the launcher's own
+
+
+class Restarts:
+    """The restarts of one thing that fails: at most `RESTARTS_MAX` in a row, at doubling pauses."""
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        self.count = 0  # in a row
+        self._note = note
+        self._pauses = doubling_pauses(RESTART_PAUSE_SECONDS, RESTART_PAUSE_SECONDS_MAX)
+        self._began_seconds = time.monotonic()
+
+    async def pause(self, failure: str, has_worked: bool = True) -> bool:
+        """Says what failed and waits until the restart. Returns False at once to give up.
+
+        An attempt that `has_worked` for long enough begins a new row.
+        """
+        if has_worked and time.monotonic() - self._began_seconds > RESTARTS_RESET_SECONDS:
+            self.count = 0
+            self._pauses = doubling_pauses(RESTART_PAUSE_SECONDS, RESTART_PAUSE_SECONDS_MAX)
+        if self.count == RESTARTS_MAX:
+            return False
+        self.count += 1
+        self._note(f"{failure}; restarting in {(seconds := next(self._pauses)):.0f} s")
+        await asyncio.sleep(seconds)
+        self._began_seconds = time.monotonic()
+        return True
 
 
 class Supervisor:
@@ -58,33 +93,20 @@ class Supervisor:
         if status != 0:
             raise self._failure(spec, status)
 
-    async def keep_running(
-        self, spec: ProcessSpec, attempt: Callable[[ProcessSpec], Awaitable[int]] | None = None
-    ) -> None:
-        """Run a process until it succeeds or is stopped; restart it with exponential backoff.
+    async def keep_running(self, spec: ProcessSpec, stdin: Input = DEVNULL) -> None:
+        """Run one of our processes until it succeeds or is stopped; restart it if it fails.
 
-        Raises ProcessFailed after `RESTARTS_MAX` restarts, or immediately on exit code 2 (usage
-        error). May be called again after `stop`. `attempt` replaces `run_process`.
+        Raises ProcessFailed when `Restarts` gives up, or immediately on exit code 2 (usage error).
+        May be called again after `stop`.
         """
         self._stopping.discard(spec.name)
-        loop = asyncio.get_running_loop()
-        restarts, pause_seconds = 0, float(RESTART_PAUSE_SECONDS)
-        while True:
-            began_seconds = loop.time()
-            status = await (attempt or self.run_process)(spec)
+        restarts = Restarts(self._log_line)
+        while spec.name not in self._stopping:
+            status = await self.run_process(spec, stdin)
             if status == 0 or spec.name in self._stopping:
                 return
-            if loop.time() - began_seconds > RESTARTS_RESET_SECONDS:
-                restarts, pause_seconds = 0, RESTART_PAUSE_SECONDS
-            if status == 2 or restarts == RESTARTS_MAX:
+            if status == 2 or not await restarts.pause(self._exit_message(spec, status)):
                 raise self._failure(spec, status)
-            restarts += 1
-            message = self._exit_message(spec, status)
-            self._log_line(f"{message}; restarting in {pause_seconds:.0f} s")
-            await asyncio.sleep(pause_seconds)
-            pause_seconds = min(2 * pause_seconds, RESTART_PAUSE_SECONDS_MAX)
-            if spec.name in self._stopping:
-                return
 
     def kill(self, name: str) -> int | None:
         """Send SIGKILL to a process. Returns its pid, or None if it is not running."""
@@ -93,9 +115,10 @@ class Supervisor:
             os.kill(pid, signal.SIGKILL)
         return pid
 
-    async def wait_ended(self, names: Sequence[str], seconds: float) -> None:
-        """Wait at most `seconds` for these processes to exit."""
-        await _wait_all([self._running[name] for name in names if self.pid(name)], seconds)
+    async def wait_ended(self, names: Sequence[str]) -> None:
+        """Give these processes some time to exit by themselves."""
+        running = [self._running[name] for name in names if self.pid(name)]
+        await _wait_all(running, LEARNER_EXIT_SECONDS_MAX)
 
     async def stop(
         self,
@@ -120,7 +143,7 @@ class Supervisor:
         """Call this once all processes have stopped."""
         self._pid_file.unlink(missing_ok=True)
 
-    async def run_process(self, spec: ProcessSpec) -> int:
+    async def run_process(self, spec: ProcessSpec, stdin: Input = DEVNULL) -> int:
         """Run a process to its end. Returns its exit code, or a signal's number below zero."""
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
@@ -128,7 +151,7 @@ class Supervisor:
                 process = await asyncio.create_subprocess_exec(
                     *spec.command,
                     env={**os.environ, **dict(spec.variables)},
-                    stdin=asyncio.subprocess.DEVNULL,
+                    stdin=cast("int | None", stdin),  # a socket has the `fileno` that it needs
                     stdout=log,
                     stderr=log,
                     start_new_session=True,
@@ -146,16 +169,13 @@ class Supervisor:
         return self._logs / f"{spec.name}.log"
 
     def _failure(self, spec: ProcessSpec, status: int) -> ProcessFailed:
-        return ProcessFailed(
-            f"{self._exit_message(spec, status)} (full log: {self.log_path(spec)})", status
-        )
+        message = f"{self._exit_message(spec, status)} (full log: {self.log_path(spec)})"
+        return ProcessFailed(message, status)
 
     def _exit_message(self, spec: ProcessSpec, status: int) -> str:
         """How a process ended: the signal, or the last line of its log."""
         if status < 0:
-            return f"{spec.name} was ended by {signal.Signals(-status).name}"
-        if not spec.module:  # the output of a user's command has been shown
-            return f"{spec.name} ended with exit code {status}"
+            return f"{spec.name} {how_it_ended(status)}"
         with self.log_path(spec).open("rb") as log:
             log.seek(max(0, self.log_path(spec).stat().st_size - LOG_TAIL_BYTES))
             lines = log.read().decode("utf-8", "replace").strip().splitlines()
@@ -173,18 +193,27 @@ class Supervisor:
                 entries.append([name, pid, psutil.Process(pid).create_time()])
             except psutil.NoSuchProcess:
                 continue
-        draft = self._pid_file.with_name(self._pid_file.name + ".new")
         with suppress(OSError):  # on a full disk the previous pid file stays
-            draft.write_text(json.dumps(entries) + "\n", encoding="utf-8")
-            draft.replace(self._pid_file)
+            write_atomically(self._pid_file, json.dumps(entries) + "\n", is_durable=False)
 
 
 class ProcessFailed(Trouble):
-    """A process of the cluster failed and is not restarted."""
+    """A process of the cluster failed and is not restarted.
 
-    def __init__(self, message: str, status: int) -> None:
+    `status` is the exit code of one of our own processes. A script's means nothing to our caller.
+    """
+
+    def __init__(self, message: str, status: int = 3) -> None:
         super().__init__(message)
         self.exit_code = status if status in (1, 2, 3) else 3
+
+
+def how_it_ended(status: int) -> str:
+    """For a result of `run_process`."""
+    if status >= 0:
+        return f"ended with exit code {status}"
+    names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
+    return f"was ended by {names.get(-status, f'signal {-status}')}"
 
 
 def stop_leftover_processes(folder: Path) -> list[str]:

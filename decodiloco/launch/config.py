@@ -1,8 +1,11 @@
-"""What `up` adds to a config: its folder, a store and a server in it, the number of learners."""
+"""The run.toml of a run folder: what `up` adds to a user's config, and the text of the file.
+
+It adds the folder, a store and a server in it, and the number of learners.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -10,10 +13,11 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config, parse_config
 from decodiloco.config.overrides import apply_override
-from decodiloco.local.run_folder import LOOPBACK_HOSTS
 from streams.errors import AskedWrongly
 
 EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
+TOML_HEADER = "# Written by `decodiloco demo` or `up`. The address of an embedded server changes.\n"
 
 
 def local_config(
@@ -58,7 +62,7 @@ def folder_store(folder: Path) -> str:
 
 
 def with_learners(config: Config, learners: int, is_script: bool = False) -> Config:
-    """For a new run: the recipe reads `learners_min`, and a script's data is dealt by it.
+    """For a new run: the recipe reads `learners_min`, and a script's data is sharded by it.
 
     A config of the built-in trainer with outer rates is left alone.
     """
@@ -67,3 +71,49 @@ def with_learners(config: Config, learners: int, is_script: bool = False) -> Con
     if not is_wanted or "learners_min" in run.model_fields_set:
         return config
     return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})
+
+
+def to_toml(tables: Mapping[str, Any]) -> str:
+    """TOML text of nested tables of numbers, strings, booleans and lists."""
+    return TOML_HEADER + "\n".join(_lines(tables, ())) + "\n"
+
+
+def explicit_settings(config: Config) -> dict[str, Any]:
+    """The settings that were given explicitly, without defaults."""
+    return _without_none(config.model_dump(mode="json", exclude_unset=True))
+
+
+def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
+    plain = {key: value for key, value in table.items() if not isinstance(value, Mapping)}
+    if path and (plain or path[-1] == "lora"):  # that table counts even if it is empty
+        yield f"\n[{'.'.join(path)}]"
+    for key, value in plain.items():
+        yield f"{key} = {toml_literal(value)}"
+    for key, value in table.items():
+        if isinstance(value, Mapping):
+            yield from _lines(value, (*path, key))
+
+
+def toml_literal(value: Any) -> str:
+    """A number, string, boolean or list as TOML."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, int | float):
+        return repr(value)
+    if isinstance(value, str):
+        return '"' + "".join(_escape(char) for char in value) + '"'
+    return "[" + ", ".join(toml_literal(item) for item in value) + "]"
+
+
+def _escape(char: str) -> str:
+    if char in '"\\':
+        return "\\" + char
+    return char if char.isprintable() else f"\\U{ord(char):08x}"
+
+
+def _without_none(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        key: _without_none(value) if isinstance(value, Mapping) else value
+        for key, value in table.items()
+        if value is not None
+    }

@@ -1,10 +1,18 @@
-"""Gives the learners of a local cluster their GPUs, and a new run a batch that fits their ranks."""
+"""Fits learners and their ranks to this machine: GPUs, threads, the network interface, the batch.
+
+Also what the ranks that a command starts on this machine have in common.
+"""
 
 from __future__ import annotations
 
+import multiprocessing
 import os
+import signal
+import socket
+import threading
 from collections.abc import Callable
 from itertools import cycle, islice
+from pathlib import Path
 
 from decodiloco.config import Config
 from decodiloco.config.resolving import with_defaults
@@ -12,6 +20,9 @@ from decodiloco.config.settings import HereConfig
 from decodiloco.config.training import HF_CPU_SEQUENCES
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+# Every GPU needs one of these: NVIDIA, a Jetson, AMD, Intel, and any GPU under WSL.
+GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dri", "/dev/dxg")
+NVIDIA_DRIVER = "/proc/driver/nvidia"  # it creates its device files at their first use
 
 
 def place_learners(
@@ -59,8 +70,9 @@ def script_variables(
     setting = here.device if "device" in here.model_fields_set else "auto"
     if setting == "cpu":
         return [{**threads, VISIBLE_GPUS: ""}] * learners
-    if setting == "auto" and learners == 1:
-        return [threads]
+    has_driver = any(Path(each).exists() for each in (*GPU_DRIVER_FILES, NVIDIA_DRIVER))
+    if setting == "auto" and (learners == 1 or not has_driver):
+        return [threads] * learners
     from decodiloco.learner.device_link import is_gpu  # torch takes seconds to load
     from decodiloco.training.devices import allowed_devices
 
@@ -94,3 +106,25 @@ def with_batch(config: Config, ranks: int, has_gpus: bool) -> Config:
         return config
     values = {"training.batch_sequences": ranks * (sequences if has_gpus else 1)}
     return config.model_copy(update={"run": with_defaults(run, values)})
+
+
+def loopback_interface() -> str:
+    """`lo0` on macOS, `lo` on Linux."""
+    return "lo0" if any(name == "lo0" for _, name in socket.if_nameindex()) else "lo"
+
+
+def stay_on_loopback() -> None:
+    """Makes gloo and NCCL listen nowhere else, here and in later child processes."""
+    name = loopback_interface()
+    os.environ.update(GLOO_SOCKET_IFNAME=name, NCCL_SOCKET_IFNAME=name)
+
+
+def die_with_parent() -> None:
+    """Starts a thread that kills this child of `multiprocessing` when its parent has ended."""
+
+    def watch() -> None:
+        if parent := multiprocessing.parent_process():
+            parent.join()
+            signal.raise_signal(signal.SIGKILL)
+
+    threading.Thread(target=watch, name="parent-watch", daemon=True).start()

@@ -48,13 +48,14 @@ class LeaderOutage:
 
 
 class RunProgress:
-    """What the demo's display, its kills and its summary are made from."""
+    """What the display, the planned kills and the summary are made from."""
 
     def __init__(self, opening: Opening) -> None:
         self.view = empty_view(opening)
         self.leader: str | None = None
         self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
+        self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
         self.injected_faults: list[HardshipInjected] = []
         self.outages: list[LeaderOutage] = []
@@ -62,6 +63,7 @@ class RunProgress:
         self._silent_seconds = faded_seconds(opening.run.times)
         self._heartbeats: dict[str, tuple[float, Heartbeat]] = {}
         self._syncer_heartbeats: dict[str, tuple[float, Heartbeat]] = {}
+        self._syncer_heard_seconds: float | None = None
         self._applied_seconds = 0.0
         self._killed: set[str] = set()
         self._last_merge_seconds: float | None = None
@@ -116,6 +118,7 @@ class RunProgress:
         """Take in the heartbeat of a learner or a syncer."""
         if heartbeat.role == "syncer":
             self._syncer_heartbeats[heartbeat.sender] = now_seconds, heartbeat
+            self._syncer_heard_seconds = now_seconds
         learner = heartbeat.sender
         if heartbeat.role != "learner" or learner not in self.state.learners:
             return
@@ -123,6 +126,13 @@ class RunProgress:
         for outage in self.outages:
             if outage.seconds is None:
                 outage.steps.setdefault(learner, []).append(heartbeat.count("learner_step"))
+
+    def lacks_syncer(self, now_seconds: float) -> bool:
+        """Whether one is needed, but none was heard for longer than a restart takes."""
+        if self._syncer_heard_seconds is None:  # the first call starts the clock
+            self._syncer_heard_seconds = now_seconds
+        is_silent = now_seconds - self._syncer_heard_seconds > self.state.config.times.lost_seconds
+        return is_silent and (self.state.closed is None or bool(self.live_learners))
 
     def record_kill(self, target: str, now_seconds: float) -> None:
         """Record that this process was killed just now."""
@@ -140,7 +150,8 @@ class RunProgress:
     def has_finished(self, learner: str) -> bool:
         """Whether a learner left because the run was over."""
         known = self.state.learners.get(learner)
-        return known is not None and self._learner_state(learner, "") == "finished"
+        has_left = known is not None and known.status == "left" and learner not in self.starting
+        return has_left and self.view.departures[learner].reason == "finished"
 
     def is_finished(self, has_evaluator: bool = True) -> bool:
         """Whether the run is closed, no learner is left in it and its last model is evaluated."""
@@ -196,6 +207,8 @@ class RunProgress:
         return [each for each in found if not (self.starting and each.kind == "no_quorum")]
 
     def _learner_state(self, learner: str, reported: str) -> str:
+        if learner in self.given_up:
+            return "given up"
         if learner in self.starting:
             return "starting"
         if self.state.learners[learner].status == "left":

@@ -7,7 +7,7 @@ import json
 import os
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from shlex import quote
@@ -22,18 +22,28 @@ from decodiloco.config.table import setting_name
 from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.local.settings import TOML_HEADER, explicit_settings, to_toml, toml_literal
+from decodiloco.launch.config import (
+    LOOPBACK_HOSTS,
+    TOML_HEADER,
+    explicit_settings,
+    to_toml,
+    toml_literal,
+)
 from decodiloco.process.command_line import COMMAND_FILE as COMMAND_FILE
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, STORED_TEXT_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
+from streams.atomic_file import write_atomically
 from streams.errors import AskedWrongly, Trouble
 from streams.json_text import to_json
 from streams.nats.server import NatsServer, stop_orphan
 
-LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
 TEXT_ID_FILE = "text.digest"
 OPTIONS_FILE = "options.txt"  # `--ranks` and `--bind` of the last start, for advice
+SUMMARY_KEYS = {  # every release has written these
+    *("dir", "run", "learners", "tokens", "steps", "merges", "refused", "kills", "learner_steps"),
+    *("loss_first", "loss_last", "longest_merge_gap_seconds", "left_early", "digests_equal"),
+}
 
 
 def is_run_folder(folder: Path) -> bool:
@@ -212,7 +222,7 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
 
 def write_config(folder: Path, tables: Mapping[str, Any]) -> Config:
     """Write run.toml atomically and read it back."""
-    write_atomically(folder / "run.toml", to_toml(tables))
+    write_file(folder / "run.toml", to_toml(tables))
     return load_config(folder / "run.toml")
 
 
@@ -223,16 +233,38 @@ def delete_config(folder: Path) -> None:
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Store a finished run's summary. Parts of it come from heartbeats and are not on the tape."""
-    write_atomically(folder / "summary.json", to_json(summary, indent=2) + "\n")
+    write_file(folder / "summary.json", to_json(summary, indent=2) + "\n")
 
 
 def existing_summary(folder: Path) -> dict[str, Any] | None:
-    """The summary of the finished run in this folder, or None."""
+    """The summary of the finished run in this folder, or None.
+
+    Raises AskedWrongly for one that cannot be read: only its owner knows if it is worth keeping.
+    """
     path = folder / "summary.json"
     if not path.exists():
         return None
-    summary: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-    return summary
+    try:
+        summary = json.loads(path.read_bytes())
+    except (OSError, ValueError, RecursionError) as error:
+        why = getattr(error, "strerror", "it is not JSON")
+    else:
+        if isinstance(summary, dict) and summary.keys() >= SUMMARY_KEYS:
+            return summary
+        why = "it is not the summary of a run"
+    raise AskedWrongly(
+        f"{path} cannot be read: {why}; delete it, and the same command writes it again from the "
+        "run's tape"
+    )
+
+
+def folder_bytes(folder: Path) -> int:
+    """The size of all files in it; one that is deleted meanwhile does not count."""
+    size = 0
+    for path in folder.rglob("*"):
+        with suppress(OSError):
+            size += path.lstat().st_size if path.is_file() else 0
+    return size
 
 
 def is_reachable(nats_url: str) -> bool:
@@ -280,11 +312,9 @@ def _accepts_connections(nats_url: str) -> bool:
         return False
 
 
-def write_atomically(path: Path, text: str) -> None:
-    """Write a file by renaming, so that a concurrent reader never sees part of it."""
-    draft = path.with_name(path.name + ".new")
+def write_file(path: Path, text: str) -> None:
+    """Write a small file so that neither a reader nor a power cut finds part of it."""
     try:
-        draft.write_text(text, encoding="utf-8")
-        draft.replace(path)
+        write_atomically(path, text)
     except OSError as error:
         raise Trouble(f"cannot write {path}: {error.strerror or error}; check the disk") from None

@@ -1,32 +1,38 @@
-"""The processes of a local cluster, with their commands, and the kills planned for them."""
+"""The processes of a local cluster: how many there are, their ids and their commands."""
 
 from __future__ import annotations
 
-import re
 import string
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
 from decodiloco.gateway.address import ListenAddress
-from streams.events import HardshipInjected
 
 LEARNERS_MAX = 200
 MERGERS_MAX = 16
 RANKS_MAX = 64
-_KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
-    """A `kill -9` at syncer step `step`.
+class ClusterSize:
+    """The number of processes of each role; `spot` learners come and go beside the others."""
 
-    `target` is an id, `learner` for the live learner with the last id, or `syncer` for the leader.
-    """
+    learners: int
+    syncers: int
+    mergers: int = 0
+    spot: Availability | None = None
+    ranks: int = 1  # of each learner
+    page: bool = True
+    page_port: int | None = None
+    listen: ListenAddress | None = None
+    has_idle_standby: bool = True  # otherwise a standby starts when the leader has fallen silent
 
-    target: str
-    step: int
+    @property
+    def learners_max(self) -> int:
+        return self.learners + (self.spot.learners_max if self.spot else 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,63 +51,10 @@ class ProcessSpec:
 
     @property
     def command(self) -> tuple[str, ...]:
-        return (
-            (sys.executable, "-m", self.module, *self.arguments) if self.module else self.arguments
-        )
-
-
-def parse_kill(text: str, end_steps: int) -> Kill:
-    """Parse `learner@40`, `syncer@60` or `b@40`."""
-    match = _KILL_PATTERN.fullmatch(text)
-    if match is None:
-        raise ConfigInvalid(f"--kill {text!r}: write it as learner@40, syncer@60 or an id, b@40")
-    kill = Kill(match[1], int(match[2]))
-    if kill.step >= end_steps:
-        raise ConfigInvalid(f"--kill {text}: the run ends at merge {end_steps}; use an earlier one")
-    return kill
-
-
-def plan_kills(options: Sequence[str], end_steps: int, ids: Sequence[str]) -> tuple[Kill, ...]:
-    """The kills for the options `--kill`, by step; `none` alone stands for no kill.
-
-    Default: a learner after a quarter of the steps, the leading syncer after a half.
-    """
-    if list(options) == ["none"]:
-        return ()
-    if not options:
-        return (Kill("learner", max(1, end_steps // 4)), Kill("syncer", max(1, end_steps // 2)))
-    kills = [parse_kill(text, end_steps) for text in options]
-    for kill in kills:
-        if kill.target not in ("learner", "syncer", *ids):
-            known = ", ".join(("learner", "syncer", *ids))
-            raise ConfigInvalid(
-                f"--kill {kill.target}@{kill.step}: no such target; choose one of {known}"
-            )
-    return tuple(sorted(kills, key=lambda kill: (kill.step, kill.target)))
-
-
-def pending_kills(
-    kills: Sequence[Kill], injected: Sequence[HardshipInjected], syncers: Sequence[str]
-) -> tuple[Kill, ...]:
-    """The kills that the tape does not have yet; `seed` of a recorded one is its planned step."""
-    done = [(fault.target, fault.seed) for fault in injected]
-    return tuple(
-        kill
-        for kill in kills
-        if not any(
-            step == kill.step and _matches_target(kill.target, target, syncers)
-            for target, step in done
-        )
-    )
-
-
-def find_target(kill: Kill, learners: Sequence[str], leader: str | None) -> str | None:
-    """The id of the process to kill now; None while there is none."""
-    if kill.target == "syncer":
-        return leader
-    if kill.target == "learner":
-        return max(learners, default=None)
-    return kill.target if kill.target in (*learners, leader) else None
+        if not self.module:
+            return self.arguments
+        # Without -P, a replay.py or tokenize.py in the user's folder would replace a module.
+        return sys.executable, "-P", "-m", self.module, *self.arguments
 
 
 def learner_ids(count: int) -> tuple[str, ...]:
@@ -128,7 +81,9 @@ def merger_ids(count: int) -> tuple[str, ...]:
 
 
 def syncer_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
-    return tuple(_command_process("syncer", folder, id_, id_) for id_ in syncer_ids(count))
+    """They wait for the run without a limit: a script may load for hours before it creates it."""
+    syncers = (_command_process("syncer", folder, id_, id_) for id_ in syncer_ids(count))
+    return tuple(replace(x, arguments=(*x.arguments, "--wait-for-open=inf")) for x in syncers)
 
 
 def merger_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
@@ -168,25 +123,9 @@ def evaluator_process(folder: str) -> ProcessSpec:
     return _command_process("evaluator", folder, "evaluator", "evaluator")
 
 
-def recorder_process(folder: str, follow: bool = True) -> ProcessSpec:
-    """`replay record`: write the tape to a file, once or as it grows."""
-    arguments: tuple[str, ...] = ("record", folder, "-o", f"{folder}/run.tape")
-    if follow:
-        arguments = (*arguments, "--follow")
-    return ProcessSpec("recorder", "recorder", "replay.cli", arguments)
-
-
-def archive_process(folder: str, follow: bool = True) -> ProcessSpec:
-    """`decodiloco archive`: copy the tape to the store, once or as it grows."""
-    arguments: tuple[str, ...] = ("archive", folder)
-    if not follow:
-        arguments = (*arguments, "--once")
-    return ProcessSpec("archive", "archive", "decodiloco.cli", arguments)
-
-
-def page_process(folder: str, port: int | None) -> ProcessSpec:
-    """`replay watch`: serve the page on this port, or on one that it chooses."""
-    arguments = ("watch", folder, "--json", *(() if port is None else ("--port", str(port))))
+def page_process(folder: str) -> ProcessSpec:
+    """`replay watch`: serve the dashboard on the listening socket that is its standard input."""
+    arguments = ("watch", folder, "--socket-on-stdin")
     return ProcessSpec("page", "page", "replay.cli", arguments, is_background=True)
 
 
@@ -218,11 +157,3 @@ def _command_process(command: str, folder: str, name: str, id_: str) -> ProcessS
     if command != "evaluator":
         arguments = (*arguments, "--id", id_)
     return ProcessSpec(name, id_, "decodiloco.cli", arguments)
-
-
-def _matches_target(wanted: str, target: str, syncers: Sequence[str]) -> bool:
-    if wanted == "syncer":
-        return target in syncers
-    if wanted == "learner":
-        return target not in syncers
-    return wanted == target

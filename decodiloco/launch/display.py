@@ -1,13 +1,14 @@
-"""How the demo shows a run: one screen on a terminal, plain lines elsewhere.
+"""How the launcher shows a run: one screen on a terminal, plain lines elsewhere.
 
-Every state is shown as text, never by colour alone.
+A script needs the terminal for its own output, so its run always gets lines, in the words of
+`narration`. Every state is shown as text, never by colour alone.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import TextIO
 
 from rich.console import Console, Group
@@ -17,8 +18,11 @@ from rich.text import Text
 
 from decodiloco.config.times import PROGRESS_LOG_SECONDS, SCRIPT_BAR_SECONDS
 from decodiloco.health.problems import format_time_left
-from decodiloco.local.progress import RunProgress
+from decodiloco.launch.narration import event_text, status_line
+from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.report import StatusReport
+from decodiloco.process.logs import get_logger
+from streams.events import Event
 
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}
@@ -98,9 +102,12 @@ class PipeSafeConsole(Console):
 class Display:
     """Shows a run while it runs; a closed terminal or pipe never ends the run."""
 
-    def __init__(self, stream: TextIO, clock: Callable[[], float], has_screen: bool = True) -> None:
-        self._has_screen = has_screen  # a script's output needs the terminal
-        self._line_seconds = PROGRESS_LOG_SECONDS if has_screen else SCRIPT_BAR_SECONDS
+    def __init__(
+        self, stream: TextIO, clock: Callable[[], float], is_for_script: bool = False
+    ) -> None:
+        self._is_for_script = is_for_script
+        self._line_seconds = SCRIPT_BAR_SECONDS if is_for_script else PROGRESS_LOG_SECONDS
+        self._is_prompting = False  # the script waits for input, so no progress line interrupts
         self.page_url = ""
         self._console = PipeSafeConsole(file=stream, highlight=False)
         self._clock = clock
@@ -117,12 +124,28 @@ class Display:
         else:
             self._events.append(line)
 
-    def begin(self) -> None:
-        """Switch a terminal to the screen."""
-        if self._has_screen and self._console.is_terminal and not self._console.is_dumb_terminal:
+    def detail(self, text: str, for_author: str = "") -> None:
+        """A detail of the protocol. A script's author gets the other text, if there is one."""
+        get_logger("up").info(text)
+        if shown := for_author if self._is_for_script else text:
+            self.note(shown)
+
+    def event(self, event: Event, text: str, progress: RunProgress) -> None:
+        """Show an event of the tape that is worth a line."""
+        self.detail(text, event_text(event, bool(progress.state.config.evaluates_reward)))
+
+    @contextmanager
+    def showing(self) -> Iterator[None]:
+        """Switch a terminal to the screen; at the end, leave the last events on it."""
+        is_terminal = self._console.is_terminal and not self._console.is_dumb_terminal
+        if is_terminal and not self._is_for_script:
             self._live = Live(console=self._console, auto_refresh=False, transient=True)
             with suppress(OSError):
                 self._live.start()
+        try:
+            yield
+        finally:
+            self._close_screen()
 
     def tick(self, progress: RunProgress) -> None:
         """Redraw the screen; without a terminal, print a progress line every few seconds."""
@@ -133,12 +156,22 @@ class Display:
             events = list(self._events)[-max(EVENTS_SHOWN_MIN, rows_left) :]
             with suppress(OSError):
                 self._live.update(render_screen(report, events, self.page_url), refresh=True)
-        elif now - self._printed_seconds >= self._line_seconds:
-            self._printed_seconds = now
-            self.note(progress_line(progress.report(now)))
+        elif now - self._printed_seconds >= self._line_seconds and not self._is_prompting:
+            self._printed_seconds, report = now, progress.report(now)
+            if self._is_for_script:
+                is_reward = bool(progress.state.config.evaluates_reward)
+                self.note(status_line(report, _first_problem(report), is_reward))
+            else:
+                self.note(progress_line(report))
 
-    def end(self) -> None:
-        """Close the screen and leave the last events on the terminal."""
+    def print(self, line: str, is_prompt: bool = False) -> None:
+        """On a terminal, the cursor stays behind a prompt."""
+        self._is_prompting = is_prompt
+        end = "" if is_prompt and self._console.is_terminal else "\n"
+        with suppress(OSError):
+            self._console.print(line, soft_wrap=True, markup=False, emoji=False, end=end)
+
+    def _close_screen(self) -> None:
         if self._live is not None:
             with suppress(OSError):
                 self._live.stop()
@@ -147,16 +180,16 @@ class Display:
                 self.print(event)
             self._events.clear()
 
-    def print(self, line: str) -> None:
-        with suppress(OSError):
-            self._console.print(line, soft_wrap=True, markup=False, emoji=False)
-
 
 def _problem_text(report: StatusReport) -> str:
     """The first problem that the rest of the display does not show, or an empty string."""
     is_held = any(each["waiting"] == "other learners" for each in report["learners"])
     if is_held and (missing := report.get("awaited")):
-        return f"held back for {', '.join(missing)}"
+        return f"waiting for {', '.join(missing)} to join"
+    return _first_problem(report)
+
+
+def _first_problem(report: StatusReport) -> str:
     shown = ("no_leader", "too_few_joined")
     return next((each["text"] for each in report["problems"] if each["kind"] not in shown), "")
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from decodiloco.config.times import (
     KILL_POLL_SECONDS,
@@ -11,13 +13,80 @@ from decodiloco.config.times import (
     KILL_TARGET_SECONDS_MAX,
 )
 from decodiloco.connect.close import random_incarnation
-from decodiloco.errors import Disagreement
-from decodiloco.local.plan import Kill, find_target, syncer_ids
-from decodiloco.local.progress import RunProgress
-from decodiloco.local.supervisor import Supervisor
+from decodiloco.errors import ConfigInvalid, Disagreement
+from decodiloco.launch.plan import syncer_ids
+from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.supervisor import Supervisor
 from streams.errors import AskedWrongly, Trouble
 from streams.events import HardshipInjected
 from streams.inbox import Inbox
+
+_KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
+
+
+@dataclass(frozen=True, slots=True)
+class Kill:
+    """A `kill -9` at syncer step `step`.
+
+    `target` is an id, `learner` for the live learner with the last id, or `syncer` for the leader.
+    """
+
+    target: str
+    step: int
+
+
+def parse_kill(text: str, end_steps: int) -> Kill:
+    """Parse `learner@40`, `syncer@60` or `b@40`."""
+    match = _KILL_PATTERN.fullmatch(text)
+    if match is None:
+        raise ConfigInvalid(f"--kill {text!r}: write it as learner@40, syncer@60 or an id, b@40")
+    kill = Kill(match[1], int(match[2]))
+    if kill.step >= end_steps:
+        raise ConfigInvalid(f"--kill {text}: the run ends at merge {end_steps}; use an earlier one")
+    return kill
+
+
+def plan_kills(options: Sequence[str], end_steps: int, ids: Sequence[str]) -> tuple[Kill, ...]:
+    """The kills for the options `--kill`, by step; `none` alone stands for no kill.
+
+    Default: a learner after a quarter of the steps, the leading syncer after a half.
+    """
+    if list(options) == ["none"]:
+        return ()
+    if not options:
+        return (Kill("learner", max(1, end_steps // 4)), Kill("syncer", max(1, end_steps // 2)))
+    kills = [parse_kill(text, end_steps) for text in options]
+    for kill in kills:
+        if kill.target not in ("learner", "syncer", *ids):
+            known = ", ".join(("learner", "syncer", *ids))
+            raise ConfigInvalid(
+                f"--kill {kill.target}@{kill.step}: no such target; choose one of {known}"
+            )
+    return tuple(sorted(kills, key=lambda kill: (kill.step, kill.target)))
+
+
+def pending_kills(
+    kills: Sequence[Kill], injected: Sequence[HardshipInjected], syncers: Sequence[str]
+) -> tuple[Kill, ...]:
+    """The kills that the tape does not have yet; `seed` of a recorded one is its planned step."""
+    done = [(fault.target, fault.seed) for fault in injected]
+    return tuple(
+        kill
+        for kill in kills
+        if not any(
+            step == kill.step and _matches_target(kill.target, target, syncers)
+            for target, step in done
+        )
+    )
+
+
+def find_target(kill: Kill, learners: Sequence[str], leader: str | None) -> str | None:
+    """The id of the process to kill now; None while there is none."""
+    if kill.target == "syncer":
+        return leader
+    if kill.target == "learner":
+        return max(learners, default=None)
+    return kill.target if kill.target in (*learners, leader) else None
 
 
 class KillInjector:
@@ -100,3 +169,11 @@ async def _wait_until(condition: Callable[[], bool], seconds_max: float | None =
                 await asyncio.sleep(KILL_POLL_SECONDS)
     except TimeoutError:
         return condition()
+
+
+def _matches_target(wanted: str, target: str, syncers: Sequence[str]) -> bool:
+    if wanted == "syncer":
+        return target in syncers
+    if wanted == "learner":
+        return target not in syncers
+    return wanted == target

@@ -1,15 +1,29 @@
-"""The run that a folder already holds, as its store shows it; replaces one that never trained."""
+"""The run that a folder already holds, as its store shows it; replaces one that never trained.
+
+`decodiloco up -- COMMAND` needs no file, so the earlier runs also decide its name and folder.
+"""
 
 from __future__ import annotations
 
+import re
+import shlex
+from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
-from decodiloco.local.run_folder import check_same_run, existing_config, holds_tape, is_run_folder
-from decodiloco.local.supervisor import stop_leftover_processes
+from decodiloco.launch.folder import (
+    COMMAND_FILE,
+    check_same_run,
+    command_suffix,
+    existing_config,
+    holds_tape,
+    is_run_folder,
+)
+from decodiloco.launch.supervisor import stop_leftover_processes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
@@ -56,7 +70,7 @@ def is_replaceable(folder: Path, config: Config) -> bool:
     return not keys and not (folder / "run.tape").exists()
 
 
-def set_aside(folder: Path, config: Config) -> Path:
+def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None:
     """Move a replaceable run's tape and logs to a new subfolder, and delete its blobs."""
     if stop_leftover_processes(folder) and not is_replaceable(folder, config):
         raise AskedWrongly(f"folder {folder}: its run has just merged; choose another with --dir")
@@ -70,7 +84,7 @@ def set_aside(folder: Path, config: Config) -> Path:
                 (folder / name).rename(kept / name)
     except OSError as error:
         raise Trouble(f"folder {kept}: {error.strerror}; choose another with --dir") from None
-    return kept
+    note(f"the earlier run here merged nothing; starting anew, its logs are in {kept}")
 
 
 def _is_of_another_folder(store: BlobStore, folder: Path) -> bool:
@@ -91,3 +105,49 @@ def _delete_blobs(config: Config) -> None:
 
 def _open(config: Config, limit_seconds: float | None = None) -> closing[BlobStore]:
     return closing(open_store(config.here.store, config.here.store_endpoint, limit_seconds))
+
+
+def script_tables(command: Sequence[str], folder: Path | None) -> dict[str, Any]:
+    """A run is named after its folder, or else after its script: train, train-2 and so on.
+
+    The same command continues an unfinished run. After a finished one it trains anew, as the
+    script alone would.
+    """
+    if folder is not None:
+        existing = existing_config(folder)
+        return {"run": {"name": existing.run.name if existing else _as_name(folder.resolve().name)}}
+    scripts = (Path(word).stem for word in command if word.endswith((".py", ".sh")))
+    stem = _as_name(next(scripts, ""))
+    taken = sorted(Path("runs").glob(f"{stem}*/{COMMAND_FILE}"), key=lambda x: -x.stat().st_mtime)
+    for each in (path.parent for path in taken):
+        if re.fullmatch(rf"{stem}(-\d+)?", each.name) and is_continued(each, command):
+            return {"run": {"name": each.name}}
+    names = (f"{stem}-{number}" if number > 1 else stem for number in count(1))
+    return {"run": {"name": next(name for name in names if _is_free(Path("runs", name)))}}
+
+
+def is_continued(folder: Path, command: Sequence[str]) -> bool:
+    """Whether the folder has an unfinished run of this command."""
+    is_finished = (folder / "summary.json").exists()
+    return command_suffix(folder) == f" -- {command_text(command)}" and not is_finished
+
+
+def _is_free(folder: Path) -> bool:
+    """Also if a script has failed there before its first merge."""
+    if not folder.exists():
+        return True
+    if command_suffix(folder) and not any(
+        (folder / each).exists() for each in ("processes.json", "summary.json")
+    ):
+        with suppress(Failure):
+            existing = existing_config(folder)
+            return existing is None or is_replaceable(folder, existing)
+    return False
+
+
+def command_text(command: Sequence[str]) -> str:
+    return shlex.join(command).encode(errors="replace").decode()
+
+
+def _as_name(text: str) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", text.lower())[:40].strip("-") or "script"

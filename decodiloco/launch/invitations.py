@@ -17,7 +17,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
 from decodiloco.gateway.access import FOLDER, OPERATOR, AccessFolder, write_secret
 from decodiloco.gateway.address import is_loopback
-from decodiloco.local.run_folder import command_suffix, existing_config, existing_summary
+from decodiloco.launch.folder import command_suffix, existing_config, existing_summary
 from decodiloco.store.backends.open_store import configured_endpoint
 from decodiloco.store.run.policies import policy_of
 from streams.access.invitation import Invitation, read_invitation

@@ -1,0 +1,245 @@
+"""The workload of the built-in trainer: its checks, its learners, evaluator and spot learners."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+from blake3 import blake3
+
+from decodiloco.config import Config
+from decodiloco.config.availability import Availability
+from decodiloco.config.resolving import continued_config, resolve_config
+from decodiloco.config.times import (
+    LEARNERS_LEAVE_SECONDS_MAX,
+    SLOW_TAPE_IDLE_SECONDS_MAX,
+    TAPE_IDLE_SECONDS_MAX,
+)
+from decodiloco.launch.cluster import LocalMachine
+from decodiloco.launch.earlier_run import is_replaceable, set_aside, stored_settings
+from decodiloco.launch.folder import (
+    TEXT_ID_FILE,
+    check_same_run,
+    command_suffix,
+    existing_config,
+    write_file,
+)
+from decodiloco.launch.logs import LogReader, keep_noting, warnings_in
+from decodiloco.launch.placement import place_learners, with_batch
+from decodiloco.launch.plan import (
+    ProcessSpec,
+    evaluator_process,
+    learner_processes,
+    opener_process,
+    spot_processes,
+    tokenizer_process,
+    with_devices,
+)
+from decodiloco.launch.progress import RunProgress
+from decodiloco.training.text.corpus import read_corpus
+from decodiloco.training.text.files import ON_HUB, split_choice
+from decodiloco.training.text.hf_source import check_installed
+from decodiloco.training.text.plan import find_text
+from decodiloco.training.text.shards import TextChanged, check_batch_split
+from streams.codec import pack
+from streams.errors import AskedWrongly
+from streams.inbox import Inbox
+from streams.tape import Tape
+
+TENSORS_PER_LAYER = 6  # of the built-in decoder
+
+ProcessAction = Callable[[ProcessSpec], Coroutine[Any, Any, None]]
+
+
+class BuiltInTrainer:
+    """A `ClusterWorkload`. Raises AskedWrongly for a wrong folder, config or text."""
+
+    def __init__(self, machine: LocalMachine, requested: Config) -> None:
+        folder, size, note = machine.folder, machine.size, machine.display.note
+        if suffix := command_suffix(folder):
+            raise AskedWrongly(
+                f"the run in {folder} trains a script's model; add its command, after your "
+                f"options: decodiloco up {quote(str(folder))}{suffix}"
+            )
+        devices = place_learners(requested.here.device, size.learners_max, size.ranks, note)
+        self.config = _prepare_folder(folder, requested, size.ranks, bool(devices), note)
+        planned = learner_processes(str(folder), size.learners, size.ranks)
+        planned += spot_processes(str(folder), size.learners_max - size.learners, size.ranks)
+        placed = with_devices(planned, devices)
+        self.learners: Sequence[ProcessSpec] = placed[: size.learners]
+        self._spot_learners = placed[size.learners :]
+        self._machine = machine
+
+    async def create_run(self, tape: Tape) -> None:
+        folder, supervisor = self._machine.folder, self._machine.supervisor
+        if source := self.config.run.model.source:
+            self._machine.display.note(f"loading {source}; see {folder}/logs/open.log")
+        opener = opener_process(str(folder))
+        log = LogReader(supervisor.log_path(opener))
+        await supervisor.run_once(opener)
+        for warning in warnings_in(log.new_lines(has_ended=True)):
+            self._machine.display.note(warning)
+
+    async def train(self, progress: RunProgress, inbox: Inbox) -> None:
+        machine, folder = self._machine, str(self._machine.folder)
+        has_guests = machine.size.listen and progress.state.closed is None
+        processes = [
+            *(each for each in self.learners if not progress.has_finished(each.id)),
+            evaluator_process(folder),  # started late, it would miss a short run's last merge
+            *([tokenizer_process(folder)] if has_guests else ()),
+        ]
+        logs = [*map(machine.supervisor.log_path, processes)]
+        async with asyncio.TaskGroup() as group:
+            group.create_task(keep_noting(logs, machine.display.note))
+            for process in processes:
+                group.create_task(machine.supervisor.keep_running(process))
+            await self._run_spot_learners(progress)
+
+    def is_finished(self, progress: RunProgress) -> bool:
+        return progress.is_finished()
+
+    def idle_seconds_max(self, is_closed: bool) -> float:
+        run = self.config.run
+        seconds: float = LEARNERS_LEAVE_SECONDS_MAX if is_closed else TAPE_IDLE_SECONDS_MAX
+        if run.model.source or run.training.compile:
+            seconds = SLOW_TAPE_IDLE_SECONDS_MAX
+        if self._machine.size.listen:  # it may wait for machines that are not invited yet
+            return max(seconds, run.times.orphan_seconds_max) if is_closed else math.inf
+        return seconds
+
+    async def stop(self, progress: RunProgress | None) -> None:
+        supervisor = self._machine.supervisor
+        learners = [each.name for each in (*self.learners, *self._spot_learners)]
+        if progress and progress.state.closed is not None:  # they exit by themselves
+            await supervisor.wait_ended(learners)
+        # To SIGTERM a learner answers that it was preempted. One that has joined handles SIGINT.
+        joined = {*progress.live_learners} - progress.starting if progress else ()
+        asked = [each.name for each in self.learners if each.id in joined]
+        await supervisor.stop([*learners, "evaluator", "open", "tokenize"], interrupted=asked)
+
+    async def _run_spot_learners(self, progress: RunProgress) -> None:
+        """Start and stop spot learners by their trace; none joins a run that is closing."""
+        supervisor = self._machine.supervisor
+
+        async def start(process: ProcessSpec) -> None:
+            if not progress.state.closing:
+                await supervisor.keep_running(process)
+
+        async def stop(process: ProcessSpec) -> None:
+            await supervisor.stop([process.name])
+
+        if (spot := self._machine.size.spot) is not None:
+            now = asyncio.get_running_loop().time()
+            await run_spot_learners(spot, self._spot_learners, start, stop, now)
+
+
+async def run_spot_learners(
+    availability: Availability,
+    processes: Sequence[ProcessSpec],
+    start: ProcessAction,
+    stop: ProcessAction,
+    begun_seconds: float,
+) -> None:
+    """Start and stop one process per slot. Returns only if the trace never stops a learner.
+
+    `start` runs as long as the process does; `stop` returns when the process has exited.
+    `begun_seconds` is second 0 of the trace on the event loop's clock.
+    """
+    assert len(processes) == availability.learners_max
+    async with asyncio.TaskGroup() as group:
+        for slot, process in enumerate(processes):
+            group.create_task(
+                _run_slot(process, availability.presence(slot), start, stop, begun_seconds)
+            )
+
+
+async def _run_slot(
+    process: ProcessSpec,
+    periods: Iterator[tuple[float, float]],
+    start: ProcessAction,
+    stop: ProcessAction,
+    begun_seconds: float,
+) -> None:
+    """Run one slot. Skips a period that ends before the previous process has exited."""
+    clock = asyncio.get_running_loop().time
+    for begin, end in periods:
+        await asyncio.sleep(begun_seconds + begin - clock())
+        left_seconds = begun_seconds + end - clock()
+        if left_seconds <= 0:
+            continue
+        async with asyncio.TaskGroup() as group:
+            group.create_task(start(process))
+            if not math.isinf(end):
+                await asyncio.sleep(left_seconds)
+                await stop(process)
+
+
+def _prepare_folder(
+    folder: Path, requested: Config, ranks: int, has_gpus: bool, note: Callable[[str], None]
+) -> Config:
+    """Check everything that needs no server, and return the config to run with.
+
+    Other settings or another text replace the folder's run if it has merged nothing. Otherwise
+    they raise ConfigDiffers or TextChanged.
+    """
+    existing = existing_config(folder)
+    config = new = with_batch(requested, ranks, has_gpus)
+    if existing is None:
+        text_id = _check_training(new, ranks)
+    else:
+        try:
+            config, text_id = _check_continuation(folder, existing, requested, ranks)
+            refusal = None
+        except AskedWrongly as error:
+            refusal = error
+        is_corrected = refusal is not None or config.run != requested.run
+        if is_corrected and is_replaceable(folder, existing):
+            config, text_id = new, _check_training(new, ranks)
+            set_aside(folder, existing, note)
+        elif refusal is not None:
+            raise refusal
+    write_file(folder / TEXT_ID_FILE, text_id + "\n")
+    return config
+
+
+def _check_continuation(
+    folder: Path, existing: Config, requested: Config, ranks: int
+) -> tuple[Config, str]:
+    """The config that continues the folder's run, and the id of its text."""
+    opened = stored_settings(existing)
+    check_same_run(folder, requested, opened)
+    config = continued_config(existing, requested)
+    text_id = _check_training(resolve_config(config, opened) if opened else config, ranks)
+    path = folder / TEXT_ID_FILE
+    before = path.read_text("utf-8", "replace").strip() if path.exists() else text_id
+    if text_id not in (before, "") and not config.here.accept_changed_text:
+        raise TextChanged(before, text_id)
+    return config, text_id
+
+
+def _check_training(config: Config, ranks: int) -> str:
+    """Raise what the opener or a learner would raise. Returns the id of the text.
+
+    Torch takes seconds to load, so it is only asked about settings that may be wrong.
+    """
+    run = config.run
+    check_batch_split(run.training.batch_sequences, ranks)
+    if run.model.source:  # the opener checks the model and samples the text
+        check_installed()
+        if ON_HUB.fullmatch(split_choice(run.training.data)[0]):
+            return ""  # the run pins a commit, whatever the hub has now
+        sizes = {name: file.stored_bytes for name, file in find_text(run.training.data).items()}
+        text_id = blake3(pack(sizes)).hexdigest(8)
+    else:
+        text_id = read_corpus(run.training, run.model.context).text_id()
+    surely_fit = run.model.layers * (1 if run.partition == "layer" else TENSORS_PER_LAYER)
+    if not run.model.source and "fragments" in run.model_fields_set and run.fragments > surely_fit:
+        from decodiloco.fragments.trained_tensors import trained_tensors
+        from decodiloco.training.gpt import build_gpt
+
+        trained_tensors(build_gpt(run.model)).layout(run)
+    return text_id

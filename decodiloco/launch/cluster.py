@@ -1,0 +1,328 @@
+"""A whole cluster on one machine: starts and stops its processes in order, and follows its tape.
+
+A `ClusterWorkload` trains. The cluster adds the servers, syncers and mergers that any run needs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+from decodiloco.config import Config
+from decodiloco.config.times import (
+    LAST_EVENTS_SECONDS_MAX,
+    LEARNERS_JOIN_SECONDS_MAX,
+    SUPERVISOR_POLL_SECONDS,
+)
+from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.run_connection import read_events
+from decodiloco.connect.tape_check import last_position
+from decodiloco.gateway.access import AccessFolder
+from decodiloco.launch.display import Display
+from decodiloco.launch.folder import delete_config, existing_config
+from decodiloco.launch.invitations import provision_guests
+from decodiloco.launch.kills import Kill, KillInjector, pending_kills
+from decodiloco.launch.logs import keep_rotating
+from decodiloco.launch.plan import ClusterSize, ProcessSpec, merger_processes, syncer_processes
+from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.servers import running_gateway, running_nats, running_page
+from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
+from decodiloco.launch.tape_copies import TapeCopies
+from decodiloco.store.run.stored_opening import read_opening
+from streams.envelope import Envelope
+from streams.errors import Failure, Trouble
+from streams.events import RoundOpened, RunClosing, RunOpened
+from streams.inbox import Inbox
+from streams.nats.server import NatsServer
+from streams.tape import Tape
+
+
+@dataclass(frozen=True, slots=True)
+class LocalMachine:
+    """What a cluster shares with its workload."""
+
+    folder: Path
+    size: ClusterSize
+    supervisor: Supervisor
+    display: Display
+
+
+class ClusterWorkload(Protocol):
+    """What creates a run and trains in it. Its constructor has checked the run's folder."""
+
+    config: Config
+    """To run with: an earlier run in the folder may have decided parts of it."""
+
+    learners: Sequence[ProcessSpec]
+    """Those that it starts here and expects to join."""
+
+    async def create_run(self, tape: Tape) -> None:
+        """For an empty tape: returns when its first event is written."""
+
+    async def train(self, progress: RunProgress, inbox: Inbox) -> None:
+        """Runs its processes. An error ends the cluster; it is cancelled once `is_finished`."""
+
+    def is_finished(self, progress: RunProgress) -> bool: ...
+
+    def idle_seconds_max(self, is_closed: bool) -> float:
+        """A tape that stands still for longer means that the run is stuck."""
+
+    async def stop(self, progress: RunProgress | None) -> None:
+        """Stops all its processes. It is always called, also if nothing else was."""
+
+
+class Cluster:
+    """The processes of one run in one folder. `progress` is None until the run is created."""
+
+    def __init__(self, machine: LocalMachine, config: Config, workload: ClusterWorkload) -> None:
+        self.progress: RunProgress | None = None
+        self._machine, self._config, self._workload = machine, config, workload
+        self._note = machine.display.note
+        self._is_new_folder = existing_config(machine.folder) is None
+        self._syncers = syncer_processes(str(machine.folder), machine.size.syncers)
+        self._mergers = merger_processes(str(machine.folder), machine.size.mergers)
+        self._nats: NatsServer | None = None  # None if the run uses another server
+        self._copies: TapeCopies | None = None
+        self._tasks: list[asyncio.Task[None]] = []  # they run until the run is finished
+        self._last_event_seconds = 0.0
+        # What later processes wait for:
+        self._learners_joined = asyncio.Event()
+        self._round_opened = asyncio.Event()
+        self._standby_needed = asyncio.Event()
+        self._evaluator_heard = asyncio.Event()
+
+    async def run(self, kills: Sequence[Kill]) -> None:
+        """Start or continue the run and follow it to its end; always stop all processes."""
+        folder, supervisor = self._machine.folder, self._machine.supervisor
+        for name in await asyncio.to_thread(stop_leftover_processes, folder):
+            self._note(f"stopped {name}, left over from an earlier start")
+        async with AsyncExitStack() as servers:
+            servers.callback(supervisor.delete_pid_file)
+            listen = self._machine.size.listen
+            nats = running_nats(folder, self._config, listen, self._note)
+            self._config, self._nats = await servers.enter_async_context(nats)
+            if self._nats is not None:
+                supervisor.register_external("nats-server", self._nats.pid)
+                self._machine.display.detail(f"nats-server is ready at {self._nats.url}")
+            gateway = running_gateway(folder, listen, supervisor, self._note)
+            await servers.enter_async_context(gateway)
+            backends = await open_backends(self._config, "up")
+            servers.push_async_callback(backends.close)
+            is_finished = False
+            try:
+                async with asyncio.TaskGroup() as self._group:
+                    await self._run_to_end(backends, servers, kills)
+                    for task in self._tasks:
+                        task.cancel()
+                is_finished = True
+            finally:
+                await asyncio.shield(self._stop(backends, is_finished))
+
+    async def _run_to_end(
+        self, backends: Backends, servers: AsyncExitStack, kills: Sequence[Kill]
+    ) -> None:
+        folder, size = self._machine.folder, self._machine.size
+        if self._is_new_folder:  # it loads while the run is created
+            self._start(self._keep_syncer(self._syncers[0]))
+        progress = self.progress = await self._open(backends)
+        if size.listen is not None:
+            await provision_guests(self._config, AccessFolder(folder))
+        await self._catch_up(backends, progress)
+        self._copies = TapeCopies(backends, folder, self._note)
+        if self._workload.is_finished(progress):
+            return
+        self._note_missing_learners(progress)
+        if size.page:  # it sees the others stop, and delays none
+            page = running_page(
+                folder, size.page_port, self._machine.supervisor, self._machine.display
+            )
+            await servers.enter_async_context(page)
+        inbox, is_closed = backends.inboxes[self._config.here.region], bool(progress.state.closed)
+        self._start(self._workload.train(progress, inbox))
+        self._start(self._wait_for_learners(inbox, progress))
+        for syncer in self._syncers[1:] if self._is_new_folder else self._syncers:
+            self._start(self._keep_syncer(syncer))
+        if not is_closed:
+            for merger in self._mergers:
+                self._start(self._keep_merger(merger))
+            coming = pending_kills(kills, progress.injected_faults, [x.id for x in self._syncers])
+            injector = KillInjector(progress, self._machine.supervisor, inbox, self._note)
+            self._start(injector.run(coming))
+        self._start(self._follow_tape(backends, progress))
+        self._start(self._follow_heartbeats(backends, progress))
+        self._start(keep_rotating(folder, self._note))
+        with self._machine.display.showing():
+            await self._wait_until_finished(progress)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.append(self._group.create_task(work))
+
+    async def _open(self, backends: Backends) -> RunProgress:
+        """Create the run unless it exists. A new folder does not keep the config of a failure."""
+        try:
+            if not await last_position(backends.tape):
+                self._learners_joined.set()  # a new run is not closing
+                await self._workload.create_run(backends.tape)
+        except Trouble:
+            if self._is_new_folder:
+                delete_config(self._machine.folder)
+            raise
+        (first,) = await backends.tape.read(0, 1)
+        assert isinstance(first.event, RunOpened)
+        opening = await asyncio.to_thread(read_opening, backends.store, first.event)
+        run, asked = opening.run, self._config.run
+        if (run.outer, run.fragments) != (asked.outer, asked.fragments):
+            self._machine.display.detail(
+                f"the run has {run.fragments} fragments, the outer step {run.outer.method}, "
+                f"outer lr {run.outer.lr} and momentum {run.outer.momentum}"
+            )
+        return RunProgress(opening)
+
+    async def _catch_up(self, backends: Backends, progress: RunProgress) -> None:
+        """Apply the events of earlier starts."""
+        now = asyncio.get_running_loop().time()
+        async for envelope in read_events(backends.tape, await backends.tape.last()):
+            self._apply(progress, envelope, now)
+        state = progress.state
+        if state.learners:
+            text = f"continuing run {state.run} at merge {state.step}"
+            self._machine.display.detail(f"{text} (position {state.position})", text)
+        progress.restart(each.id for each in self._workload.learners)
+
+    def _note_missing_learners(self, progress: RunProgress) -> None:
+        run, size = progress.state.config, self._machine.size
+        is_met = len(progress.state.learners) >= run.learners_min  # by all who have ever joined
+        for key, needed in (
+            ("learners_min", 0 if is_met else run.learners_min),
+            ("quorum", run.quorum),
+        ):
+            if needed > size.learners_max and size.listen:
+                self._note(
+                    f"run.{key} is {needed}: merging begins when invited machines have joined; "
+                    f"until then, learners wait after {run.inner_steps} steps"
+                )
+            elif needed > size.learners_max:
+                self._note(
+                    f"WARNING: run.{key} is {needed}, but --learners starts {size.learners_max}; "
+                    "the run waits for more to join"
+                )
+
+    async def _keep_syncer(self, syncer: ProcessSpec) -> None:
+        """A syncer exits with its run; a late evaluator restarts it."""
+        await self._learners_joined.wait()
+        if syncer != self._syncers[0]:
+            await self._standby_needed.wait()
+        while True:
+            await self._machine.supervisor.keep_running(syncer)
+            await self._evaluator_heard.wait()
+            self._evaluator_heard.clear()
+
+    async def _keep_merger(self, merger: ProcessSpec) -> None:
+        await self._round_opened.wait()  # the first round does not need it: learners first
+        await self._machine.supervisor.keep_running(merger)
+
+    async def _wait_for_learners(self, inbox: Inbox, progress: RunProgress) -> None:
+        """Let the syncers start; if the run is closing, wait until its learners have rejoined.
+
+        Syncers start faster than learners and would close the run without them.
+        """
+        state = progress.state
+        if state.closing and state.closed is None:
+            missing = {x.id for x in self._workload.learners if not progress.has_finished(x.id)}
+            read_to = state.inboxes.get(self._config.here.region, ("", 0))
+            with suppress(TimeoutError):
+                async with (
+                    asyncio.timeout(LEARNERS_JOIN_SECONDS_MAX),
+                    aclosing(inbox.follow(0)) as messages,
+                ):
+                    async for message in messages:
+                        source = message.source
+                        is_new = source.life != read_to[0] or source.sequence > read_to[1]
+                        if is_new and message.kind == "learner_joined":
+                            missing.discard(message.sender)
+                        if not missing:
+                            break
+        self._learners_joined.set()
+
+    def _apply(self, progress: RunProgress, envelope: Envelope, now: float) -> str | None:
+        if isinstance(envelope.event, RoundOpened | RunClosing):
+            self._round_opened.set()
+            if self._machine.size.has_idle_standby:  # the first round did not need it
+                self._standby_needed.set()
+        return progress.apply(envelope, now)
+
+    async def _follow_tape(self, backends: Backends, progress: RunProgress) -> None:
+        loop = asyncio.get_running_loop()
+        async with aclosing(backends.tape.follow(progress.state.position)) as envelopes:
+            async for envelope in envelopes:
+                self._last_event_seconds = loop.time()
+                if (text := self._apply(progress, envelope, loop.time())) is not None:
+                    self._machine.display.event(envelope.event, text, progress)
+
+    async def _follow_heartbeats(self, backends: Backends, progress: RunProgress) -> None:
+        loop = asyncio.get_running_loop()
+        async with aclosing(backends.heartbeats.listen()) as heartbeats:
+            async for heartbeat in heartbeats:
+                progress.apply_heartbeat(heartbeat, loop.time())
+                if heartbeat.role == "evaluator":
+                    self._evaluator_heard.set()
+
+    async def _wait_until_finished(self, progress: RunProgress) -> None:
+        """Update the display until the run is over. Raises Trouble when it cannot go on."""
+        assert self._copies is not None
+        loop, folder = asyncio.get_running_loop(), self._machine.folder
+        self._last_event_seconds = loop.time()
+        while not self._workload.is_finished(progress):
+            if self._nats is not None and not self._nats.is_running():
+                raise Trouble(
+                    f"nats-server has ended; see {folder}/nats/nats-server.log, and run the same "
+                    "command to continue"
+                )
+            self._copies.raise_failure()
+            if progress.lacks_syncer(loop.time()):  # a frozen one is not restarted
+                self._standby_needed.set()
+            if not self._round_opened.is_set():
+                progress.expected = self._expected_learners()
+            self._machine.display.tick(progress)
+            limit_seconds = self._workload.idle_seconds_max(progress.state.closed is not None)
+            if loop.time() - self._last_event_seconds > limit_seconds:
+                waiting = progress.waiting_text(loop.time())
+                raise Trouble(
+                    f"no new event on the tape for {limit_seconds:.0f} s at position "
+                    f"{progress.state.position}{waiting}; see {folder}/logs"
+                )
+            await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
+        self._machine.display.tick(progress)
+
+    def _expected_learners(self) -> list[str]:
+        ids = [each.id for each in self._workload.learners]
+        with suppress(OSError, Failure):  # `invite` may be writing a key
+            keys = AccessFolder(self._machine.folder).guests() if self._machine.size.listen else ()
+            ids += [key.identity.id for key in keys if key.identity.role == "learner"]
+        return ids
+
+    async def _stop(self, backends: Backends, is_finished: bool) -> None:
+        """Stop learners first, so that a syncer records that they leave, and the copies last.
+
+        While the run is closing, syncers stop first, or they would close it without the learners.
+        Mergers stop after the syncers, because a leader waits for their answers.
+        """
+        progress, supervisor = self.progress, self._machine.supervisor
+        syncers = [process.name for process in self._syncers]
+        if progress and progress.state.closing and progress.state.closed is None:
+            await supervisor.stop(syncers)
+        await self._workload.stop(progress)
+        await supervisor.stop(syncers)
+        await supervisor.stop([process.name for process in self._mergers])
+        if self._copies is not None:
+            await self._copies.finish(must_be_whole=is_finished)
+        if progress and not is_finished:  # the run has merged on while its processes stopped
+            with suppress(Failure, TimeoutError):
+                async with asyncio.timeout(LAST_EVENTS_SECONDS_MAX):
+                    last = await backends.tape.last()
+                    async for envelope in read_events(backends.tape, last, progress.state.position):
+                        progress.apply(envelope, 0.0)

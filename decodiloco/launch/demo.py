@@ -1,0 +1,124 @@
+"""`decodiloco demo`: the built-in trainer with a small model, and with planned kills."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from decodiloco.config import Config, parse_config
+from decodiloco.config.overrides import apply_override
+from decodiloco.config.resolving import flatten
+from decodiloco.connect.backends import check_backends
+from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
+from decodiloco.launch.folder import existing_config, is_reachable, lock_folder
+from decodiloco.launch.kills import plan_kills
+from decodiloco.launch.plan import ClusterSize, learner_ids, syncer_ids
+from decodiloco.launch.up import run_cluster
+from streams.address import redacted_address
+from streams.errors import ServerUnreachable
+
+LEARNERS = 3
+STEPS = 150  # about 400 inner steps per learner, 240 for one that is killed
+SYNCERS = 2
+
+
+@dataclass(frozen=True, slots=True)
+class DemoOptions:
+    """The options of `decodiloco demo`."""
+
+    folder: Path
+    learners: int = LEARNERS
+    steps: int = STEPS
+    kills: Sequence[str] = ()
+    data: str | None = None
+    store: str | None = None
+    store_endpoint: str | None = None
+    nats: str | None = None
+    overrides: Sequence[str] = ()
+    page: bool = True
+    page_port: int | None = None
+
+
+def demo(options: DemoOptions, as_json: bool) -> int:
+    """Run a demo to its end, or print the summary of a finished one. Returns an exit code."""
+    config = demo_config(options)
+    check_backends(config)
+    if options.nats is not None and not is_reachable(options.nats):
+        raise ServerUnreachable(
+            f"nats {redacted_address(options.nats)}: no server answers there; start one, or omit "
+            "--nats to use an embedded server"
+        )
+    with lock_folder(options.folder):
+        ids = (*learner_ids(options.learners), *syncer_ids(SYNCERS))
+        kills = plan_kills(options.kills, config.run.end.steps or options.steps, ids)
+        size = ClusterSize(
+            options.learners, SYNCERS, page=options.page, page_port=options.page_port
+        )
+        return run_cluster(options.folder, config, size, as_json, kills=kills)
+
+
+def demo_config(options: DemoOptions) -> Config:
+    """The config for these options."""
+    here = {
+        "nats": options.nats or EMBEDDED_NATS_URL,
+        "store": options.store or folder_store(options.folder),
+    }
+    if options.store_endpoint is not None:
+        here["store_endpoint"] = options.store_endpoint
+    name = run_name(options.folder)
+    tables = demo_tables(name, options.learners, options.steps, options.data, here)
+    overridden: dict[str, Any] = {}
+    for override in options.overrides:
+        apply_override(overridden, override)
+    if "run.model.from" in flatten(overridden):
+        tables = _without_decoder_settings(tables)
+    for override in options.overrides:
+        apply_override(tables, override)
+    return parse_config(tables, "demo")
+
+
+def demo_tables(
+    name: str, learners: int, steps: int, data: str | None, here: Mapping[str, str]
+) -> dict[str, Any]:
+    """The tables of a demo's run.toml: a small decoder in six fragments, with H = 12."""
+    training: dict[str, Any] = {
+        "batch_sequences": 4,
+        "evaluate_merges": 12,
+        "evaluate_tokens": 16384,
+    }
+    if data is not None:
+        training["data"] = data
+    return {
+        "run": {
+            "name": name,
+            "fragments": 6,
+            "inner_steps": 12,
+            "learners_min": learners,
+            "window": {"gamma": 0.8, "step_seconds": 0.2, "upload_seconds": 0.05},
+            "times": {"lost_seconds": 5.0},
+            "end": {"merges": steps},
+            "model": {"layers": 4, "width": 128, "heads": 4, "context": 64},
+            "training": training,
+        },
+        "here": dict(here),
+    }
+
+
+def _without_decoder_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """A demo's tables for a model with `from`, whose size decides these settings at opening."""
+    dropped = ("model", "window", "times")
+    run = {key: value for key, value in tables["run"].items() if key not in dropped}
+    kept = ("data", "evaluate_merges")
+    run["training"] = {key: value for key, value in run["training"].items() if key in kept}
+    return {**tables, "run": run}
+
+
+def run_name(folder: Path) -> str:
+    """The name of the run in the folder, or a valid name made from the folder's own."""
+    config = existing_config(folder)
+    if config is not None:
+        return config.run.name
+    valid = [char if char.isalnum() and char.isascii() else "-" for char in folder.name]
+    return "".join(valid).lower().strip("-")[:48] or "demo"

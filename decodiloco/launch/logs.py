@@ -1,0 +1,191 @@
+"""The logs of a run folder: reads what the processes append to them, and rotates them.
+
+The processes write to their logs directly, so that they survive their launcher. Ours write JSON
+entries, which are told apart by their fields; a user's script and libraries write anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from decodiloco.config.times import LOG_POLL_SECONDS, SCRIPT_BAR_SECONDS
+from streams.json_text import to_json
+from streams.sanitize import sanitize
+
+LOG_BYTES_MAX = 8 * 2**20
+OLDER_LOGS = 2
+LINE_BYTES_MAX = 64 * 1024
+READ_BYTES_MAX = 2**20  # at one look; the log has the rest
+
+_CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+# tqdm ends a line to draw a second bar below the first, and moves the cursor back up.
+_UNFINISHED_BAR = re.compile(rb"(\x1b\[A|\r[^\r]* \d\d?%\|[^\r]*\]\s*)$")
+_PROMPT_ENDS = (b") ", b"> ", b": ", b"? ", b"] ")  # as of pdb, ipdb and `input`
+_ENTRY_START = '{"timestamp"'
+_OWN_WARNING = ": RuntimeWarning: decodiloco: "
+_UNSHOWN_FIELDS = {"timestamp", "level", "event", "part", "run", "role", "id", "learner"}
+_UNSHOWN_FIELDS |= {"about", "waits_for"}  # these select entries
+
+Entry = Mapping[str, Any]
+
+
+class LogReader:
+    """Reads what is appended to a log from now on. `rest` is its unfinished last line."""
+
+    def __init__(self, path: Path) -> None:
+        self.rest = b""
+        self._path = path
+        self._offset = path.stat().st_size if path.exists() else 0
+
+    def new_lines(self, has_ended: bool = False) -> list[bytes]:
+        *lines, rest = (self.rest + self._read() + b"\n" * has_ended).split(b"\n")
+        self.rest = rest[-LINE_BYTES_MAX:]
+        return lines
+
+    def _read(self) -> bytes:
+        with suppress(OSError):
+            if (size := self._path.stat().st_size) == self._offset:
+                return b""
+            start = self._offset if self._offset < size else 0  # it was rotated
+            with self._path.open("rb") as log:
+                skipped = log.seek(max(start, size - READ_BYTES_MAX)) - start
+                payload, self._offset = log.read(READ_BYTES_MAX), log.tell()
+            note = f"\n[{skipped:,} bytes are only in {self._path}]\n" if skipped else ""
+            return note.encode(errors="replace") + payload
+        return b""
+
+
+def entry_in(line: str) -> Entry | None:
+    """Our JSON entry in a line, possibly at the end of a progress bar."""
+    with suppress(ValueError, RecursionError):
+        entry: Entry = json.loads(line[line.index(_ENTRY_START) :])
+        if entry.keys() >= {"level", "event", "part"}:
+            return entry
+    return None
+
+
+def entry_text(entry: Entry) -> str:
+    """For the terminal. A warning keeps its fields; of any other entry, they are for the log."""
+    shown = ("reason", "at_most") if entry["level"] == "info" else entry.keys() - _UNSHOWN_FIELDS
+    fields = "".join(f", {key}: {value}" for key, value in entry.items() if key in shown)
+    return sanitize(f"{entry['event']}{fields}")
+
+
+def append_entry(path: Path, entry: Entry) -> None:
+    """For the launcher's own log. A full disk costs only the line."""
+    with suppress(OSError), path.open("a", encoding="utf-8") as log:
+        log.write(to_json(entry) + "\n")
+
+
+class ScriptOutput:
+    """A script's log as lines for the terminal. A progress bar becomes a line every few seconds.
+
+    `shows_info` also shows the learner's own log, for a machine that does not read the tape.
+    """
+
+    def __init__(self, path: Path, shows_info: bool) -> None:
+        self._log, self._shows_info = LogReader(path), shows_info
+        self._shown_bar = b""
+        self._bar_seconds = float("-inf")
+
+    def new_lines(self, now_seconds: float, has_ended: bool = False) -> Iterator[str]:
+        lines = [x for x in self._log.new_lines(has_ended) if not _UNFINISHED_BAR.search(x[-500:])]
+        bar, is_due = self._log.rest, now_seconds - self._bar_seconds >= SCRIPT_BAR_SECONDS
+        if is_due and b"\r" in bar and bar != self._shown_bar:
+            self._bar_seconds, self._shown_bar = now_seconds, bar
+            lines.append(bar)
+        return filter(None, (self._readable(_visible(line).rstrip()) for line in lines))
+
+    def take_prompt(self) -> str:
+        """The unfinished line if it asks for input, else "". It is not shown again."""
+        if not self._log.rest.endswith(_PROMPT_ENDS) or _UNFINISHED_BAR.search(self._log.rest):
+            return ""
+        prompt, self._log.rest = self._log.rest, b""
+        return sanitize(_visible(prompt))
+
+    def _readable(self, line: str) -> str:
+        if (entry := entry_in(line)) is None:
+            return sanitize(line.expandtabs())
+        # A host shows the state of its run itself, and knows that it has started a syncer.
+        is_about_run = "problem" in entry or entry.get("waits_for") == "syncer"
+        if (entry["level"] == "info" or is_about_run) and not self._shows_info:
+            return ""
+        if entry.get("problem") == "too_few_joined":  # the learner says so if it waits for others
+            return ""
+        return sanitize(f"decodiloco {entry['level']}: ") + entry_text(entry)
+
+
+def _visible(line: bytes) -> str:
+    """What a terminal would show of it."""
+    return _CURSOR_CODES.sub("", line.decode(errors="replace")).rstrip("\r").rpartition("\r")[2]
+
+
+def warnings_in(lines: Sequence[bytes]) -> Iterator[str]:
+    """Our Python warnings, and those among the entries with their `first` names."""
+    for line in (each.decode(errors="replace") for each in lines):
+        if text := line.partition(_OWN_WARNING)[2]:
+            yield sanitize(f"WARNING: {text}")
+        elif (entry := entry_in(line)) and entry["level"] == "warning":
+            names = ", ".join(entry.get("first", ()))
+            more = " and more" if entry.get("files", 0) > len(entry.get("first", ())) else ""
+            yield sanitize(f"WARNING: {entry['event']}" + (f": {names}{more}" if names else ""))
+
+
+async def keep_noting(logs: Sequence[Path], note: Callable[[str], None]) -> None:
+    """Shows why processes get no training text, which only their logs say. Until cancelled.
+
+    An entry that repeats the last one is left out.
+    """
+    readers, last = [*map(LogReader, logs)], ""
+    while True:
+        await asyncio.sleep(LOG_POLL_SECONDS)
+        for line in (line for reader in readers for line in reader.new_lines()):
+            entry = entry_in(line.decode(errors="replace"))
+            if entry and entry.get("about") == "text" and entry["event"] != last:
+                last, reason = entry["event"], entry.get("reason")
+                note(sanitize(f"WARNING: {last} ({reason})" if reason else last))
+
+
+async def keep_rotating(folder: Path, note: Callable[[str], None]) -> None:
+    """Until cancelled. Only the first failure is noted."""
+    has_warned = False
+    while True:
+        try:
+            await asyncio.to_thread(rotate_logs, folder)
+        except OSError as error:
+            if not has_warned:
+                note(f"cannot rotate the logs in {folder}: {error}")
+            has_warned = True
+        await asyncio.sleep(LOG_POLL_SECONDS)
+
+
+def rotate_logs(folder: Path, bytes_max: int = LOG_BYTES_MAX) -> None:
+    """Move the content of each NAME.log above `bytes_max` to NAME.log.1. Raises OSError.
+
+    As with logrotate's `copytruncate`, a line that is written between copy and truncation is lost.
+    """
+    for path in (*folder.glob("logs/*.log"), *folder.glob("nats/*.log")):
+        if path.stat().st_size > bytes_max:
+            _rotate(path)
+
+
+def _rotate(path: Path) -> None:
+    older = [Path(f"{path}.{number}") for number in range(1, OLDER_LOGS + 1)]
+    draft = Path(f"{path}.new")  # on a full disk, the older logs stay
+    try:
+        with path.open("r+b") as log, draft.open("wb") as copy:
+            shutil.copyfileobj(log, copy)
+            copy.flush()
+            log.truncate(0)
+        for source, target in reversed(list(zip([draft, *older], older, strict=False))):
+            if source.exists():
+                source.replace(target)
+    finally:
+        draft.unlink(missing_ok=True)

@@ -1,0 +1,283 @@
+"""Runs a user's command as the learners of this machine: starts, shows and restarts them.
+
+A failure may be the script's, which no restart fixes, or one learner's, as of a broken GPU. They
+differ in whether the script trains anywhere. So until a learner here has trained H steps, a
+failure ends everything; after that, a learner that keeps failing is given up alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from subprocess import DEVNULL
+from typing import Literal
+
+import psutil
+
+from decodiloco.config.times import (
+    FIRST_STEP_POLL_SECONDS,
+    RANKS_POLL_SECONDS,
+    SUPERVISOR_POLL_SECONDS,
+)
+from decodiloco.launch.display import Display
+from decodiloco.launch.logs import ScriptOutput
+from decodiloco.launch.plan import ProcessSpec
+from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
+from decodiloco.process.launch import Launch
+from decodiloco.process.threads import ChangeNotifier
+from streams.errors import AskedWrongly, Failure
+
+EARLY_START = Path(__file__).with_name("early_start")
+
+Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
+"""How an attempt ended.
+
+    done          exit code 0 after a join
+    interrupted   killed, preempted, or failed in the middle of training: a restart may help
+    unjoined      exit code 0 without a join
+    early         failed before its H-th step: a restart may help if the script trains elsewhere
+    final         a wrong call of the session, or the user has quit a debugger
+    late          failed with the final model, as while it saved it
+"""
+
+
+def ending_of(status: int, stages: Counter[str]) -> Ending:
+    """`stages` has the number of ranks that reached each stage."""
+    if stages["preempted"]:  # Lightning then exits with 0
+        return "interrupted"
+    if not status:
+        return "done" if stages["joined"] or stages["finished"] else "unjoined"
+    if stages["refused"] or stages["debugged"]:
+        return "final"
+    if status in (-signal.SIGKILL, 128 + signal.SIGKILL):  # a shell adds 128
+        return "interrupted"
+    if stages["finished"]:
+        return "late"
+    has_lost_rank = stages["stepped"] > max(1, stages["left"])
+    return "interrupted" if stages["steady"] or has_lost_rank else "early"
+
+
+def check_command(command: Sequence[str]) -> None:
+    """Raises AskedWrongly unless its first word is a program."""
+    if shutil.which(program := command[0]) is None:
+        advice = "check its name and your PATH, and put no quotes around the whole command"
+        if program.endswith(".py"):
+            advice = f"write `-- python {shlex.join(command)}`"
+        elif "=" in program and " " not in program:
+            advice = f"write `-- env {shlex.join(command)}`"
+        raise AskedWrongly(f"{program!r} is not a program that can be started; {advice}")
+
+
+def can_start_early(command: Sequence[str]) -> bool:
+    """Whether it runs nothing of the user's before early_start/sitecustomize.py can stop it."""
+    if re.fullmatch(r"python[\d.]*", program := Path(command[0]).name):
+        # These options switch off PYTHONPATH or the module `site`.
+        return not any(re.fullmatch(r"-[a-zA-Z]*[EIS][a-zA-Z]*", word) for word in command)
+    is_python = not any(re.match(r"--no.python", word) for word in command)
+    return program in ("torchrun", "accelerate") and is_python
+
+
+def script_process(
+    command: Sequence[str], launch: Launch, folder: Path, variables: Mapping[str, str]
+) -> ProcessSpec:
+    """One learner, whose log and stage file are in `folder`."""
+    name = f"learner-{launch.learner}"
+    launch = replace(launch, stage_file=str(folder.resolve() / "logs" / f"{name}.stage"))
+    added = {"PYTHONUNBUFFERED": "1", **variables, **launch.variables()}
+    return ProcessSpec(name, launch.learner, "", tuple(command), variables=tuple(added.items()))
+
+
+class ScriptLearners:
+    """The first learner goes ahead until its first step, while the others only import.
+
+    So it creates the run and downloads the data alone, and a mistake in the script is shown once.
+    `shows_info` is as in `ScriptOutput`.
+    """
+
+    def __init__(
+        self,
+        learners: Sequence[ProcessSpec],
+        supervisor: Supervisor,
+        display: Display,
+        shows_info: bool = False,
+    ) -> None:
+        self.given_up: dict[str, Failure] = {}  # by id, the reason
+        # Gets the id of each learner that fails although the script trains.
+        self.on_failure: Callable[[str], Awaitable[None]] | None = None
+        self._learners, self._supervisor = learners, supervisor
+        self._display, self._shows_info = display, shows_info
+        self._changes = ChangeNotifier()
+        self._first_alone = True  # until its first step
+        self._has_trained = False  # some learner has taken H steps, or all that the run needed
+        self._has_finished = False  # some learner has the final model
+        self._hopeful = {each.id for each in learners}  # those that may yet show that it trains
+        self._late_failure: Failure | None = None
+        # While this file is locked, learners that started early wait after their imports.
+        (logs := supervisor.log_path(learners[0]).parent).mkdir(exist_ok=True)
+        self._gate = (logs / "first-step.lock").open("w")
+        fcntl.flock(self._gate, fcntl.LOCK_EX)
+
+    def start_all(self) -> None:
+        """Lets the others go on, whatever the first has done."""
+        self._first_alone = False
+        self._gate.close()
+        self._changes.notify()
+
+    async def run(self) -> None:
+        """Until all have ended or are given up. Raises for a script that does not train at all.
+
+        Also for one that fails with the final model, but only when the others have saved theirs.
+        """
+        async with asyncio.TaskGroup() as group:
+            for spec in self._learners:
+                group.create_task(self._keep_running(spec))
+        if self._late_failure is not None:
+            raise self._late_failure
+
+    async def stop(self) -> None:
+        await self._supervisor.stop([each.name for each in self._learners])
+        self._gate.close()
+
+    async def _keep_running(self, spec: ProcessSpec) -> None:
+        launch = Launch.read(dict(spec.variables))
+        if launch.role == "sibling" and not can_start_early(spec.arguments):
+            await self._changes.wait(lambda: not self._first_alone)
+        restarts = Restarts(self._display.note)
+        while True:
+            status = await self._attempt(spec, launch)
+            stages = launch.stages()
+            if (ending := ending_of(status, stages)) == "done":
+                self._rule_out(spec)
+                self.start_all()
+                return
+            failure = self._failure(spec, ending, status, stages)
+            if ending == "late" and not restarts.count:
+                self._late_failure = failure
+                self._rule_out(spec)
+                return
+            if ending != "interrupted" and not await self._trains_elsewhere(spec):
+                raise failure
+            if self.on_failure is not None and self._has_trained:
+                await self.on_failure(spec.id)
+            # Once the run is over, one restart is enough to fetch and save the final model.
+            is_hopeless = ending in ("final", "late") or (self._has_finished and restarts.count)
+            how = "was preempted" if stages["preempted"] else how_it_ended(status)
+            has_worked = bool(stages["steady"])  # a script may load for long before it fails
+            if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
+                await self._give_up(spec, failure, 1 + restarts.count)
+                return
+
+    async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
+        """Waits until some learner has trained, or none is left that could."""
+        self._rule_out(spec)
+        if not (self._first_alone and spec is self._learners[0]):
+            await self._changes.wait(lambda: self._has_trained or not self._hopeful)
+        return self._has_trained
+
+    def _rule_out(self, spec: ProcessSpec) -> None:
+        self._hopeful.discard(spec.id)
+        self._changes.notify()
+
+    async def _give_up(self, spec: ProcessSpec, failure: Failure, failures: int) -> None:
+        if not await self._trains_elsewhere(spec):
+            raise failure
+        self.given_up[spec.id] = failure
+        count = f" after {failures} failures in a row" if failures > 1 else ""
+        self._display.note(f"WARNING: learner {spec.id} is given up{count}; {failure}")
+        if self.on_failure is not None:
+            await self.on_failure(spec.id)
+
+    def _failure(
+        self, spec: ProcessSpec, ending: Ending, status: int, stages: Counter[str]
+    ) -> Failure:
+        command = shlex.join(spec.arguments)
+        if ending == "unjoined":
+            return AskedWrongly(
+                f"`{command}` ended without joining the run; call decodiloco.join(model=..., "
+                "optimizer=...) in it, or add a callback, without a config (docs/how-to/scripts.md)"
+            )
+        text = f"learner {spec.id}: `{command}` {how_it_ended(status)}"
+        if ending == "late":
+            text += " after the run's end; fix it and start again to get the final model"
+        elif stages["debugged"] and len(self._learners) > 1:
+            text += " at a breakpoint; only a single learner gets your input, so use --learners 1"
+        return ProcessFailed(f"{text} (full log: {self._supervisor.log_path(spec)})")
+
+    async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
+        """Runs the command once, and returns its exit code."""
+        launch.forget_stages()
+        if launch.role == "sibling":
+            spec = replace(spec, variables=(*spec.variables, *self._sibling_variables().items()))
+        output = ScriptOutput(self._supervisor.log_path(spec), self._shows_info)
+        has_input = len(self._learners) == 1  # several would take each other's keys
+        running = asyncio.ensure_future(
+            self._supervisor.run_process(spec, None if has_input else DEVNULL)
+        )
+        ranks, clock = _Descendants(), asyncio.get_running_loop().time
+        stages: Counter[str] = Counter()
+        try:
+            while not running.done():
+                is_awaited = self._first_alone and len(self._learners) > 1 and stages["joined"]
+                seconds = FIRST_STEP_POLL_SECONDS if is_awaited else SUPERVISOR_POLL_SECONDS
+                await asyncio.wait([running], timeout=seconds)
+                ranks.look(self._supervisor.pid(spec.name), clock(), bool(stages["stepped"]))
+                for line in output.new_lines(clock(), running.done()):
+                    self._display.print(f"[{spec.id}] {line}")
+                if has_input and (prompt := output.take_prompt()):
+                    self._display.print(f"[{spec.id}] {prompt}", is_prompt=True)
+                if running.done() or not stages["steady"]:
+                    stages = launch.stages()
+                    self._note_stages(stages, is_running=not running.done())
+        finally:
+            running.cancel()
+        if running.result():
+            ranks.kill()
+        return running.result()
+
+    def _note_stages(self, stages: Counter[str], is_running: bool) -> None:
+        self._has_trained |= bool(stages["steady"] or (stages["stepped"] and stages["finished"]))
+        self._has_finished |= bool(stages["finished"])
+        if stages["steady"] or stages["finished"] or (stages["stepped"] and is_running):
+            self.start_all()
+
+    def _sibling_variables(self) -> dict[str, str]:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            port = str(server.getsockname()[1])  # two torchruns cannot both have the default one
+        variables = {"MASTER_PORT": port, "PET_MASTER_PORT": port}
+        if self._first_alone:
+            paths = filter(None, (str(EARLY_START), os.environ.get("PYTHONPATH")))
+            variables["PYTHONPATH"] = os.pathsep.join(paths)
+            variables["DECODILOCO_GATE"] = str(Path(self._gate.name).absolute())
+        return variables
+
+
+class _Descendants:
+    """Ranks outlive a killed torchrun, in sessions of their own, and would keep their GPUs."""
+
+    def __init__(self) -> None:
+        self._processes: list[psutil.Process] = []
+        self._looked_seconds = 0.0
+
+    def look(self, pid: int | None, now_seconds: float, has_stepped: bool) -> None:
+        """A look reads every process of the machine, so it is rare once all ranks are running."""
+        seconds = RANKS_POLL_SECONDS if has_stepped else SUPERVISOR_POLL_SECONDS
+        if pid is not None and now_seconds - self._looked_seconds >= seconds:
+            self._looked_seconds = now_seconds
+            with suppress(psutil.Error):
+                self._processes = psutil.Process(pid).children(recursive=True) or self._processes
+
+    def kill(self) -> None:
+        for process in self._processes:
+            with suppress(psutil.Error):
+                process.kill()

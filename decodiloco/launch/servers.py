@@ -1,0 +1,153 @@
+"""What listens for a local cluster: its NATS server, the gateway for guests, and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
+from pathlib import Path
+from shlex import quote
+from urllib.parse import urlsplit
+
+from decodiloco.config import Config
+from decodiloco.config.times import PAGE_EXIT_SECONDS
+from decodiloco.gateway.access import AccessFolder
+from decodiloco.gateway.address import ListenAddress
+from decodiloco.launch.config import explicit_settings
+from decodiloco.launch.display import Display
+from decodiloco.launch.folder import embedded_port, start_server, write_config
+from decodiloco.launch.plan import gateway_process, page_process
+from decodiloco.launch.supervisor import Supervisor
+from decodiloco.process.command_line import PAGE_PORT
+from streams.address import redacted_address
+from streams.errors import AskedWrongly, Trouble
+from streams.nats.server import NatsServer
+
+LOOPBACK = "127.0.0.1"
+
+
+@asynccontextmanager
+async def running_nats(
+    folder: Path, config: Config, listen: ListenAddress | None, note: Callable[[str], None]
+) -> AsyncIterator[tuple[Config, NatsServer | None]]:
+    """Start the folder's own server if one is needed, and write its address to run.toml."""
+    server, nats, access = None, config.here.nats, AccessFolder(folder)
+    port = embedded_port(folder, nats)
+    if listen is not None:
+        if port is None:
+            raise AskedWrongly(f"--listen needs a server of its own, but {nats} is in use")
+        listen.open_socket().close()
+        access.create(config.run.name, config.run.regions, str(listen))
+    if port is None:
+        note(f"using the server at {redacted_address(nats)}; it keeps the tape")
+    else:
+        if not port and urlsplit(nats).port:
+            note(
+                f"{redacted_address(nats)} is in use, but the tape is in this folder: taking a "
+                f"free port; give other commands {folder}/run.toml"
+            )
+        # The gateway's port is held meanwhile, or the server could choose it.
+        with listen.open_socket() if listen else nullcontext():
+            server = await _start_server(folder, port or None)
+        key = {"nats_key": str(access.operator_key)} if access.exists() else {}
+        here = config.here.model_copy(update={"nats": server.url, **key})
+        config = config.model_copy(update={"here": here})
+    try:
+        _write_run_toml(folder, config)
+        yield config, server
+    finally:
+        if server is not None:
+            await asyncio.to_thread(server.stop)
+
+
+def _write_run_toml(folder: Path, config: Config) -> None:
+    tables = explicit_settings(config)
+    tables["here"].setdefault("disk", str(folder.resolve() / "disk"))
+    write_config(folder, tables)
+
+
+async def _start_server(folder: Path, port: int | None) -> NatsServer:
+    """Start an embedded server. If cancelled while it starts, stop it again."""
+    starting = asyncio.ensure_future(asyncio.to_thread(start_server, folder, port))
+    try:
+        return await asyncio.shield(starting)
+    except asyncio.CancelledError:
+        server = await starting
+        await asyncio.to_thread(server.stop)
+        raise
+
+
+@asynccontextmanager
+async def running_gateway(
+    folder: Path, listen: ListenAddress | None, supervisor: Supervisor, note: Callable[[str], None]
+) -> AsyncIterator[None]:
+    """With --listen, serve invited machines, from before the run's creation until all has ended."""
+    if listen is None:
+        if (access := AccessFolder(folder)).exists():
+            access.forget_address()
+            note("without --listen, invited machines cannot reach this run")
+        yield
+        return
+    inside = "" if listen.bind_port == listen.port else f", forwarded to {listen.bind_port} here"
+    note(f"listening at {listen}: open TCP port {listen.port}{inside}; no other")
+    note(f"add a machine with: decodiloco invite NAME {quote(str(folder))}")
+    spec = gateway_process(str(folder), listen)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(supervisor.keep_running(spec))
+        try:
+            yield
+        finally:
+            await asyncio.shield(supervisor.stop([spec.name]))
+
+
+@asynccontextmanager
+async def running_page(
+    folder: Path, port: int | None, supervisor: Supervisor, display: Display
+) -> AsyncIterator[None]:
+    """Holds the dashboard's port, and starts its process when a browser first connects.
+
+    Most runs are never looked at. The address outlives a restart of the process, and nothing that
+    happens to the dashboard affects the run.
+    """
+    spec = page_process(str(folder))
+
+    async def serve() -> None:
+        try:
+            with _listen(port) as listener:
+                display.page_url = f"http://{LOOPBACK}:{listener.getsockname()[1]}/"
+                display.note(f"watch the run at {display.page_url}")
+                await _wait_for_connection(listener)
+                await supervisor.keep_running(spec, listener)
+        except (Trouble, OSError) as error:
+            display.note(f"{error}; the run continues without its dashboard")
+        display.page_url = ""
+
+    serving = asyncio.create_task(serve())
+    try:
+        yield
+    finally:
+        serving.cancel()
+        await asyncio.shield(supervisor.stop([spec.name], PAGE_EXIT_SECONDS))
+
+
+def _listen(port: int | None) -> socket.socket:
+    """Without a port, takes the default one or else any."""
+    if port is None:
+        with suppress(Trouble):
+            return _listen(PAGE_PORT)
+    try:
+        return socket.create_server((LOOPBACK, port or 0))
+    except OSError as error:
+        why = str(error.strerror).partition(" (while")[0]
+        raise Trouble(f"cannot listen on port {port}: {why}; choose another --page-port") from None
+
+
+async def _wait_for_connection(listener: socket.socket) -> None:
+    """The connection stays in the socket's queue."""
+    loop, has_come = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, has_come.set)
+    try:
+        await has_come.wait()
+    finally:
+        loop.remove_reader(listener)

@@ -1,0 +1,78 @@
+"""Keeps the two copies of a local run's tape: run.tape in its folder, and the store's archive.
+
+Both are tasks of the launcher, since a process for each would cost more than all their work. If
+the launcher is killed, the NATS server still has every event, and the next start catches up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from importlib import import_module
+from pathlib import Path
+
+from decodiloco.config.times import ARCHIVE_AGE_SECONDS
+from decodiloco.connect.archiver import archive
+from decodiloco.connect.backends import Backends
+from decodiloco.launch.supervisor import Restarts
+from streams.errors import Trouble
+from streams.nats.connection import Connection
+from streams.nats.provision import has_mirror
+
+
+class TapeCopies:
+    """Follows the tape from its construction until `finish`."""
+
+    def __init__(self, backends: Backends, folder: Path, note: Callable[[str], None]) -> None:
+        # That package builds on this one, so it is named here like a plug-in and not imported.
+        self._recording = import_module("replay.tape.recording")
+        self._backends, self._path, self._note = backends, folder / "run.tape", note
+        self._output = self._recording.RecordOutput(note)
+        self._stop = asyncio.Event()
+        self._recorded = 0  # events in the sealed file
+        self._tasks = [
+            asyncio.create_task(self._keep("recorder", self._record)),
+            asyncio.create_task(self._keep("archive", self._archive)),
+        ]
+
+    def raise_failure(self) -> None:
+        """Raises the error of a copy that has failed for good."""
+        for task in self._tasks:
+            if task.done():
+                task.result()
+
+    async def finish(self, must_be_whole: bool) -> None:
+        """Copies the rest and seals the file. Call it when nothing writes to the tape any more.
+
+        Unless they `must_be_whole`, the copies get a limited time and raise nothing.
+        """
+        self._stop.set()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if must_be_whole:
+            tape = self._backends.tape
+            if self._recorded < await tape.last():
+                await self._recording.record_tape(tape, self._path, self._output)
+            await self._archive(once=True)  # it ends by itself, perhaps before a late evaluation
+
+    async def _keep(self, name: str, copy: Callable[[], Awaitable[None]]) -> None:
+        restarts = Restarts(self._note)
+        while True:
+            try:
+                return await copy()
+            except Trouble as error:
+                if self._stop.is_set() or not await restarts.pause(f"{name}: {error}"):
+                    raise
+
+    async def _record(self) -> None:
+        recording = await self._recording.record_until_closed(
+            self._backends.tape, self._path, self._stop, self._output, quiet_seconds=math.inf
+        )
+        self._recorded = recording.events
+
+    async def _archive(self, once: bool = False) -> None:
+        tape, store = self._backends.tape, self._backends.store
+        (connection,) = self._backends.connections
+        assert isinstance(connection, Connection)
+        is_mirror = await has_mirror(connection, tape.run)
+        await archive(tape, store, self._stop, ARCHIVE_AGE_SECONDS, once, is_mirror)

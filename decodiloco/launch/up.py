@@ -1,0 +1,132 @@
+"""`decodiloco up`: check a run's folder, then start or continue the run in it."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+from decodiloco.config import Config
+from decodiloco.config.loading import read_tables
+from decodiloco.connect.backends import check_backends
+from decodiloco.gateway.access import AccessFolder
+from decodiloco.gateway.address import ListenAddress
+from decodiloco.launch.cluster import Cluster, ClusterWorkload, LocalMachine
+from decodiloco.launch.config import hosted_config, local_config, with_learners
+from decodiloco.launch.display import Display
+from decodiloco.launch.earlier_run import check_finished_run, script_tables, settings_if_readable
+from decodiloco.launch.folder import (
+    OPTIONS_FILE,
+    existing_config,
+    existing_summary,
+    follow_moved_fork,
+    lock_folder,
+    write_file,
+    write_summary,
+)
+from decodiloco.launch.kills import Kill
+from decodiloco.launch.logs import append_entry
+from decodiloco.launch.plan import ClusterSize, check_ranks, learner_ids, merger_ids, syncer_ids
+from decodiloco.launch.summary import fork_command, print_summary, summarize
+from decodiloco.launch.supervisor import Supervisor
+from decodiloco.launch.user_script import UserScript
+from decodiloco.process.command_line import INTERRUPTED
+from decodiloco.process.logs import diverted_logging
+from decodiloco.process.signals import run_until_stopped
+from streams.errors import AskedWrongly
+
+
+def up(
+    config_path: Path | None,
+    overrides: Sequence[str],
+    folder: Path | None,
+    size: ClusterSize,
+    command: Sequence[str],
+    as_json: bool,
+) -> int:
+    """Run a cluster for a user's config or command to its end. Returns an exit code."""
+    if config_path and config_path.name == "run.toml" and (config_path.parent / "store").is_dir():
+        follow_moved_fork(config_path.parent)
+    tables = read_tables(config_path) if config_path else script_tables(command, folder)
+    config, folder = local_config(tables, str(config_path or "--set"), overrides, folder)
+    if size.listen or AccessFolder(folder).exists():
+        config = hosted_config(config, folder)
+    check_backends(config)
+    if size.learners or not size.listen:
+        learner_ids(size.learners_max)
+    syncer_ids(size.syncers)
+    merger_ids(size.mergers)
+    check_ranks(size.ranks)
+    with lock_folder(folder):
+        return run_cluster(folder, config, size, as_json, command)
+
+
+def run_cluster(
+    folder: Path,
+    config: Config,
+    size: ClusterSize,
+    as_json: bool,
+    command: Sequence[str] = (),
+    kills: Sequence[Kill] = (),
+) -> int:
+    """Run a cluster to the end of its run, and print the summary. Returns an exit code.
+
+    The caller has locked the folder. Without a command, the built-in trainer trains.
+    """
+    with diverted_logging(partial(append_entry, folder / "logs/up.log")):
+        if summary := existing_summary(folder):
+            check_finished_run(folder, config)
+            if command:
+                raise AskedWrongly(
+                    f"the run in {folder} is finished, so the command was not started; choose "
+                    f"another folder with --dir, or train on: {fork_command(summary)}"
+                )
+            print(f"the run in {folder} is already finished; this is its summary", file=sys.stderr)
+        else:
+            display = Display(sys.stderr if as_json else sys.stdout, time.monotonic, bool(command))
+            machine = LocalMachine(folder, size, Supervisor(folder, display.note), display)
+            if (summary := _train(machine, config, command, kills)) is None:
+                return INTERRUPTED
+            write_summary(folder, summary)
+    print_summary(summary, folder, as_json, has_source=bool(config.run.model.source))
+    return 0
+
+
+def _train(
+    machine: LocalMachine, requested: Config, command: Sequence[str], kills: Sequence[Kill]
+) -> dict[str, Any] | None:
+    """Returns the summary, or None if it was interrupted."""
+    workload: ClusterWorkload
+    if command:
+        workload = UserScript(machine, requested, command)
+    else:
+        from decodiloco.launch.built_in import BuiltInTrainer  # a script needs no readers of text
+
+        workload = BuiltInTrainer(machine, requested)
+    folder, config = machine.folder, workload.config
+    if existing_config(folder) is None:
+        opened = settings_if_readable(config)  # the run may have been opened by hand
+        learners = opened.learners_min if opened else max(1, machine.size.learners)
+        config = with_learners(config, learners, bool(command))
+    _note_options(folder, machine.size)
+    cluster = Cluster(machine, config, workload)
+    on_stop = partial(print, "stopping all processes ...", file=sys.stderr)
+    if run_until_stopped(cluster.run(kills), on_stop) and cluster.progress:
+        return summarize(cluster.progress, str(folder))
+    step = cluster.progress.state.step if cluster.progress else 0
+    with suppress(OSError):  # the terminal may be gone
+        print(f"stopped at merge {step}; run the same command to continue", file=sys.stderr)
+    return None
+
+
+def _note_options(folder: Path, size: ClusterSize) -> None:
+    options = f" --ranks {size.ranks}" if size.ranks > 1 else ""
+    if (listen := size.listen) and listen != ListenAddress.parse(str(listen)):
+        options += f" --bind {quote(listen.bind)}"
+    if options or (folder / OPTIONS_FILE).exists():
+        write_file(folder / OPTIONS_FILE, options)

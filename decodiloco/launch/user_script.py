@@ -1,0 +1,225 @@
+"""A user's command as the workload of `decodiloco up`, and as a guest of `decodiloco join`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+import shlex
+import sys
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from blake3 import blake3
+
+from decodiloco.config import Config
+from decodiloco.config.resolving import continued_config
+from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
+from decodiloco.connect.backends import disk_folder
+from decodiloco.connect.close import SENDER, random_incarnation
+from decodiloco.connect.guest import stay
+from decodiloco.connect.tape_check import last_position
+from decodiloco.connect.wait_for_open import wait_for_open
+from decodiloco.launch.cluster import LocalMachine
+from decodiloco.launch.display import Display
+from decodiloco.launch.earlier_run import (
+    command_text,
+    is_continued,
+    is_replaceable,
+    set_aside,
+    stored_settings,
+)
+from decodiloco.launch.folder import (
+    COMMAND_FILE,
+    check_same_run,
+    command_suffix,
+    existing_config,
+    lock_folder,
+    write_file,
+)
+from decodiloco.launch.logs import entry_text, keep_rotating
+from decodiloco.launch.narration import STAND_IN
+from decodiloco.launch.placement import script_variables
+from decodiloco.launch.plan import ProcessSpec, learner_ids
+from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.scripts import ScriptLearners, script_process
+from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
+from decodiloco.process.launch import Launch
+from decodiloco.process.logs import diverted_logging
+from decodiloco.process.signals import run_until_stopped
+from streams.errors import AskedWrongly
+from streams.event_parts import Moments
+from streams.events import LearnerJoined, LearnerLeft, RunClosing
+from streams.inbox import Inbox
+from streams.tape import Tape
+
+
+class UserScript:
+    """A `ClusterWorkload` whose learners create the run and evaluate it themselves.
+
+    A host without learners runs the command only until that has created the run.
+    """
+
+    def __init__(self, machine: LocalMachine, requested: Config, command: Sequence[str]) -> None:
+        folder, note = machine.folder, machine.display.note
+        self.config = _prepare_folder(folder, requested, command, note)
+        ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
+        roles = ["" if machine.size.learners else "opener", *["sibling"] * (len(ids) - 1)]
+        placed = script_variables(self.config.here, len(ids), note)
+        run = str(folder.resolve() / "run.toml")
+        processes = [
+            script_process(command, Launch(run, id_, role=role), folder, variables)
+            for id_, role, variables in zip(ids, roles, placed, strict=True)
+        ]
+        self.learners: Sequence[ProcessSpec] = processes if machine.size.learners else ()
+        self._machine = machine
+        self._scripts = ScriptLearners(processes, machine.supervisor, machine.display)
+        self._running: asyncio.Task[None] | None = None
+        self._has_ended = False  # all scripts, and none with an error that ends the cluster
+
+    async def create_run(self, tape: Tape) -> None:
+        self._machine.display.note("starting the script")
+        running = self._start()
+        while not await last_position(tape):  # it cannot be followed before it exists
+            await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
+            if running.done():
+                running.result()
+
+    async def train(self, progress: RunProgress, inbox: Inbox) -> None:
+        if progress.state.closing and not progress.state.closed:  # the syncers wait for them all
+            self._scripts.start_all()
+        self._scripts.on_failure = partial(self._on_failure, progress, inbox)
+        await self._start()
+        own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
+        if len(failures) < len(own):
+            await self._close_if_deserted(progress, inbox)
+        elif failures and not (self._machine.size.listen and progress.state.learners.keys() - own):
+            raise failures[-1]  # the run stays open; a host with guests goes on serving them
+        self._has_ended = True
+
+    def is_finished(self, progress: RunProgress) -> bool:
+        return self._has_ended and progress.is_finished(has_evaluator=False)
+
+    def idle_seconds_max(self, is_closed: bool) -> float:
+        return math.inf  # a script may load, evaluate or save for hours
+
+    async def stop(self, progress: RunProgress | None) -> None:
+        if self._running is not None:
+            self._running.cancel()
+            await asyncio.gather(self._running, return_exceptions=True)
+        if progress and progress.state.closed is not None:  # they may be saving the final model
+            await self._machine.supervisor.wait_ended([each.name for each in self.learners])
+        await self._scripts.stop()
+
+    def _start(self) -> asyncio.Task[None]:
+        self._running = self._running or asyncio.create_task(self._scripts.run())
+        return self._running
+
+    async def _close_if_deserted(self, progress: RunProgress, inbox: Inbox) -> None:
+        """Scripts may stop before the end, as by early stopping. Guests may train on."""
+        await _until(lambda: not progress.live_learners)
+        if not progress.state.closing:
+            self._machine.display.note("all scripts have ended before the run; closing it")
+            message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
+            await inbox.send(message)
+
+    async def _on_failure(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
+        """Nobody shall wait for this learner."""
+        state, progress.given_up = progress.state, sorted(self._scripts.given_up)
+        if learner not in state.learners and len(state.learners) < state.config.learners_min:
+            await self._stand_in(progress, inbox, learner)
+        left = len({*progress.live_learners, *progress.expected} - {*progress.given_up})
+        if learner in progress.given_up and 0 < left < state.quorum and not state.closing:
+            self._machine.display.note(
+                f"WARNING: a merge needs {state.quorum} learners; to go on with {left}: "
+                f"decodiloco set {shlex.quote(str(self._machine.folder))} quorum={left}"
+            )
+
+    async def _stand_in(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
+        """Puts a learner that failed before its first join on the tape, as joined and failed.
+
+        Merging begins when `learners_min` ids have joined, so the others would wait for it.
+        """
+        state = progress.state
+        start = {"learner": learner, "seen": state.position, "cursor": b""}
+        start |= {"learner_step": 0, "tokens_trained": 0}
+        joined = {
+            "slot": 0,  # admission sets it
+            "nonce": secrets.token_bytes(16),
+            "region": self.config.here.region,
+            "layout_digest": state.layout.digest,
+            "fingerprint": STAND_IN,
+            "versions": state.versions,
+            "moments": Moments(source="zero", age_steps=0),
+        }
+        await inbox.send(LearnerJoined.model_validate(start | joined))
+        await _until(lambda: learner in progress.state.learners or bool(progress.state.closed))
+        if known := progress.state.learners.get(learner):
+            left = {"said": 1, "reason": "failed", "adopted": (), "digest": b""}
+            left |= {"incarnation": known.incarnation, "cursor": known.cursor}  # a fork has one
+            await inbox.send(LearnerLeft.model_validate(start | left))
+
+
+def run_guest(
+    config: Config, path: Path, settings: Sequence[str], command: Sequence[str], wait_seconds: float
+) -> bool:
+    """Runs the command as the learner of an invitation. Returns False if it was interrupted.
+
+    It first waits for the host. Its log is below `here.disk`.
+    """
+    here, display = config.here, Display(sys.stdout, time.monotonic, is_for_script=True)
+    host = blake3(here.nats.encode()).hexdigest(4)
+    folder = disk_folder(config) / "scripts" / f"{config.run.name}-{here.id}-{host}"
+    launch = Launch(str(path.absolute()), here.id or "", shlex.join(settings))
+    [variables] = script_variables(here, 1, display.note)
+    spec = script_process(command, launch, folder, variables)
+    supervisor = Supervisor(folder, display.note)
+
+    async def run() -> None:
+        scripts = ScriptLearners([spec], supervisor, display, shows_info=True)
+        rotating = asyncio.ensure_future(keep_rotating(folder, display.note))
+        try:
+            await scripts.run()
+        finally:
+            rotating.cancel()
+            await asyncio.shield(scripts.stop())
+            supervisor.delete_pid_file()
+        if scripts.given_up:
+            raise scripts.given_up[spec.id]
+
+    with diverted_logging(lambda entry: display.note(entry_text(entry))):
+        stay(config, wait_seconds, lambda served: wait_for_open(served, "learner", wait_seconds))
+        with lock_folder(folder, f"{path} is in use on this machine; each learner needs its own"):
+            for name in stop_leftover_processes(folder):
+                display.note(f"stopped {name}, left over from an earlier start")
+            return run_until_stopped(run(), lambda: display.note("stopping the script ..."))
+
+
+def _prepare_folder(
+    folder: Path, requested: Config, command: Sequence[str], note: Callable[[str], None]
+) -> Config:
+    """The config to run with. A run that has merged nothing gives way: the script may be fixed."""
+    if requested.run.model.source:
+        raise AskedWrongly(
+            "run.model.from is for the built-in trainer, and a script builds its own model; remove "
+            "that setting, or the command after `--`"
+        )
+    config, existing = requested, existing_config(folder)
+    if existing and is_replaceable(folder, existing):
+        set_aside(folder, existing, note)
+    elif existing:
+        check_same_run(folder, requested, stored_settings(existing))
+        config = continued_config(existing, requested)
+        if not is_continued(folder, command):
+            earlier = command_suffix(folder).removeprefix(" -- ") or "the built-in trainer"
+            note(f"WARNING: this continues a run of {earlier}; for a new run, use another --dir")
+    write_file(folder / COMMAND_FILE, command_text(command) + "\n")
+    note(f"run {config.run.name} is in {folder}")
+    return config
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110 (polled like the display)
+        await asyncio.sleep(SUPERVISOR_POLL_SECONDS)

@@ -1,1 +1,0 @@
-"""A whole cluster of real processes on one machine."""

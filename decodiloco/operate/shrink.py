@@ -1,0 +1,150 @@
+"""`decodiloco retain --shrink`: deletes what a finished run needs for neither `export` nor `fork`.
+
+No syncer serves a finished run, so this takes over as the tape's last writer and does what a leader
+does: it stores a snapshot, raises the horizon to it, and sweeps. So every reader of the tape knows
+what is gone. If it is interrupted, the same command continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from decodiloco.config import Config
+from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.tape_check import check_tape
+from decodiloco.health.problems import format_size
+from decodiloco.launch.config import folder_store
+from decodiloco.launch.folder import existing_config, folder_bytes, lock_folder
+from decodiloco.launch.logs import append_entry
+from decodiloco.launch.servers import running_nats
+from decodiloco.launch.tape_copies import TapeCopies
+from decodiloco.merge.self_test import self_test
+from decodiloco.process.logs import diverted_logging, get_logger
+from decodiloco.protocol.commands import RaiseHorizon, SweepStore
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
+from decodiloco.protocol.machine import fold
+from decodiloco.protocol.snapshot import encode_state
+from decodiloco.protocol.state import Horizon, RunState, SnapshotReference
+from decodiloco.store.blobs import put_small
+from decodiloco.store.keys import snapshot_key
+from decodiloco.store.run.retention import OlderStates, RetainedVersions, positions_kept
+from decodiloco.syncer.command_runner import read_needed_events, sweep_below_horizon
+from decodiloco.syncer.follower import catch_up, read_snapshot
+from decodiloco.syncer.service import fingerprint
+from streams.address import strip_credentials
+from streams.errors import AskedWrongly, Trouble
+from streams.events import Event, HorizonRaised, SnapshotStored, StoreSwept, SyncerTookOver
+from streams.tape import Appended, append_confirmed
+
+WRITER = "shrink"
+
+
+class Shrunk(NamedTuple):
+    """The fields are `--json` keys."""
+
+    dir: str
+    folder_bytes_before: int
+    folder_bytes: int
+
+    def __str__(self) -> str:
+        before, after = map(format_size, (self.folder_bytes_before, self.folder_bytes))
+        return f"{self.dir} took {before} and now takes {after}; export and fork still work"
+
+
+def shrink_folder(folder: Path) -> Shrunk:
+    """Raises AskedWrongly unless it is the folder of a finished run that may delete."""
+    config = existing_config(folder) if (folder / "summary.json").is_file() else None
+    if config is None:
+        raise AskedWrongly(
+            f"{folder} is not the folder of a run that `up` has finished; a live run keeps less "
+            "with --budget-mb"
+        )
+    if config.here.store != folder_store(folder):  # a copy's run.toml names the original's store
+        raise AskedWrongly(
+            f"the run in {folder} has its store at {strip_credentials(config.here.store)}, and "
+            "only a store in the run's own folder is shrunk; if you moved it, correct run.toml"
+        )
+    with lock_folder(folder), diverted_logging(partial(append_entry, folder / "logs/up.log")):
+        before = folder_bytes(folder)
+        asyncio.run(_shrink(folder, config))
+        return Shrunk(str(folder), before, folder_bytes(folder))
+
+
+async def _shrink(folder: Path, config: Config) -> None:
+    note = get_logger(WRITER).info
+    async with AsyncExitStack() as stack:
+        served, _ = await stack.enter_async_context(running_nats(folder, config, None, note))
+        backends = await open_backends(served, WRITER)
+        stack.push_async_callback(backends.close)
+        await check_tape(backends, may_read_archive=True)
+        writer = _LastWriter(backends, await catch_up(backends))
+        if not writer.state.keep_merges:
+            raise AskedWrongly(f"run {served.run.name} keeps everything, by keep_merges = 0")
+        try:
+            await writer.raise_horizon_to_end()
+        finally:
+            await TapeCopies(backends, folder, note).finish(must_be_whole=True)
+
+
+class _LastWriter:
+    def __init__(self, backends: Backends, state: RunState) -> None:
+        assert state.closed is not None, "a run with a summary is closed"
+        self.state = state
+        self._backends = backends
+        self._writer = TapeWriter(WRITER, state.fence + 1)
+
+    async def raise_horizon_to_end(self) -> None:
+        await self._append(
+            SyncerTookOver(
+                syncer=WRITER,
+                fence=self._writer.fence,
+                rules=self.state.rules,
+                self_test=self_test(),
+                fingerprint=fingerprint(),
+            )
+        )
+        await self._finish_pending()  # the state has room for one next horizon only
+        state = self.state
+        key = partial(snapshot_key, state.run, state.position)
+        manifest = put_small(self._backends.store, key, encode_state(state))
+        await self._append(SnapshotStored(position=state.position, manifest=manifest))
+        await self._finish_pending()
+
+    async def _finish_pending(self) -> None:
+        """Sweeps the last horizon if that was interrupted, then raises and sweeps the next one."""
+        if (horizon := self.state.retention.horizon) and not horizon.swept:
+            await self._sweep(horizon)
+        if snapshot := self.state.retention.next:
+            kept = await self._kept_below(snapshot)
+            await self._append(
+                HorizonRaised(position=snapshot.position, snapshot=snapshot.manifest, kept=kept)
+            )
+            await self._finish_pending()
+
+    async def _kept_below(self, snapshot: SnapshotReference) -> tuple[int, ...]:
+        """What any horizon needs, and of the older states only the pinned ones and the best."""
+        state, at, retention = self.state, snapshot.position, self.state.config.retention
+        events = await read_needed_events(self._backends, state, RaiseHorizon(at))
+        then = read_snapshot(self._backends.store, state.opening, at, snapshot.manifest)
+        retained = RetainedVersions(frozenset(then.offers), then.versions, state.versions)
+        best = state.retention.best[:1] if state.retention.best else ()
+        least = retention.model_copy(update={"states_mb": 0, "pins": (*retention.pins, *best)})
+        older = OlderStates(events, at, state.opening.versions)
+        return older.added_to(positions_kept(events, at, retained), least, None, state.step)
+
+    async def _sweep(self, horizon: Horizon) -> None:
+        command = SweepStore(horizon.position)
+        events = await read_needed_events(self._backends, self.state, command)
+        blobs, size = sweep_below_horizon(self._backends.store, self.state, events, lambda: None)
+        await self._append(StoreSwept(position=horizon.position, blobs=blobs, bytes=size))
+
+    async def _append(self, event: Event) -> None:
+        batch = compose_batch(self.state, [EventDraft(lambda _: event)], self._writer, time.time())
+        if not isinstance(await append_confirmed(self._backends.tape, batch), Appended):
+            raise Trouble(f"run {self.state.run}: a syncer still writes its tape; stop that first")
+        self.state = fold(self.state, batch[0])
