@@ -54,6 +54,8 @@ def tree_sum(values: Doubles) -> float:
     The values are padded with zeros to a power of two; then the upper half is added to the lower
     half until one value is left.
     """
+    if len(values) == 1:  # the one block of a small tensor
+        return float(values[0])
     level = np.zeros((1, _power_of_two(len(values))))
     level[0, : len(values)] = values
     _tree_reduce(level)
@@ -95,8 +97,6 @@ class DotSum:
 
     def total(self) -> float:
         """The sum over all tiles."""
-        if len(self._blocks) == 1 and len(self._blocks[0]) == 1:
-            return float(self._blocks[0][0])
         return tree_sum(self.of_blocks())
 
     def of_blocks(self) -> Doubles:

@@ -252,7 +252,8 @@ SUPERVISOR_POLL_SECONDS = Timeout(0.25, "a change of the supervised processes", 
 FIRST_STEP_POLL_SECONDS = Timeout(
     0.05, "the first step of a script that has joined", "another look"
 )
-RANKS_POLL_SECONDS = Timeout(10.0, "new processes of a script that trains", "another look")
+RANKS_START_POLL_SECONDS = Timeout(1.0, "new processes of a script that starts", "another look")
+RANKS_POLL_SECONDS = Timeout(30.0, "new processes of a script that trains", "another look")
 LOG_POLL_SECONDS = Timeout(2.0, "a log to grow, or to name missing text", "another look")
 TAPE_IDLE_SECONDS_MAX = Timeout(180.0, "any event on the tape of an open run", "the command fails")
 SLOW_TAPE_IDLE_SECONDS_MAX = Timeout(

@@ -154,6 +154,8 @@ async def archive(
     age_seconds: float,
     once: bool = False,
     is_mirror: bool = False,
+    *,
+    poll_seconds: float = ARCHIVE_POLL_SECONDS,
 ) -> ArchiveResult:
     """Archive until the run is closed and idle or `stop` is set; with `once`, to the current end.
 
@@ -164,12 +166,12 @@ async def archive(
     if once:
         await archiver.archive_pending(await archiver.count_pending())
     else:
-        await _archive_until_closed(archiver, stop, age_seconds)
+        await _archive_until_closed(archiver, stop, age_seconds, poll_seconds)
     return ArchiveResult(archiver.chain.position, archiver.event_count, archiver.segment_count)
 
 
 async def _archive_until_closed(
-    archiver: Archiver, stop: asyncio.Event, age_seconds: float
+    archiver: Archiver, stop: asyncio.Event, age_seconds: float, poll_seconds: float
 ) -> None:
     clock = asyncio.get_running_loop().time
     since: float | None = None  # when the oldest pending event was first seen
@@ -194,7 +196,7 @@ async def _archive_until_closed(
         if archiver.is_run_closed and is_idle:
             return
         try:
-            async with asyncio.timeout(ARCHIVE_POLL_SECONDS):
+            async with asyncio.timeout(poll_seconds):
                 await stop.wait()
         except TimeoutError:
             continue

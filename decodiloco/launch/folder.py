@@ -133,7 +133,9 @@ def start_server(folder: Path, port: int | None) -> NatsServer:
         own = streams / read_key(str(access.operator_key)).identity.run
         if not own.exists():
             (streams / "$G").rename(own)
-    return NatsServer.start(folder / "nats", port, access.nats_config())
+    # With more threads, Go spends as long on waking them as on one run's few messages.
+    environment = {"GOMAXPROCS": "1", **os.environ}
+    return NatsServer.start(folder / "nats", port, access.nats_config(), environment)
 
 
 def existing_config(folder: Path) -> Config | None:

@@ -28,6 +28,7 @@ import psutil
 from decodiloco.config.times import (
     FIRST_STEP_POLL_SECONDS,
     RANKS_POLL_SECONDS,
+    RANKS_START_POLL_SECONDS,
     SUPERVISOR_POLL_SECONDS,
 )
 from decodiloco.launch.display import Display
@@ -268,12 +269,13 @@ class _Descendants:
     def __init__(self) -> None:
         self._processes: list[psutil.Process] = []
         self._looked_seconds = 0.0
+        self._has_seen_all = False  # the last look came after a step, which takes every rank
 
     def look(self, pid: int | None, now_seconds: float, has_stepped: bool) -> None:
         """A look reads every process of the machine, so it is rare once all ranks are running."""
-        seconds = RANKS_POLL_SECONDS if has_stepped else SUPERVISOR_POLL_SECONDS
+        seconds = RANKS_POLL_SECONDS if self._has_seen_all else RANKS_START_POLL_SECONDS
         if pid is not None and now_seconds - self._looked_seconds >= seconds:
-            self._looked_seconds = now_seconds
+            self._looked_seconds, self._has_seen_all = now_seconds, has_stepped
             with suppress(psutil.Error):
                 self._processes = psutil.Process(pid).children(recursive=True) or self._processes
 

@@ -75,4 +75,5 @@ class TapeCopies:
         (connection,) = self._backends.connections
         assert isinstance(connection, Connection)
         is_mirror = await has_mirror(connection, tape.run)
-        await archive(tape, store, self._stop, ARCHIVE_AGE_SECONDS, once, is_mirror)
+        # One look for each segment: looks in between would cost more than storing it.
+        await archive(tape, store, self._stop, 0, once, is_mirror, poll_seconds=ARCHIVE_AGE_SECONDS)

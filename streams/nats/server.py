@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
@@ -62,7 +63,13 @@ class NatsServer:
         self._lock = lock
 
     @classmethod
-    def start(cls, folder: Path, port: int | None = None, extra_config: str = "") -> NatsServer:
+    def start(
+        cls,
+        folder: Path,
+        port: int | None = None,
+        extra_config: str = "",
+        environment: Mapping[str, str] | None = None,
+    ) -> NatsServer:
         """Starts a server in a folder, on `port`, or the port of its last start, or a free one.
 
         `extra_config` is appended to the configuration, such as `accounts { ... }` and `tls { ...
@@ -80,7 +87,7 @@ class NatsServer:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             stop_orphan(folder)
-            process = _launch(binary, folder, _choose_port(folder, port), extra_config)
+            process = _launch(binary, folder, _choose_port(folder, port), extra_config, environment)
         except BlockingIOError:
             lock.close()
             raise Trouble(
@@ -201,7 +208,9 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _launch(binary: str, folder: Path, port: int, extra_config: str) -> subprocess.Popen[bytes]:
+def _launch(
+    binary: str, folder: Path, port: int, extra_config: str, environment: Mapping[str, str] | None
+) -> subprocess.Popen[bytes]:
     for stale in folder.glob("nats-server_*.ports"):
         stale.unlink()
     config = folder / "nats-server.conf"
@@ -223,6 +232,7 @@ def _launch(binary: str, folder: Path, port: int, extra_config: str) -> subproce
             stdout=err,
             stderr=err,
             cwd=folder,
+            env=environment,
             start_new_session=True,  # Ctrl-C must reach only the parent, which stops the server
         )
 

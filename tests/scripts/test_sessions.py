@@ -158,16 +158,18 @@ def test_accumulation_and_optimizers_that_take_turns_are_no_forgotten_step():
                 session.step(loss=1.0)
 
 
-@pytest.mark.parametrize(("error", "refused"), [(BdbQuit, 1), (AskedWrongly, 1), (KeyError, 0)])
+@pytest.mark.parametrize(
+    ("error", "marked"), [(BdbQuit, ["debugged"]), (AskedWrongly, ["refused"]), (KeyError, [])]
+)
 def test_a_script_is_not_restarted_when_its_user_quits_the_debugger(
-    tmp_path, monkeypatch, error, refused
+    tmp_path, monkeypatch, error, marked
 ):
     monkeypatch.setenv("DECODILOCO_STAGE_FILE", str(tmp_path / "stages"))
 
     with pytest.raises(error), shared_loop(1):
         raise error("it ends")
 
-    assert (tmp_path / "stages").read_text().split() == ["joined", *["refused"] * refused, "left"]
+    assert (tmp_path / "stages").read_text().split() == ["joined", *marked, "left"]
 
 
 def count_steps(path):
