@@ -195,7 +195,8 @@ class ScriptLearners:
             raise failure
         self.given_up[spec.id] = failure
         count = f" after {failures} failures in a row" if failures > 1 else ""
-        self._display.note(f"WARNING: learner {spec.id} is given up{count}; {failure}")
+        reason = str(failure).removeprefix(f"learner {spec.id}: ")
+        self._display.note(f"WARNING: learner {spec.id} is given up{count}: {reason}")
         if self.on_failure is not None:
             await self.on_failure(spec.id)
 

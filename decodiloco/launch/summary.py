@@ -75,7 +75,10 @@ def print_summary(
         print("\n" + "\n".join(summary_lines(summary)))
         print(f"\nThe run is in {summary['dir']}, and takes {format_size(size_bytes)}.")
         with_export = has_source or bool(command_suffix(folder))
-        for command in next_commands(summary, _programs_folder(), with_export=with_export):
+        has_store = (folder / "store").is_dir()  # otherwise there is nothing here to shrink
+        for command in next_commands(
+            summary, _programs_folder(), with_export=with_export, with_shrink=has_store
+        ):
             print(f"  {command}")
         print(f"To train as long again: {fork_command(summary)}")
     if summary["digests_equal"] is False:
@@ -114,7 +117,11 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
 
 
 def next_commands(
-    summary: Mapping[str, Any], programs: str = "", *, with_export: bool = False
+    summary: Mapping[str, Any],
+    programs: str = "",
+    *,
+    with_export: bool = False,
+    with_shrink: bool = True,
 ) -> list[str]:
     """Commands that inspect the run; `programs` is their folder, if that is not on the PATH."""
     folder, decodiloco, replay = quote(summary["dir"]), f"{programs}decodiloco", f"{programs}replay"
@@ -131,7 +138,10 @@ def next_commands(
         commands[state] = "write the model as of then"
     if with_export:
         commands[f"{decodiloco} export {folder} -o model"] = "write the final model"
-    commands[f"{decodiloco} retain {folder} --shrink"] = "keep only the final and the best model"
+    if with_shrink:
+        commands[f"{decodiloco} retain {folder} --shrink"] = (
+            "delete all but the last and best state"
+        )
     width = max(map(len, commands))
     return [f"{command:<{width}}   {does}" for command, does in commands.items()]
 
