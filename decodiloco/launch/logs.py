@@ -32,6 +32,7 @@ _ENTRY_START = '{"timestamp"'
 _OWN_WARNING = ": RuntimeWarning: decodiloco: "
 _UNSHOWN_FIELDS = {"timestamp", "level", "event", "part", "run", "role", "id", "learner"}
 _UNSHOWN_FIELDS |= {"about", "waits_for"}  # these select entries
+_INFO_FIELDS = {"reason", "at_most", "size", "done", "time_left"}
 
 Entry = Mapping[str, Any]
 
@@ -72,8 +73,8 @@ def entry_in(line: str) -> Entry | None:
 
 
 def entry_text(entry: Entry) -> str:
-    """For the terminal. A warning keeps its fields; of any other entry, they are for the log."""
-    shown = ("reason", "at_most") if entry["level"] == "info" else entry.keys() - _UNSHOWN_FIELDS
+    """For the terminal. A warning keeps its fields; of any other entry, most are for the log."""
+    shown = _INFO_FIELDS if entry["level"] == "info" else entry.keys() - _UNSHOWN_FIELDS
     fields = "".join(f", {key}: {value}" for key, value in entry.items() if key in shown)
     return sanitize(f"{entry['event']}{fields}")
 
@@ -116,6 +117,8 @@ class ScriptOutput:
         # A host shows the state of its run itself, and knows that it has started a syncer.
         is_about_run = "problem" in entry or entry.get("waits_for") == "syncer"
         if (entry["level"] == "info" or is_about_run) and not self._shows_info:
+            return ""
+        if entry.get("about") == "protocol":
             return ""
         if entry.get("problem") == "too_few_joined":  # the learner says so if it waits for others
             return ""

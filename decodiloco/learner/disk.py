@@ -175,7 +175,9 @@ class Disk:
         if silence := self.watch.silence:
             self._log.warning("the run's files on the disk were not deleted", reason=silence)
         elif kept:
-            self._log.info("kept a checkpoint, which only a fork needs", disk=self.url)
+            self._log.info(
+                "kept a checkpoint, which only a fork needs", disk=self.url, about="protocol"
+            )
 
     def run(self, work: Callable[[DiskCall], T]) -> T:
         """The one way to touch the disk; see `DiskWatch.run`. Warns of a disk that hangs."""

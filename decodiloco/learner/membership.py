@@ -167,7 +167,8 @@ class Membership:
         if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
             self._has_logged_cooldown = True
             self._runtime.log_info(
-                "the run nears its end at a high learning rate, so the outer rate cools down"
+                "the run nears its end at a high learning rate, so the outer rate cools down",
+                about="protocol",
             )
         if self._core.state.checkpointed_step != before.checkpointed_step:
             self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))

@@ -257,7 +257,11 @@ class LearnerRuntime:
             )
         place = {"place": moments.place} if moments.place else {}
         self.waits.info(
-            "optimizer state loaded", source=moments.source, age_steps=moments.age_steps, **place
+            "optimizer state loaded",
+            source=moments.source,
+            age_steps=moments.age_steps,
+            about="protocol",
+            **place,
         )
         return moments
 
