@@ -16,6 +16,7 @@ in compiled code, with the same bits.
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -24,7 +25,7 @@ from numba import njit, types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats
+from decodiloco.exact import BLOCK_ELEMENTS, Doubles
 from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 
 ROWS = 16
@@ -377,10 +378,18 @@ def to_version(tile, before, decoded, lost):
     return is_finite
 
 
-@compile_cached(["none(float32[::1], float64, float64[::1])"])
-def round_scaled(values: Floats, factor: float, out: Doubles) -> None:
+@compile_cached([f"float64(float{n}[::1], int{n}[::1], int64, float64[::1])" for n in (32, 64)])
+def round_scaled(values, patterns, bits, out):
+    """See `isotropic.to_integers`; returns the unit. `patterns` are the bits of `values`."""
+    # Without their signs, the patterns are ordered like the magnitudes, and LLVM vectorizes them.
+    largest, unsigned = 0, np.iinfo(patterns.dtype).max
+    for index in range(len(patterns)):
+        largest = max(largest, patterns[index] & unsigned)
+    _, exponent = math.frexp(np.full(1, largest, patterns.dtype).view(values.dtype)[0])
+    factor = math.ldexp(1.0, bits - exponent)
     for index in range(len(values)):
         out[index] = np.rint(values[index] * factor)
+    return 1 / factor
 
 
 @compile_cached(["none(float64[:, ::1])"])

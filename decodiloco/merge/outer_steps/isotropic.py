@@ -107,7 +107,7 @@ def flatten_spectrum(strip: Floats, how: Flattening) -> None:
     gram = integers @ integers.T
     if mean := tree_sum(gram.diagonal()) / len(gram):
         weights = _weights(gram / mean, how)
-        weights, weight_unit = to_integers(weights, WEIGHT_BITS)
+        weights, weight_unit = to_integers(weights, WEIGHT_BITS, how.has_kernels)
         strip[...] = (weights * (unit * weight_unit)) @ integers  # the units are powers of two
         strip += np.float32(0)  # the sign of a sum of zeros depends on the BLAS
 
@@ -116,12 +116,12 @@ def _weights(gram: Doubles, how: Flattening) -> Doubles:
     identity = np.eye(len(gram))
     resolvent = inverse(gram + EPSILON * identity, how.has_kernels)
     passed = identity - EPSILON * resolvent  # λ / (λ + ε); its powers follow
-    squared = product(passed, passed)
-    falling = product(squared, resolvent)  # f(λ) - t
+    squared = product(passed, passed, how.has_kernels)
+    falling = product(squared, resolvent, how.has_kernels)  # f(λ) - t
     cubed = squared - EPSILON * falling
-    sixth = product(cubed, cubed)
+    sixth = product(cubed, cubed, how.has_kernels)
     # λ¹⁴ / (λ + ε)¹⁵ peaks between the coding noise and the mean, where a low rank has nothing.
-    band = _mean_of_product(product(sixth, falling), sixth)
+    band = _mean_of_product(product(sixth, falling, how.has_kernels), sixth)
     share = min(1.0, max(0.0, band / LOW_RANK_BAND - 1))
     share *= max(0.0, 1 - WARMUP_ROWS / (len(gram) * how.version))
     floor = FLOOR / math.sqrt(len(gram)) + FLOOR_PER_COSINE * max(0.0, how.cosine - COSINE_MIN)
@@ -168,21 +168,25 @@ def to_integers(
     matrix: Floats | Doubles, bits: int, has_kernels: bool = False
 ) -> tuple[Doubles, float]:
     """Integers of at most 2^bits, and the power of two that is their unit."""
-    _, exponent = math.frexp(max(float(matrix.max()), -float(matrix.min())))
-    factor, integers = math.ldexp(1.0, bits - exponent), np.empty_like(matrix, np.float64)
-    if has_kernels:  # for float32
+    integers = np.empty_like(matrix, np.float64)
+    if has_kernels:
         from decodiloco.merge.kernels import round_scaled
 
-        round_scaled(matrix.ravel("K"), factor, integers.ravel("K"))
-    else:
-        np.rint(np.multiply(matrix, factor, integers, dtype=np.float64), out=integers)
+        flat = matrix.ravel("K")
+        return integers, round_scaled(
+            flat, flat.view(f"i{flat.itemsize}"), bits, integers.ravel("K")
+        )
+    _, exponent = math.frexp(max(float(matrix.max()), -float(matrix.min())))
+    factor = math.ldexp(1.0, bits - exponent)
+    np.rint(np.multiply(matrix, factor, integers, dtype=np.float64), out=integers)
     return integers, 1 / factor
 
 
-def product(left: Doubles, right: Doubles) -> Doubles:
+def product(left: Doubles, right: Doubles, has_kernels: bool = False) -> Doubles:
     """The exact product of both after rounding: to 23 bits if each sum has 33 to 128 terms."""
     bits = (FLOAT64_BITS - (len(right) - 1).bit_length()) // 2
-    (left, left_unit), (right, right_unit) = to_integers(left, bits), to_integers(right, bits)
+    left, left_unit = to_integers(left, bits, has_kernels)
+    right, right_unit = to_integers(right, bits, has_kernels)
     return (left @ right) * (left_unit * right_unit) + 0.0  # a BLAS may give either zero
 
 

@@ -6,7 +6,12 @@ from torch import nn
 
 from decodiloco.config import ModelConfig, OuterConfig, RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.merge.outer_steps.isotropic import Flattening, flatten_spectrum, product
+from decodiloco.merge.outer_steps.isotropic import (
+    Flattening,
+    flatten_spectrum,
+    product,
+    to_integers,
+)
 from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.process import kernel_loading
 from decodiloco.store import byte_buffer
@@ -168,6 +173,19 @@ def test_the_largest_product_equals_that_of_integers():
     left, right = 2**23 - np.random.default_rng(0).integers(1, 99, (2, 128, 128))
 
     assert np.array_equal(product(1.0 * left, 1.0 * right).astype(np.int64), left @ right)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("size", [0.0, -0.0, 1e-44, 1e-30, 1.0, -1.0, 1e30])
+def test_the_kernel_rounds_to_the_integers_and_the_unit_of_the_definition(dtype, size):
+    outlier = noise(9, 13)
+    outlier[8, 12] = -1024
+    for matrix in (noise(64, 200), noise(64, 200).T, np.ones((1, 1)), outlier):
+        scaled = (matrix * size).astype(dtype)
+
+        (integers, unit), compiled = to_integers(scaled, 23), to_integers(scaled, 23, True)
+
+        assert (compiled[0].tobytes(), compiled[1]) == (integers.tobytes(), unit)
 
 
 def test_threads_files_and_the_numpy_definition_give_one_digest(monkeypatch):
