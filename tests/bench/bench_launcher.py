@@ -2,8 +2,9 @@
 
 python -m tests.bench --suite launcher [--quick]
 
-The script alone and both releases take turns. A browser keeps the dashboard open from the moment
-that its address is printed. The waits are in wall time, so this needs two idle cores.
+The script alone and both releases take turns, with a batch for which a step takes 0.1 s here. Each
+release runs unwatched, and with a browser that keeps the dashboard open from the moment that its
+address is printed. The waits are in wall time, so this needs two idle cores.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ RELEASE = "a7ac471"
 TURNS, STEPS, QUICK_STEPS = 3, 1200, 200
 MODEL_BYTES = 4 * 834_432
 POLL_SECONDS = 0.05
+STEP_SECONDS, TRIED_BATCH, TIMED_STEPS = 0.1, 16, 40
 
 
 @dataclass(frozen=True)
@@ -52,24 +54,32 @@ class Launched:
 
 def figures(quick: bool) -> Iterator[Figure]:
     steps, turns = (QUICK_STEPS, 1) if quick else (STEPS, TURNS)
-    alone, old, new = [], [], []
+    batch = round(TRIED_BATCH * STEP_SECONDS / run_alone(TRIED_BATCH)[1])
     with tempfile.TemporaryDirectory() as folder:
         released = old_release(Path(folder, "release"), RELEASE)
         for source in (released, ROOT):  # compiles the modules and the kernels
-            launch(source, 60)
-        for _ in range(turns):
-            alone.append(first_step_alone())
-            old.append(launch(released, steps))
-            new.append(launch(ROOT, steps))
+            launch(source, 60, batch, is_watched=True)
+        for title, is_watched in (("launcher", False), ("watched launcher", True)):
+            alone, old, new = [], [], []
+            for _ in range(turns):
+                old.append(launch(released, steps, batch, is_watched))
+                alone.append(run_alone(batch))
+                new.append(launch(ROOT, steps, batch, is_watched))
+            yield Figure(f"{title}: a step alone", median(step for _, step in alone), "s")
+            yield from _compared(title, [first for first, _ in alone], old, new)
 
+
+def _compared(
+    title: str, alone: list[float], old: list[Launched], new: list[Launched]
+) -> Iterator[Figure]:
     def figure(name, unit, value, target=None, over=None) -> Figure:
         """The median over the turns; `over` divides each turn's value."""
         now, before = [*map(value, new)], [*map(value, old)]
-        divisors = before if over == RELEASE else over or [1] * turns
+        divisors = before if over == RELEASE else over or [1] * len(now)
         detail = f"{_listed(now)}; {RELEASE}: {_listed(before)}"
         detail += f"; alone: {_listed(alone)}" if over is alone else ""
         ratio = median(a / b for a, b in zip(now, divisors, strict=True))
-        return Figure(f"launcher: {name}", ratio, unit, target and at_most(target), detail)
+        return Figure(f"{title}: {name}", ratio, unit, target and at_most(target), detail)
 
     yield figure("last first step", "x alone", lambda x: max(x.first_steps_seconds), 2, alone)
     yield figure("exit after the last script", "s", lambda x: x.exit_seconds, 2)
@@ -81,13 +91,16 @@ def figures(quick: bool) -> Iterator[Figure]:
         yield figure(f"CPU of {name}", "s", lambda x, name=name: x.processor_seconds[name])
 
 
-def first_step_alone() -> float:
-    began = time.time()
-    command = [sys.executable, Path(__file__).with_name("launched_script.py"), "1", "plain"]
-    return _first_steps(subprocess.check_output(command, text=True), began)[0]
+def run_alone(batch: int) -> tuple[float, float]:
+    """The seconds until the first step, and of each further one."""
+    began, script = time.time(), Path(__file__).with_name("launched_script.py")
+    command = [sys.executable, script, str(1 + TIMED_STEPS), str(batch), "plain"]
+    output = subprocess.check_output(command, text=True)
+    first, last = map(float, re.findall(r"step at ([\d.]+)", output))
+    return first - began, (last - first) / TIMED_STEPS
 
 
-def launch(source: Path, steps: int) -> Launched:
+def launch(source: Path, steps: int, batch: int, is_watched: bool) -> Launched:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         shutil.copy(Path(__file__).with_name("launched_script.py"), folder / "train.py")
@@ -95,13 +108,14 @@ def launch(source: Path, steps: int) -> Launched:
         began = time.time()
         with (folder / "output").open("w") as output:
             process = psutil.Popen(
-                [*up, "--", sys.executable, "train.py", str(steps)],
+                [*up, "--", sys.executable, "train.py", str(steps), str(batch)],
                 cwd=folder,
                 env=os.environ | {"PYTHONPATH": str(source), "PYTHONDONTWRITEBYTECODE": ""},
                 stdout=output,
                 stderr=output,
             )
-        threading.Thread(target=_browse, args=[folder / "output"], daemon=True).start()
+        if is_watched:
+            threading.Thread(target=_browse, args=[folder / "output"], daemon=True).start()
         seconds, scripts_ended, total_seconds = _watch(process, folder / "runs/train")
         ended, text = time.time(), (folder / "output").read_text()
         assert "same model" in text, text

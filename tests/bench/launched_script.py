@@ -1,8 +1,8 @@
-"""A user's plain loop for the launcher's benchmark: a GPT of 0.8 M parameters, steps of 0.1 s.
+"""A user's plain loop for the launcher's benchmark: a GPT of 0.8 M parameters.
 
-python launched_script.py STEPS [plain]
+python launched_script.py STEPS BATCH [plain]
 
-With `plain` it is the script before its conversion. It prints when it took its first step.
+With `plain` it is the script before its conversion. It prints the times of its first and last step.
 """
 
 import sys
@@ -13,8 +13,8 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-WIDTH, CONTEXT, BATCH = 128, 64, 12
-STEPS, IS_PLAIN = int(sys.argv[1]), "plain" in sys.argv
+WIDTH, CONTEXT = 128, 64
+STEPS, BATCH, IS_PLAIN = int(sys.argv[1]), int(sys.argv[2]), "plain" in sys.argv
 
 
 class Gpt(nn.Module):
@@ -41,7 +41,7 @@ def windows(starts):
 
 def validate():
     with torch.no_grad():
-        return model(windows(torch.arange(BATCH) * 800)).item()
+        return model(windows(torch.arange(12) * 800)).item()
 
 
 torch.manual_seed(0)
@@ -68,4 +68,5 @@ for number, step in enumerate(steps):
         print("first step at", time.time())
     if step and step % 200 == 0:
         print("validation loss", session.evaluate(validate) if session else validate())
+print("last step at", time.time())
 print("validation loss", session.evaluate(validate) if session else validate())

@@ -25,6 +25,7 @@ MAIN_FIGURES = re.compile(
     r"|load: (256|512) learners.*admitted|replay: state|watch: (indexing|step rate, 50 readers fol)"
     r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput:|isotropic:"
     r"|large (learner|merge):|host memory:"
+    r"|(watched )?launcher: (a step|last|exit|CPU of (other|the)|whole|run folder)"
     r"|start: (decodiloco --help|learner|demo to its first merge$)"
 )
 SHOWN_IN = {"memory": "stream"}  # measured by another suite
