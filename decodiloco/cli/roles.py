@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from typing import Annotated
 
 import typer
@@ -96,6 +97,7 @@ def syncer(
     wait_for_open(loaded, "syncer", wait_seconds)
     kernel_loading.defer()  # a standby needs no kernels, and a leader must not wait for the JIT
     _use_one_blas_thread()
+    gc.freeze()  # loading the kernels causes full collections, which need not visit our modules
     run_until_stopped(run_syncer(loaded, process_id))
 
 

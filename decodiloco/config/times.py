@@ -249,6 +249,7 @@ DISK_PROBE_SECONDS = Timeout(
 
 # `demo` and `up`, on one machine:
 SUPERVISOR_POLL_SECONDS = Timeout(0.25, "a change of the supervised processes", "another look")
+DOZE_AFTER_SECONDS = Timeout(0.01, "more work for the launcher", "it sleeps until its next look")
 FIRST_STEP_POLL_SECONDS = Timeout(
     0.05, "the first step of a script that has joined", "another look"
 )

@@ -23,6 +23,7 @@ from decodiloco.connect.run_connection import read_events
 from decodiloco.connect.tape_check import last_position
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.launch.display import Display
+from decodiloco.launch.dozing import DozingSelector
 from decodiloco.launch.folder import delete_config, existing_config
 from decodiloco.launch.invitations import provision_guests
 from decodiloco.launch.kills import Kill, KillInjector, pending_kills
@@ -80,6 +81,7 @@ class Cluster:
 
     def __init__(self, machine: LocalMachine, config: Config, workload: ClusterWorkload) -> None:
         self.progress: RunProgress | None = None
+        self.selector = DozingSelector()  # for the event loop of `run`
         self._machine, self._config, self._workload = machine, config, workload
         self._note = machine.display.note
         self._is_new_folder = existing_config(machine.folder) is None
@@ -120,6 +122,7 @@ class Cluster:
                         task.cancel()
                 is_finished = True
             finally:
+                self.selector.may_doze = False
                 await asyncio.shield(self._stop(backends, is_finished))
 
     async def _run_to_end(
@@ -156,7 +159,8 @@ class Cluster:
         self._start(self._follow_heartbeats(backends, progress))
         self._start(keep_rotating(folder, self._note))
         with self._machine.display.showing():
-            await self._wait_until_finished(progress)
+            # Planned kills are timed, and a distant server would answer only after a doze.
+            await self._wait_until_finished(progress, may_lag=bool(self._nats and not kills))
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(self._group.create_task(work))
@@ -271,7 +275,7 @@ class Cluster:
                 if heartbeat.role == "evaluator":
                     self._evaluator_heard.set()
 
-    async def _wait_until_finished(self, progress: RunProgress) -> None:
+    async def _wait_until_finished(self, progress: RunProgress, may_lag: bool) -> None:
         """Update the display until the run is over. Raises Trouble when it cannot go on."""
         assert self._copies is not None
         loop, folder = asyncio.get_running_loop(), self._machine.folder
@@ -288,6 +292,7 @@ class Cluster:
             if not self._round_opened.is_set():
                 progress.expected = self._expected_learners()
             self._machine.display.tick(progress)
+            self.selector.may_doze = may_lag and not (progress.starting or progress.state.closing)
             limit_seconds = self._workload.idle_seconds_max(progress.state.closed is not None)
             if loop.time() - self._last_event_seconds > limit_seconds:
                 waiting = progress.waiting_text(loop.time())

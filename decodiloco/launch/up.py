@@ -116,7 +116,10 @@ def _train(
     _note_options(folder, machine.size)
     cluster = Cluster(machine, config, workload)
     on_stop = partial(print, "stopping all processes ...", file=sys.stderr)
-    if run_until_stopped(cluster.run(kills), on_stop) and cluster.progress:
+    if (
+        run_until_stopped(cluster.run(kills), on_stop, cluster.selector.new_loop)
+        and cluster.progress
+    ):
         return summarize(cluster.progress, str(folder))
     step = cluster.progress.state.step if cluster.progress else 0
     with suppress(OSError):  # the terminal may be gone

@@ -61,7 +61,9 @@ def watching_signals() -> Iterator[list[int]]:
 
 
 def run_until_stopped(
-    work: Coroutine[Any, Any, object], on_stop: Callable[[], None] | None = None
+    work: Coroutine[Any, Any, object],
+    on_stop: Callable[[], None] | None = None,
+    new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None,
 ) -> bool:
     """Runs `work`; returns False if a stop signal cancelled it.
 
@@ -91,7 +93,8 @@ def run_until_stopped(
                 raise
 
     try:
-        asyncio.run(guarded())
+        with asyncio.Runner(loop_factory=new_loop) as runner:
+            runner.run(guarded())
     except* Failure as group:
         raise first_error(group) from None
     return not stopped

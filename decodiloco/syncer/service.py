@@ -36,8 +36,9 @@ from decodiloco.protocol.rounds import offers_for_round
 from decodiloco.protocol.state import RunState
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
+from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
-from streams.events import SyncerTookOver
+from streams.events import RoundOpened, SyncerTookOver
 from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.subjects import check_name
 from streams.tape import Appended
@@ -71,9 +72,7 @@ class Syncer:
         times = self._config.run.times
         async with asyncio.TaskGroup() as group:
             tasks = [
-                group.create_task(
-                    self._follower.follow(self._diagnosis.activity.apply), name="follow the tape"
-                ),
+                group.create_task(self._follower.follow(self._observe), name="follow the tape"),
                 group.create_task(self._liveness.listen(self._backends.heartbeats), name="listen"),
                 group.create_task(self._tape_watch.run(), name="check the tape"),
                 group.create_task(
@@ -112,8 +111,14 @@ class Syncer:
             "the run is over", run=self._config.run.name, position=self._follower.state.position
         )
 
+    def _observe(self, envelope: Envelope) -> None:
+        self._diagnosis.activity.apply(envelope)
+        if self._term is not None and isinstance(envelope.event, RoundOpened):
+            self._load_kernels()
+
     async def _lead(self, fence: int) -> None:
-        self._load_kernels()
+        if self._follower.state.rounds:  # until then, learners that start may need the cores
+            self._load_kernels()
         writer = TapeWriter(self.name, fence)
         self._term = LeaderTerm(
             self._config, self._backends, self._follower, self._liveness, writer

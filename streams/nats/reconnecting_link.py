@@ -90,8 +90,9 @@ class ReconnectingLink:
         Raises Trouble once the link is closed.
         """
         try:
-            async with asyncio.timeout(seconds):
-                await self._ready.wait()
+            if not self._ready.is_set():  # spares most requests a timer
+                async with asyncio.timeout(seconds):
+                    await self._ready.wait()
         except TimeoutError:
             reason = self._last_error or "no connection"
             if invitation := self.endpoint.invitation:

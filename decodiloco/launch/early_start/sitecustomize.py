@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ast
 import fcntl
+import gc
 import importlib.util
 import os
 import sys
@@ -132,7 +133,11 @@ def _start_early() -> None:
     if paths:
         os.environ["PYTHONPATH"] = os.pathsep.join(paths)
     with Path(os.environ.pop(GATE)).open("rb") as gate:
+        gc.disable()  # collections would take a sixth of the time, and find next to nothing
         _import_libraries(script, is_module)
+        gc.freeze()  # with the next line, this makes all objects old without a look at them
+        gc.unfreeze()
+        gc.enable()
         fcntl.flock(gate, fcntl.LOCK_SH)
 
 
