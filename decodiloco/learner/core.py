@@ -21,6 +21,7 @@ Everything else may be called from any thread.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import reduce
 from threading import Lock
 
 from decodiloco.fragments.schedule import pace_steps, rounds_ahead
@@ -349,12 +350,8 @@ class LearnerCore:
         elif isinstance(job, UploadJob):
             self.fold(local.CheckpointUploadEnded(job.checkpoint, True))
         elif isinstance(job, CheckpointJob):
-            assert isinstance(result, tuple) and result
-            self.fold(
-                local.CheckpointSaved(
-                    job.learner_step, job.step, result[0], job.residuals, result[1:]
-                )
-            )
+            assert isinstance(result, WrittenCheckpoint)
+            self.fold(local.CheckpointSaved(result.record))
 
     def fail_job(self, job: Job) -> None:
         """Reports that a job was given up."""
@@ -456,7 +453,4 @@ class LearnerCore:
 
 
 def _newest_clock(fetches: Iterable[FetchVersion]) -> RunClock:
-    clock = RunClock()
-    for fetch in fetches:
-        clock = clock.later(fetch.clock)
-    return clock
+    return reduce(RunClock.later, (fetch.clock for fetch in fetches), RunClock())

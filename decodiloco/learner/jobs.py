@@ -14,7 +14,6 @@ from typing import Any
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.learner.checkpoint.capture import CapturedState
-from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk, Prefetched, checked_parts
@@ -124,23 +123,19 @@ class CheckpointJob:
     coded: Mapping[int, CodedResidual]
 
     @property
-    def residuals(self) -> tuple[int, ...]:
-        return tuple(self.coded)
-
-    def gather_extra(self) -> RawArrays:
-        """It may take the residuals from other ranks, so the training thread must not call it."""
-        return residuals_to_arrays(self.coded)
-
-    @property
     def description(self) -> str:
         """The job as named in logs and errors."""
         return f"storing the checkpoint of step {self.learner_step}"
 
-    def run_on(self, store: BlobStore) -> tuple[Manifest, ...]:
-        """The manifest of each rank's blob."""
-        return self.tensors.store_checkpoint(
-            store, self.captured, self.learner, self.learner_step, self.gather_extra()
+    def run_on(self, place: BlobStore | Disk) -> WrittenCheckpoint:
+        """It may take the residuals from other ranks, so the training thread must not call it."""
+        (first, *parts), is_durable = self.tensors.save_checkpoint(
+            place, self.captured, self.learner, self.learner_step, residuals_to_arrays(self.coded)
         )
+        record = CheckpointRecord(
+            self.learner, self.learner_step, self.step, first, tuple(self.coded), tuple(parts)
+        )
+        return WrittenCheckpoint(record, is_durable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,14 +148,7 @@ class WriteJob:
 
     def run_on(self, store: BlobStore) -> WrittenCheckpoint:
         """Does not use the store."""
-        job = self.checkpoint
-        (first, *parts), is_durable = job.tensors.write_checkpoint(
-            self.disk, job.captured, job.learner, job.learner_step, job.gather_extra()
-        )
-        record = CheckpointRecord(
-            job.learner, job.learner_step, job.step, first, job.residuals, tuple(parts)
-        )
-        return WrittenCheckpoint(record, is_durable)
+        return self.checkpoint.run_on(self.disk)
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,9 +218,7 @@ class FetchCheckpointJob:
     def run_on(self, store: BlobStore) -> Handle[LoadedState]:
         """The checkpoint, checked against its digests and the optimizers."""
         blobs = _blobs_of(self.tensors, self.checkpoint)
-        if self.disk is None:
-            return self.tensors.read_checkpoint(store, blobs, self.is_own)
-        return self.tensors.read_written(self.disk, blobs)
+        return self.tensors.read_checkpoint(self.disk or store, blobs, self.is_own)
 
 
 def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[str, Manifest]]:
@@ -242,7 +228,7 @@ def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[s
 
 StoreJob = OfferJob | FetchJob | CheckpointJob
 Job = StoreJob | WriteJob | PruneJob | UploadJob
-Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[Manifest, ...] | Handle[Any]
+Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[()] | Handle[Any]
 
 
 class VersionFetch:

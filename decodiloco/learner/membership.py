@@ -27,11 +27,11 @@ from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.learner.hold import Hold
 from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine.local_events import CaptureTimed
-from decodiloco.learner.machine.rounds import EXTREME_NORM
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
 from decodiloco.learner.merged_model import MergedView
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
+from decodiloco.merge.gates import EXTREME_NORM
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure
 

@@ -192,7 +192,9 @@ class SyntheticLearner:
             )
             self._apply_later(0.0, CheckpointKept(record, state.tokens_trained))
             return
-        saved = CheckpointSaved(command.learner_step, state.step, manifest, residuals)
+        saved = CheckpointSaved(
+            CheckpointRecord(state.learner, command.learner_step, state.step, manifest, residuals)
+        )
         self._apply_later(self._jittered(self._context.cluster.upload_seconds), saved)
 
     # Background work.

@@ -13,8 +13,9 @@ from dataclasses import dataclass, field, replace
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import Changes, with_change
 from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
-from decodiloco.learner.machine.rounds import NOT_FINITE, needs_healing
+from decodiloco.learner.machine.rounds import needs_healing
 from decodiloco.learner.machine.state import RUN_START, RunClock
+from decodiloco.merge.gates import NOT_FINITE
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.tape.synthetic_marker import SyntheticMarker

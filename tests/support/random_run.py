@@ -32,7 +32,7 @@ from decodiloco.learner.machine.local_events import (
     StepTrained,
     VersionsAdopted,
 )
-from decodiloco.learner.machine.state import Leaving
+from decodiloco.learner.machine.state import CheckpointRecord, Leaving
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.event_parts import Moments
@@ -226,7 +226,11 @@ class RandomRun:
         else:
             step = learner.checkpoints.pop()
             blob = manifest(f"checkpoint {learner.name} {step}")
-            learner.apply(CheckpointFailed() if fails else CheckpointSaved(step, 0, blob))
+            learner.apply(
+                CheckpointFailed()
+                if fails
+                else CheckpointSaved(CheckpointRecord(learner.state.learner, step, 0, blob))
+            )
 
     def send(self, learner: RandomLearner, doubled: bool = False) -> None:
         """Sends the next message, or resends the one in flight."""

@@ -13,7 +13,7 @@ from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine import traffic
 from decodiloco.learner.machine.state import (
     CheckpointRecord,
-    DraftMessage,
+    DraftCheckpoint,
     LearnerState,
     Leaving,
     PruneDisk,
@@ -58,7 +58,7 @@ def is_due(state: LearnerState) -> bool:
     # The run asks for all checkpoints.
     if state.opening.run.retention.keep_checkpoints == 0:
         return True
-    steps = [draft.step for draft in state.drafts if draft.copy is None]
+    steps = [draft.record.step for draft in state.drafted_checkpoints]
     if isinstance(state.in_flight, CheckpointStored | CheckpointWritten):
         steps.append(state.in_flight.step)
     records = (state.checkpoints.get(state.learner), disk.recorded)
@@ -91,6 +91,10 @@ def disk_commands(state: LearnerState) -> Iterator[UploadCheckpoint | PruneDisk]
             yield PruneDisk(needed)
 
 
+def on_saved(state: LearnerState, event: local.CheckpointSaved) -> LearnerState:
+    return _end_checkpointing(_with_stored(state, event.checkpoint), event.checkpoint)
+
+
 def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
     """Only one that reached the disk is announced as written."""
     record, disk = event.checkpoint, state.disk
@@ -102,10 +106,9 @@ def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
         present=None if disk.present is None else (*disk.present, record),
         write_seconds=disk.write_seconds + event.seconds,
     )
-    is_newest = record.learner_step == state.checkpointed_step
-    state = replace(state, disk=disk, checkpointing=state.checkpointing and not is_newest)
+    state = _end_checkpointing(replace(state, disk=disk), record)
     if event.is_durable:
-        return add_draft(state, _draft(record, event.tokens_trained))
+        return _add_draft(state, DraftCheckpoint(record, True, event.tokens_trained))
     return drop_unwritten(state)
 
 
@@ -135,8 +138,7 @@ def on_upload(
         disk = replace(disk, newest=None)
     if not event.is_stored:
         return replace(state, disk=replace(disk, failed_bytes=disk.failed_bytes + record.bytes))
-    state = traffic.add(replace(state, disk=disk), checkpoints_up=record.bytes)
-    return add_draft(state, _draft(record, None))
+    return _with_stored(replace(state, disk=disk), record)
 
 
 def on_pruned(state: LearnerState, event: local.DiskPruned) -> LearnerState:
@@ -156,18 +158,6 @@ def give_up(state: LearnerState) -> LearnerState:
     leaving = state.leaving and Leaving(state.leaving.reason, state.leaving.digest)
     disk = replace(state.disk, uploading=None)
     return replace(state, checkpointing=False, leaving=leaving, disk=disk)
-
-
-def add_draft(state: LearnerState, draft: DraftMessage) -> LearnerState:
-    """Only the newest checkpoint of each place waits to be sent, so that drafts are bounded."""
-    if state.closed:
-        return state
-    others = (
-        other
-        for other in state.drafts
-        if other.copy is not None or other.is_on_disk != draft.is_on_disk
-    )
-    return replace(state, drafts=(*others, draft))
 
 
 def record_of(event: CheckpointStored | CheckpointWritten, position: int = 0) -> CheckpointRecord:
@@ -204,25 +194,25 @@ def _is_upload_due(state: LearnerState) -> bool:
 def _needed(state: LearnerState) -> tuple[CheckpointRecord, ...]:
     """The one on the tape, those on their way to it, and the one being uploaded."""
     disk, message = state.disk, state.in_flight
-    drafted = [
-        CheckpointRecord(
-            state.learner, each.learner_step, each.step, each.manifest, each.residuals, each.parts
-        )
-        for each in state.drafts
-        if each.is_on_disk
-    ]
+    drafted = [each.record for each in state.drafted_checkpoints if each.is_on_disk]
     sent = record_of(message) if isinstance(message, CheckpointWritten) else None
     records = (disk.recorded, sent, *drafted, disk.newest, disk.uploading)
     return tuple(dict.fromkeys(record for record in records if record is not None))
 
 
-def _draft(record: CheckpointRecord, tokens_trained: int | None) -> DraftMessage:
-    return DraftMessage(
-        record.manifest,
-        learner_step=record.learner_step,
-        step=record.step,
-        residuals=record.residuals,
-        parts=record.parts,
-        is_on_disk=tokens_trained is not None,
-        tokens_trained=tokens_trained or 0,
-    )
+def _end_checkpointing(state: LearnerState, record: CheckpointRecord) -> LearnerState:
+    """A leave captures a checkpoint even while an older one is stored, and waits for the newer."""
+    is_newest = record.learner_step == state.checkpointed_step
+    return replace(state, checkpointing=state.checkpointing and not is_newest)
+
+
+def _with_stored(state: LearnerState, record: CheckpointRecord) -> LearnerState:
+    return _add_draft(traffic.add(state, checkpoints_up=record.bytes), DraftCheckpoint(record))
+
+
+def _add_draft(state: LearnerState, draft: DraftCheckpoint) -> LearnerState:
+    """Only the newest checkpoint of each place waits to be sent, so that drafts are bounded."""
+    if state.closed:
+        return state
+    older = [each for each in state.drafted_checkpoints if each.is_on_disk == draft.is_on_disk]
+    return replace(state, drafts=(*(each for each in state.drafts if each not in older), draft))

@@ -37,7 +37,6 @@ from decodiloco.learner.machine.state import (
 )
 from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
-from streams.events import DeltaOffered
 from streams.fast_dataclass import replace
 
 # Copies and waiting versions, beside the anchors. With residuals, a large model in float32
@@ -114,14 +113,8 @@ def copies_in_use(state: LearnerState, with_boundary: bool = True) -> tuple[froz
         else set()
         for fragment in state.fragments
     ]
-    drafted = (draft.copy for draft in state.drafts)
-    boundary = (fragment.copy for fragment in state.fragments if with_boundary)
-    for copy in (*state.making, *drafted, *boundary):
-        if copy is not None:
-            steps[copy.fragment].add(copy.learner_step)
-    if isinstance(state.in_flight, DeltaOffered):
-        steps[state.in_flight.fragment].add(state.in_flight.learner_step)
-    for offer in state.sent:
+    boundary = (each.copy for each in state.fragments if with_boundary and each.copy)
+    for offer in (*state.offers_under_way, *boundary):
         steps[offer.fragment].add(offer.learner_step)
     return tuple(map(frozenset, steps))
 
@@ -362,10 +355,7 @@ def pacing_step_seconds(state: LearnerState) -> float:
 
 def fragments_under_way(state: LearnerState) -> frozenset[int]:
     """The fragments with an offer that may still be merged."""
-    drafted = (draft.copy for draft in state.drafts)
-    in_flight = state.in_flight if isinstance(state.in_flight, DeltaOffered) else None
-    offers = (*state.making, *drafted, in_flight, *state.sent)
-    return frozenset(offer.fragment for offer in offers if offer is not None)
+    return frozenset(offer.fragment for offer in state.offers_under_way)
 
 
 def unanswered_round(fragment: FragmentState) -> int:

@@ -16,13 +16,12 @@ from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import copies_in_use
 from decodiloco.learner.machine.state import (
     Anchor,
-    DraftMessage,
     FragmentState,
     LearnerState,
     OthersTokens,
     RunClock,
-    moving_average,
 )
+from decodiloco.protocol.pace import moving_average
 from decodiloco.store.run.opening import Opening
 from streams import events
 from streams.envelope import Envelope
@@ -81,7 +80,7 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             seconds = state.disk.write_seconds + event.seconds
             return replace(state, disk=replace(state.disk, write_seconds=seconds))
         case local.CheckpointSaved():
-            return _on_checkpoint_saved(state, event)
+            return checkpoints.on_saved(state, event)
         case local.CheckpointKept():
             return checkpoints.on_kept(state, event)
         case local.CheckpointFailed():
@@ -216,7 +215,7 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
         return replace(state, ended_by=state.position) if state.incarnation else state
     # Admission sets the counters, which a late message of the last incarnation may have moved since
     # the model was loaded. The anchors follow them.
-    state = residuals.keep_restored(state)
+    state = residuals.restore(state, state.restored)  # drops those that were not restored
     fragments = tuple(
         replace(
             fragment,
@@ -278,21 +277,6 @@ def _continue_counters(
         tokens_trained=max(state.tokens_trained, message.tokens_trained, *tokens),
         moved_earlier=message.traffic or state.moved_earlier,
     )
-
-
-def _on_checkpoint_saved(state: LearnerState, event: local.CheckpointSaved) -> LearnerState:
-    draft = DraftMessage(
-        event.manifest,
-        learner_step=event.learner_step,
-        step=event.step,
-        residuals=event.residuals,
-        parts=event.parts,
-    )
-    size_bytes = sum(manifest.bytes for manifest in (event.manifest, *event.parts))
-    state = checkpoints.add_draft(traffic.add(state, checkpoints_up=size_bytes), draft)
-    # A leave captures a checkpoint even while an older one is stored, and waits for the newer.
-    is_newest = event.learner_step == state.checkpointed_step
-    return replace(state, checkpointing=state.checkpointing and not is_newest)
 
 
 def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -> LearnerState:

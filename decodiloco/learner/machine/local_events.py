@@ -140,13 +140,9 @@ class CheckpointCaptured:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointSaved:
-    """The inner state of a step is durable, with the residuals of these positions."""
+    """A checkpoint went straight to the store, and is durable."""
 
-    learner_step: int
-    step: int
-    manifest: Manifest
-    residuals: tuple[int, ...] = ()
-    parts: tuple[Manifest, ...] = ()
+    checkpoint: CheckpointRecord
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,12 @@ until it, or its refusal, is on the tape. A message names only durable blobs.
 from __future__ import annotations
 
 import math
+from typing import Any
 
 from decodiloco.config.rate_schedule import RATE_FLOOR
 from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
-from decodiloco.learner.machine.state import DraftMessage, FragmentCopy, LearnerState
+from decodiloco.learner.machine.state import DraftCheckpoint, DraftOffer, LearnerState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LOW_RATE_MIN, Adoption, Moments
 from streams.events import (
@@ -36,9 +37,9 @@ def next_message(state: LearnerState) -> LearnerMessage | None:
         return None
     if state.drafts:
         draft = state.drafts[0]
-        if draft.copy is not None:
-            return _delta_offered(state, draft, draft.copy)
-        return (_checkpoint_written if draft.is_on_disk else _checkpoint_stored)(state, draft)
+        if isinstance(draft, DraftOffer):
+            return _delta_offered(state, draft)
+        return _checkpoint_message(state, draft)
     if state.leaving is not None and (state.closed or not checkpoints.is_under_way(state)):
         return _learner_left(state)
     return None
@@ -90,8 +91,8 @@ def on_message_recorded(state: LearnerState, number: int) -> LearnerState:
     return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
 
 
-def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy) -> DeltaOffered:
-    adopted = _reportable_adoptions(state, draft, copy)
+def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
+    copy, adopted = draft.copy, _reportable_adoptions(state, draft)
     return DeltaOffered(
         learner=state.learner,
         incarnation=state.incarnation,
@@ -120,34 +121,24 @@ def _delta_offered(state: LearnerState, draft: DraftMessage, copy: FragmentCopy)
     )
 
 
-def _checkpoint_stored(state: LearnerState, draft: DraftMessage) -> CheckpointStored:
-    return CheckpointStored(
-        learner=state.learner,
-        incarnation=state.incarnation,
-        said=state.said + 1,
-        learner_step=draft.learner_step,
-        step=draft.step,
-        residuals=draft.residuals,
-        manifest=draft.manifest,
-        parts=draft.parts,
-    )
-
-
-def _checkpoint_written(state: LearnerState, draft: DraftMessage) -> CheckpointWritten:
-    held = tuple(each for each in state.adoptions if each.learner_step <= draft.learner_step)
-    return CheckpointWritten(
-        learner=state.learner,
-        incarnation=state.incarnation,
-        said=state.said + 1,
-        learner_step=draft.learner_step,
-        tokens_trained=draft.tokens_trained,
-        step=draft.step,
-        # The parts need the room, and a learner of several ranks cannot be retrained anyway.
-        held=() if draft.parts else held[:ADOPTIONS_MAX],
-        residuals=draft.residuals,
-        manifest=draft.manifest,
-        parts=draft.parts,
-    )
+def _checkpoint_message(state: LearnerState, draft: DraftCheckpoint) -> LearnerMessage:
+    record = draft.record
+    fields: dict[str, Any] = {
+        "learner": state.learner,
+        "incarnation": state.incarnation,
+        "said": state.said + 1,
+        "learner_step": record.learner_step,
+        "step": record.step,
+        "residuals": record.residuals,
+        "manifest": record.manifest,
+        "parts": record.parts,
+    }
+    if not draft.is_on_disk:
+        return CheckpointStored(**fields)
+    held = tuple(each for each in state.adoptions if each.learner_step <= record.learner_step)
+    # The parts need the room, and a learner of several ranks cannot be retrained anyway.
+    held = () if record.parts else held[:ADOPTIONS_MAX]
+    return CheckpointWritten(**fields, tokens_trained=draft.tokens_trained, held=held)
 
 
 def _learner_left(state: LearnerState) -> LearnerLeft:
@@ -167,9 +158,7 @@ def _learner_left(state: LearnerState) -> LearnerLeft:
     )
 
 
-def _reportable_adoptions(
-    state: LearnerState, draft: DraftMessage, copy: FragmentCopy
-) -> tuple[Adoption, ...]:
+def _reportable_adoptions(state: LearnerState, draft: DraftOffer) -> tuple[Adoption, ...]:
     """The adoptions that an offer reports, in order; if too many, those of its fragment first.
 
     An adoption waits for offers of the same fragment that were copied before it, sent or not yet
@@ -177,7 +166,8 @@ def _reportable_adoptions(
     waits if it was made after this offer's copy: the next incarnation continues from the cursor of
     the newest reported step, and this offer has the cursor of its copy.
     """
-    waiting = [*state.making, *(d.copy for d in state.drafts if d.copy is not None and d != draft)]
+    others = (each.copy for each in state.drafts if isinstance(each, DraftOffer) and each != draft)
+    copy, waiting = draft.copy, [*state.making, *others]
     for fragment in state.fragments:
         if fragment.copy is not None and is_mergeable(state, fragment.copy):
             waiting.append(fragment.copy)

@@ -10,7 +10,7 @@ on the state decide which residual is added to which delta.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -38,9 +38,9 @@ def to_add(state: LearnerState, copy: FragmentCopy) -> tuple[int, ...]:
     offers could be merged. At most one of two overlapping offers is merged, so they may share one.
     """
     reserved = [
-        residuals
-        for fragment, learner_step, residuals in _pending_offers(state)
-        if fragment == copy.fragment and learner_step <= copy.base.learner_step
+        offer.residuals
+        for offer in (*state.earlier, *state.offers_under_way)
+        if offer.fragment == copy.fragment and offer.learner_step <= copy.base.learner_step
     ]
     found = [
         entry.position
@@ -64,9 +64,7 @@ def to_store(state: LearnerState) -> tuple[Residual, ...]:
 def in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
     """Per fragment, the steps of offers that have a residual or may still get one."""
     steps: list[set[int]] = [set() for _ in state.fragments]
-    for fragment, learner_step, _ in _pending_offers(state):
-        steps[fragment].add(learner_step)
-    for entry in state.residuals:
+    for entry in (*state.earlier, *state.offers_under_way, *state.residuals):
         steps[entry.fragment].add(entry.learner_step)
     return tuple(map(frozenset, steps))
 
@@ -112,27 +110,12 @@ def restore(state: LearnerState, positions: Collection[int]) -> LearnerState:
     return replace(state, residuals=held, restored=tuple(entry.position for entry in held))
 
 
-def keep_restored(state: LearnerState) -> LearnerState:
-    """On joining, drops the residuals that were not restored."""
-    held = tuple(entry for entry in state.residuals if entry.position in state.restored)
-    return replace(state, residuals=held)
-
-
 def release_offers(state: LearnerState, positions: Collection[int]) -> LearnerState:
     """Forgets offers of earlier incarnations, which frees the residuals that they include."""
     if not any(entry.position in positions for entry in state.earlier):
         return state
     earlier = tuple(entry for entry in state.earlier if entry.position not in positions)
     return replace(state, earlier=earlier)
-
-
-def _pending_offers(state: LearnerState) -> Iterator[tuple[int, int, tuple[int, ...]]]:
-    """Offers that may still be merged: fragment, learner step, and the residuals that they hold."""
-    drafted = (draft.copy for draft in state.drafts)
-    in_flight = state.in_flight if isinstance(state.in_flight, DeltaOffered) else None
-    for offer in (*state.earlier, *state.sent, in_flight, *drafted, *state.making):
-        if offer is not None:
-            yield offer.fragment, offer.learner_step, offer.residuals
 
 
 def residual_codec(codec: str) -> str:

@@ -21,7 +21,7 @@ from decodiloco.learner.machine.local_events import (
 )
 from decodiloco.learner.machine.state import (
     Anchor,
-    DraftMessage,
+    DraftOffer,
     FragmentCopy,
     FragmentState,
     LearnerState,
@@ -29,8 +29,9 @@ from decodiloco.learner.machine.state import (
     PendingRound,
     Refresh,
     RunClock,
-    moving_average,
 )
+from decodiloco.merge.gates import EXTREME_NORM, NOT_FINITE, STORE_REASONS
+from decodiloco.protocol.pace import moving_average
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import Adoption
 from streams.events import (
@@ -43,9 +44,6 @@ from streams.events import (
 )
 from streams.fast_dataclass import replace
 
-NOT_FINITE = "not finite"
-EXTREME_NORM = "extreme norm"
-STORE_REASONS = ("missing", "unreachable", "corrupt")
 REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
 UNREPORTED_ADOPTIONS_MAX = 64  # bounds the state while no message is admitted
 
@@ -88,7 +86,7 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
         return state
     state = replace(state, making=tuple(other for other in state.making if other != copy))
     if isinstance(event, OfferStored):
-        draft = DraftMessage(event.manifest, round=event.round, copy=copy, movement=event.movement)
+        draft = DraftOffer(event.round, copy, event.manifest, event.movement)
         return replace(
             state,
             upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
@@ -212,15 +210,10 @@ def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerSta
 
 def _drop_overlapping(state: LearnerState, index: int, merged_step: int) -> LearnerState:
     """Drops queued offers of a fragment that would be refused for steps merged already."""
-    return replace(
-        state,
-        making=tuple(copy for copy in state.making if not _overlaps(copy, index, merged_step)),
-        drafts=tuple(
-            draft
-            for draft in state.drafts
-            if draft.copy is None or not _overlaps(draft.copy, index, merged_step)
-        ),
-    )
+    stale = [each for each in state.unsent_copies if _overlaps(each, index, merged_step)]
+    making = tuple(each for each in state.making if each not in stale)
+    drafts = tuple(x for x in state.drafts if not (isinstance(x, DraftOffer) and x.copy in stale))
+    return replace(state, making=making, drafts=drafts)
 
 
 def _overlaps(copy: FragmentCopy, index: int, merged_step: int) -> bool:
@@ -331,7 +324,7 @@ def start_healing(state: LearnerState) -> LearnerState:
         return state
     fragments = tuple(replace(fragment, copy=None, answered=0) for fragment in state.fragments)
     # Queued offers come from the same bad parameters, so only checkpoints are still sent.
-    checkpoints = tuple(draft for draft in state.drafts if draft.copy is None)
+    checkpoints = state.drafted_checkpoints
     return replace(state, refresh="heal", fragments=fragments, making=(), drafts=checkpoints)
 
 
@@ -344,11 +337,7 @@ def unreported_adoptions(state: LearnerState) -> tuple[Adoption, ...]:
     """
     if len(state.adoptions) <= UNREPORTED_ADOPTIONS_MAX:
         return state.adoptions
-    copies = (
-        *state.making,
-        *(draft.copy for draft in state.drafts),
-        *(fragment.copy for fragment in state.fragments),
-    )
+    copies = (*state.unsent_copies, *(fragment.copy for fragment in state.fragments))
     bases = [(copy.fragment, copy.base.version) for copy in copies if copy is not None]
     newest = {adoption.fragment: adoption.version for adoption in state.adoptions}
     return tuple(

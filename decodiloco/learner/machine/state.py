@@ -16,7 +16,7 @@ from decodiloco.config.changes import SettingsChange, Values, settings_at, value
 from decodiloco.config.settings import EndConfig
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import Adoption, Traffic
-from streams.events import BuffersStored, LearnerJoined, LearnerMessage, RunClosed
+from streams.events import BuffersStored, DeltaOffered, LearnerJoined, LearnerMessage, RunClosed
 from streams.fast_dataclass import replace
 from streams.manifest import Manifest
 
@@ -66,11 +66,6 @@ RUN_START = RunClock()
 NO_TRAFFIC = Traffic(
     deltas_up=0, checkpoints_up=0, patches_down=0, versions_down=0, checkpoints_down=0
 )
-
-
-def moving_average(old: float | None, new: float) -> float:
-    """(old + new) / 2, or the first value itself."""
-    return new if old is None else (old + new) / 2
 
 
 @dataclass(frozen=True)
@@ -192,24 +187,22 @@ class FragmentState:
 
 
 @dataclass(frozen=True)
-class DraftMessage:
-    """A message to send once its turn comes; its blob is durable.
+class DraftOffer:
+    """An offer to send once its turn comes; its delta is durable."""
 
-    An offer has `round`, `copy` and `movement`; a checkpoint has `learner_step`, the run's `step`,
-    the positions of the residuals that it contains, and the `parts` of ranks other than 0. One that
-    `is_on_disk` also has `tokens_trained`.
-    """
-
+    round: int
+    copy: FragmentCopy
     manifest: Manifest
-    round: int = 0
-    copy: FragmentCopy | None = None
-    learner_step: int = 0
-    step: int = 0
-    residuals: tuple[int, ...] = ()
-    parts: tuple[Manifest, ...] = ()
+    movement: float
+
+
+@dataclass(frozen=True)
+class DraftCheckpoint:
+    """The same for a checkpoint. One that `is_on_disk` also has `tokens_trained`."""
+
+    record: CheckpointRecord
     is_on_disk: bool = False
     tokens_trained: int = 0
-    movement: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,7 +286,7 @@ class LearnerState:
     said: int = 0  # number of the last message sent
     making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its offer
     copies_held: int = 0  # in memory under *carry*, as of the last boundary
-    drafts: tuple[DraftMessage, ...] = ()  # their blobs are durable; sent in this order
+    drafts: tuple[DraftOffer | DraftCheckpoint, ...] = ()  # blobs are durable; sent in this order
     in_flight: LearnerMessage | None = None  # resent until it is on the tape
     # Merges name offers by position only, so the learner remembers which ones are its own.
     sent: tuple[SentOffer, ...] = ()
@@ -358,6 +351,21 @@ class LearnerState:
     def is_active(self) -> bool:
         """Joined, not leaving, and not ended by the tape."""
         return bool(self.incarnation) and not self.ended_by and self.leaving is None
+
+    @property
+    def drafted_checkpoints(self) -> tuple[DraftCheckpoint, ...]:
+        return tuple(each for each in self.drafts if isinstance(each, DraftCheckpoint))
+
+    @property
+    def unsent_copies(self) -> tuple[FragmentCopy, ...]:
+        """Those of the offers that are being uploaded, or wait for their turn."""
+        return *self.making, *(each.copy for each in self.drafts if isinstance(each, DraftOffer))
+
+    @property
+    def offers_under_way(self) -> tuple[FragmentCopy | DeltaOffered | SentOffer, ...]:
+        """The offers of this incarnation that may still be merged."""
+        in_flight = [self.in_flight] if isinstance(self.in_flight, DeltaOffered) else []
+        return *self.unsent_copies, *in_flight, *self.sent
 
     def with_fragment(self, index: int, fragment: FragmentState) -> LearnerState:
         """The state with one fragment replaced."""

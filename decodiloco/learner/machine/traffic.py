@@ -32,13 +32,8 @@ def to_report(state: LearnerState) -> Traffic | None:
     """
     if not rules_of(state.rules).spares_the_line:
         return None
-    unsent_bytes = sum(
-        manifest.bytes
-        for draft in state.drafts
-        if draft.copy is None and not draft.is_on_disk
-        for manifest in (draft.manifest, *draft.parts)
-    )
-    return plus(total(state), checkpoints_up=-unsent_bytes)
+    unsent = (each.record for each in state.drafted_checkpoints if not each.is_on_disk)
+    return plus(total(state), checkpoints_up=-sum(each.bytes for each in unsent))
 
 
 def with_rate(rates: tuple[float, ...], size_bytes: int, line_seconds: float) -> tuple[float, ...]:

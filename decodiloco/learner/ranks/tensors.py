@@ -145,43 +145,30 @@ class RootTensors(LearnerTensors):
     ) -> Handle[HostTensors]:
         return self._versions.download(self, store, fragment, version, disk)
 
-    def store_checkpoint(
+    def save_checkpoint(
         self,
-        store: BlobStore,
-        captured: Handle[CapturedState],
-        learner: str,
-        learner_step: int,
-        extra: RawArrays,
-    ) -> tuple[Manifest, ...]:
-        request = requests.SaveCheckpoint(captured.number, None, learner, learner_step)
-        with self._checkpoints_lock, on_all_ranks(self._wire, request) as replies:
-            own = super().store_checkpoint(store, captured, learner, learner_step, extra)
-        return *own, *(Manifest.model_validate(manifest) for manifest, _ in replies)
-
-    def write_checkpoint(
-        self,
-        disk: Disk,
+        place: BlobStore | Disk,
         captured: Handle[CapturedState],
         learner: str,
         learner_step: int,
         extra: RawArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
-        request = requests.SaveCheckpoint(captured.number, disk.name, learner, learner_step)
+        disk = place.name if isinstance(place, Disk) else None
+        request = requests.SaveCheckpoint(captured.number, disk, learner, learner_step)
         with self._checkpoints_lock, on_all_ranks(self._wire, request) as replies:
-            own, is_durable = super().write_checkpoint(disk, captured, learner, learner_step, extra)
+            own, is_durable = super().save_checkpoint(place, captured, learner, learner_step, extra)
         parts = (Manifest.model_validate(manifest) for manifest, _ in replies)
         return (*own, *parts), is_durable and all(is_taken for _, is_taken in replies)
 
     def read_checkpoint(
-        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
+        self, place: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> Handle[LoadedState]:
-        return self._load_checkpoint(None, nullcontext(store), blobs, is_own)
-
-    def read_written(
-        self, disk: Disk, blobs: Sequence[tuple[str, Manifest]]
-    ) -> Handle[LoadedState]:
-        disks = SharedDisks(self._wire, disk, [key for key, _ in blobs])
-        return self._load_checkpoint(disk.name, disks, blobs, True)
+        loaded, source = self._handles.new(), _reader_of(self._wire, place, blobs)
+        disk = place.name if isinstance(place, Disk) else None
+        request = requests.LoadCheckpoint(loaded.number, disk, list(blobs), is_own)
+        with self._checkpoints_lock, on_all_ranks(self._wire, request), source as reader:
+            loaded.value = super().read_checkpoint(reader, blobs, is_own).value
+        return loaded
 
     def disk_of(self, disk: Disk, rank: int) -> RangeReader:
         return PeerDisk(self._wire, self._checkpoints_lock, disk.name, rank) if rank else disk
@@ -190,19 +177,6 @@ class RootTensors(LearnerTensors):
         request = requests.PruneCheckpoints(disk.name, list(keys))
         with self._checkpoints_lock, on_all_ranks(self._wire, request):
             super().prune_disks(disk, keys)
-
-    def _load_checkpoint(
-        self,
-        disk: str | None,
-        source: AbstractContextManager[RangeReader],
-        blobs: Sequence[tuple[str, Manifest]],
-        is_own: bool,
-    ) -> Handle[LoadedState]:
-        loaded = self._handles.new()
-        request = requests.LoadCheckpoint(loaded.number, disk, list(blobs), is_own)
-        with self._checkpoints_lock, on_all_ranks(self._wire, request), source as reader:
-            loaded.value = super().read_checkpoint(reader, blobs, is_own).value
-        return loaded
 
     def _request(self, request: requests.StepRequest) -> None:
         send_request(self._wire, self._wire.peers, request)
@@ -308,22 +282,27 @@ class PeerTensors:
     def _save_checkpoint(self, request: requests.SaveCheckpoint) -> tuple[dict[str, Any], bool]:
         """The manifest, and whether the blob is durable."""
         what = self._handles.get(request.number), request.learner, request.learner_step
-        if request.disk is None:
-            return self.local.store_checkpoint(self._store, *what, {})[0].model_dump(), True
-        [manifest], is_durable = self.local.write_checkpoint(self._disk(request.disk), *what, {})
+        [manifest], is_durable = self.local.save_checkpoint(self._place(request.disk), *what, {})
         return manifest.model_dump(), is_durable
 
     def _load_checkpoint(self, request: requests.LoadCheckpoint) -> Handle[Any]:
-        _, disk, blobs, is_own = request
-        if disk is None:
-            return self.local.read_checkpoint(self._store, blobs, is_own)
-        with SharedDisks(self._wire, self._disk(disk), [key for key, _ in blobs]) as disks:
-            return self.local.read_checkpoint(disks, blobs, is_own)
+        with _reader_of(self._wire, self._place(request.disk), request.blobs) as reader:
+            return self.local.read_checkpoint(reader, request.blobs, request.is_own)
+
+    def _place(self, disk: str | None) -> BlobStore | Disk:
+        return self._store if disk is None else self._disk(disk)
 
     def _disk(self, name: str) -> Disk:
         with self._disk_lock:
             self.disk = self.disk or self._open_disk(name, self.local.opening)
             return self.disk
+
+
+def _reader_of(
+    wire: Wire, place: RangeReader, blobs: Sequence[tuple[str, Manifest]]
+) -> AbstractContextManager[RangeReader]:
+    keys = [key for key, _ in blobs]
+    return SharedDisks(wire, place, keys) if isinstance(place, Disk) else nullcontext(place)
 
 
 def _serve_until_closed(wire: Wire, channel: Channel, serve: Callable[[Any], None]) -> None:

@@ -243,45 +243,32 @@ class LearnerTensors:
         staged = self._anchors.allocate(self._formats[fragment])
         return VersionPart(self.parts[fragment], version, staged, self.threads)
 
-    def store_checkpoint(
+    def save_checkpoint(
         self,
-        store: BlobStore,
-        captured: Handle[CapturedState],
-        learner: str,
-        learner_step: int,
-        extra: RawArrays,
-    ) -> tuple[Manifest, ...]:
-        """Uploads one blob per rank. The first also holds the `extra` arrays."""
-        key_of = partial(checkpoint_key, self.opening.run.name, learner, learner_step)
-        return (captured.value.store(store, key_of, extra),)
-
-    def read_checkpoint(
-        self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
-    ) -> Handle[LoadedState]:
-        """Downloads and checks a checkpoint. Raises BlobCorrupt if it cannot be used."""
-        return Handle(self._inner_state.read(store, blobs, is_own))
-
-    def write_checkpoint(
-        self,
-        disk: Disk,
+        place: BlobStore | Disk,
         captured: Handle[CapturedState],
         learner: str,
         learner_step: int,
         extra: RawArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
-        """Like `store_checkpoint`, to each rank's disk; also whether all disks took their blobs."""
+        """One blob per rank, to the store or to each rank's disk; also whether all are durable.
+
+        The first also holds the `extra` arrays.
+        """
+        key_of = partial(checkpoint_key, self.opening.run.name, learner, learner_step)
+        if not isinstance(place, Disk):
+            return (captured.value.store(place, key_of, extra),), True
         encoded = captured.value.encode(extra, is_brief=True)
-        key = checkpoint_key(self.opening.run.name, learner, learner_step, encoded.manifest)
-        is_durable = disk.put(key, encoded.parts)
+        is_durable = place.put(key_of(encoded.manifest), encoded.parts)
         if not is_durable:
-            disk.hold(key, captured.value.encode(extra).parts)
+            place.hold(key_of(encoded.manifest), captured.value.encode(extra).parts)
         return (encoded.manifest,), is_durable
 
-    def read_written(
-        self, disk: Disk, blobs: Sequence[tuple[str, Manifest]]
+    def read_checkpoint(
+        self, place: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> Handle[LoadedState]:
-        """Like `read_checkpoint`, for this learner's own checkpoint on its disks."""
-        return self.read_checkpoint(disk, blobs, True)
+        """Reads and checks one, from the store or the disks. Raises BlobCorrupt if unusable."""
+        return Handle(self._inner_state.read(place, blobs, is_own))
 
     def disk_of(self, disk: Disk, rank: int) -> RangeReader:
         """The disk of a rank; `disk` is this one's."""

@@ -314,7 +314,7 @@ def test_only_the_newest_checkpoint_is_queued():
     for step in range(4):
         train(model, core, step)
         run_jobs(core, run.store)
-    assert [draft.learner_step for draft in core.state.drafts] == [4]
+    assert [draft.record.learner_step for draft in core.state.drafts] == [4]
 
 
 def test_a_record_folded_twice_changes_nothing():

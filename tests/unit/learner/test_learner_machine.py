@@ -8,6 +8,7 @@ from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.state import (
     RUN_START,
     AdoptVersions,
+    CheckpointRecord,
     CopyFragments,
     FetchVersion,
     Leave,
@@ -187,7 +188,11 @@ def test_a_checkpoint_is_due_only_after_a_merge_since_the_last_one():
     learner.open(1), learner.finish_round(1)
     assert is_due()
     learner.apply(local.CheckpointCaptured(2))
-    learner.apply(local.CheckpointSaved(2, 1, manifest("c", codec="raw")))
+    learner.apply(
+        local.CheckpointSaved(
+            CheckpointRecord(learner.state.learner, 2, 1, manifest("c", codec="raw"))
+        )
+    )
     assert not is_due()
     message = learner.send(events.CheckpointStored)
     assert not is_due()
@@ -208,7 +213,11 @@ def test_checkpoints_are_periodic_and_never_overlap():
     learner.apply(local.CheckpointFailed())
     assert boundary_commands(learner.state)[-1] == StoreCheckpoint(4)
     learner.apply(local.CheckpointCaptured(4))
-    learner.apply(local.CheckpointSaved(4, 0, manifest("c", codec="raw")))
+    learner.apply(
+        local.CheckpointSaved(
+            CheckpointRecord(learner.state.learner, 4, 0, manifest("c", codec="raw"))
+        )
+    )
     message = next_message(learner.state)
     assert isinstance(message, events.CheckpointStored) and (
         message.said,

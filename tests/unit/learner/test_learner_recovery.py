@@ -4,7 +4,12 @@ from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import boundary_commands
 from decodiloco.learner.machine.outbox import next_message
 from decodiloco.learner.machine.rounds import REFUSALS_PER_ROUND_MAX
-from decodiloco.learner.machine.state import CopyFragments, OfferDelta, StoreCheckpoint
+from decodiloco.learner.machine.state import (
+    CheckpointRecord,
+    CopyFragments,
+    OfferDelta,
+    StoreCheckpoint,
+)
 from streams import events
 from tests.support.builders import lost, manifest
 
@@ -34,7 +39,11 @@ def test_a_lost_learner_with_no_pending_message_sends_a_checkpoint(learner):
     learner.apply(local.CheckpointCaptured(1))
     learner.step()
     assert boundary_commands(learner.state) == (CopyFragments(()),), "one at a time"
-    learner.apply(local.CheckpointSaved(1, 0, manifest("c", codec="raw")))
+    learner.apply(
+        local.CheckpointSaved(
+            CheckpointRecord(learner.state.learner, 1, 0, manifest("c", codec="raw"))
+        )
+    )
     message = learner.send(events.CheckpointStored)
     learner.record(message)
     assert boundary_commands(learner.state) == (CopyFragments(()),), "no longer lost"
@@ -56,7 +65,11 @@ def test_healing_drops_queued_offers(learner):
     for command in commands:
         learner.upload(command.round, command.copy)
     learner.apply(local.CheckpointCaptured(1))
-    learner.apply(local.CheckpointSaved(1, 0, manifest("checkpoint", codec="raw")))
+    learner.apply(
+        local.CheckpointSaved(
+            CheckpointRecord(learner.state.learner, 1, 0, manifest("checkpoint", codec="raw"))
+        )
+    )
     message = learner.send(events.DeltaOffered)
     learner.refuse(message, "not finite: loss nan")
     following = next_message(learner.state)

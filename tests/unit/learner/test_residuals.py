@@ -4,7 +4,7 @@ import pytest
 
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.residuals import at_positions, in_use, to_store
-from decodiloco.learner.machine.state import Leaving, OfferDelta, Residual
+from decodiloco.learner.machine.state import CheckpointRecord, Leaving, OfferDelta, Residual
 from streams import event_parts, events
 from streams.fast_dataclass import replace
 from tests.support.builders import joined, left_out, manifest
@@ -123,7 +123,11 @@ def store_checkpoint(learner: LearnerDriver) -> events.CheckpointStored:
     step, kept = learner.state.learner_step, to_store(learner.state)
     learner.apply(local.CheckpointCaptured(step))
     at = tuple(residual.position for residual in kept)
-    learner.apply(local.CheckpointSaved(step, 0, manifest("c", codec="raw"), at))
+    learner.apply(
+        local.CheckpointSaved(
+            CheckpointRecord(learner.state.learner, step, 0, manifest("c", codec="raw"), at)
+        )
+    )
     message = learner.send(events.CheckpointStored)
     learner.record(message)
     return message
