@@ -20,8 +20,6 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from blake3 import blake3
-
 from decodiloco.config import Config
 from decodiloco.config.times import DISK_SILENCE_SECONDS_MAX
 from decodiloco.connect.backends import Backends, disk_folder
@@ -29,7 +27,7 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.blobs import BlobStore, JoinedParts, LazyPart, LazyParts, Part, sizes_of
-from decodiloco.store.formats.header import CHUNK_BYTES, LENGTH_BYTES
+from decodiloco.store.formats.header import CHUNK_BYTES, render_header
 from decodiloco.store.formats.tensors import RangeReader, open_tensors
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
@@ -376,7 +374,8 @@ def checked_parts(source: RangeReader, key: str, manifest: Manifest) -> list[Laz
     Raises BlobMissing or BlobCorrupt, as loading does.
     """
     reader = Prefetched(source, key, min(manifest.bytes, CHUNK_BYTES))
-    blob, header = open_tensors(reader, key, manifest), _read_header(reader, key, manifest)
+    blob = open_tensors(reader, key, manifest)
+    header = render_header(blob.header)  # the stored bytes: only the canonical form is accepted
     read_chunk = lru_cache(maxsize=1)(blob.read_chunk)  # a store's parts need not align with them
     starts = range(len(header), manifest.bytes, CHUNK_BYTES)
     chunks = [
@@ -384,13 +383,3 @@ def checked_parts(source: RangeReader, key: str, manifest: Manifest) -> list[Laz
         for index, start in enumerate(starts)
     ]
     return [(len(header), lambda: header), *chunks]
-
-
-def _read_header(reader: RangeReader, key: str, manifest: Manifest) -> bytes:
-    for bypass_cache in (False, True):
-        length = int.from_bytes(reader.read(key, 0, LENGTH_BYTES, bypass_cache), "little")
-        stop = min(LENGTH_BYTES + length, manifest.bytes)
-        header = bytes(reader.read(key, 0, stop, bypass_cache))
-        if blake3(header).digest() == manifest.digest:
-            return header
-    raise BlobCorrupt(f"blob {key}: its header does not match {manifest.digest.hex()[:16]}")

@@ -55,11 +55,6 @@ class OfferJob:
     residuals: tuple[CodedResidual, ...] | None = None
     with_activity: bool = False
 
-    @property
-    def description(self) -> str:
-        """The job as named in logs and errors."""
-        return f"storing a delta of fragment {self.command.copy.fragment}"
-
     def run_on(self, store: BlobStore) -> StoredDelta:
         """The stored delta."""
         if isinstance(self.copy, Handle):
@@ -98,11 +93,6 @@ class FetchJob:
     disk: Disk
     attempts: list[VersionFetch] = field(default_factory=list, compare=False)
 
-    @property
-    def description(self) -> str:
-        """The job as named in logs and errors."""
-        return f"fetching version {self.command.version} of fragment {self.command.fragment}"
-
     def run_on(self, store: BlobStore) -> FetchedVersion:
         """The version's tensors, checked against their digests."""
         fetch = VersionFetch(self.tensors, self.command, store)
@@ -121,11 +111,6 @@ class CheckpointJob:
     step: int
     captured: Handle[CapturedState]
     coded: Mapping[int, CodedResidual]
-
-    @property
-    def description(self) -> str:
-        """The job as named in logs and errors."""
-        return f"storing the checkpoint of step {self.learner_step}"
 
     def run_on(self, place: BlobStore | Disk) -> WrittenCheckpoint:
         """It may take the residuals from other ranks, so the training thread must not call it."""
@@ -182,11 +167,6 @@ class UploadJob:
     checkpoint: CheckpointRecord
     disk: Disk
 
-    @property
-    def description(self) -> str:
-        """The job as named in logs and errors."""
-        return f"uploading the checkpoint of step {self.checkpoint.learner_step}"
-
     def run_on(self, store: BlobStore, pause: Callable[[], None] = lambda: None) -> tuple[()]:
         """Calls `pause` before each part, which may block, or raise to end the upload."""
 
@@ -209,12 +189,6 @@ class FetchCheckpointJob:
     is_own: bool
     disk: Disk | None = None
 
-    @property
-    def description(self) -> str:
-        """The job as named in logs and errors."""
-        stored = self.checkpoint
-        return f"fetching the checkpoint of {stored.learner} at {stored.learner_step}"
-
     def run_on(self, store: BlobStore) -> Handle[LoadedState]:
         """The checkpoint, checked against its digests and the optimizers."""
         blobs = _blobs_of(self.tensors, self.checkpoint)
@@ -229,6 +203,21 @@ def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[s
 StoreJob = OfferJob | FetchJob | CheckpointJob
 Job = StoreJob | WriteJob | PruneJob | UploadJob
 Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[()] | Handle[Any]
+
+
+def describe_job(job: StoreJob | UploadJob | FetchCheckpointJob) -> str:
+    """The job as named in logs and errors."""
+    match job:
+        case OfferJob():
+            return f"storing a delta of fragment {job.command.copy.fragment}"
+        case FetchJob():
+            return f"fetching version {job.command.version} of fragment {job.command.fragment}"
+        case CheckpointJob():
+            return f"storing the checkpoint of step {job.learner_step}"
+        case UploadJob():
+            return f"uploading the checkpoint of step {job.checkpoint.learner_step}"
+        case FetchCheckpointJob(checkpoint=stored):
+            return f"fetching the checkpoint of {stored.learner} at {stored.learner_step}"
 
 
 class VersionFetch:

@@ -19,10 +19,9 @@ from decodiloco.connect.backends import Backends
 from decodiloco.learner.disk import open_disk
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member, Membership, SessionView, StepReport
-from decodiloco.learner.ranks.failures import restart_warning
 from decodiloco.learner.ranks.sharding import gather_untrained, send_untrained
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
-from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.ranks.wire import Channel, Wire, restart_warning
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.store.backends.open_store import open_store

@@ -1,4 +1,7 @@
-"""A learner's membership in a run, from its join to its last message. `Session` wraps it."""
+"""A learner's membership in a run, from its join to its last message. `Session` wraps it.
+
+`Hold` keeps the training thread waiting while `machine.commands` says so, within limits.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,8 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import Values
 from decodiloco.config.rate_schedule import progress
 from decodiloco.config.times import (
+    HOLD_POLL_SECONDS,
+    HOLD_SECONDS,
     LEAVE_RECORDED_SECONDS_MAX,
     LEAVE_SECONDS_MAX,
     REPORT_SECONDS_MAX,
@@ -24,8 +29,7 @@ from decodiloco.errors import (
     Quarantined,
 )
 from decodiloco.health.relay import FINAL_EVALUATION
-from decodiloco.learner.hold import Hold
-from decodiloco.learner.machine import checkpoints
+from decodiloco.learner.machine import checkpoints, commands
 from decodiloco.learner.machine.local_events import CaptureTimed
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
 from decodiloco.learner.merged_model import MergedView
@@ -160,20 +164,20 @@ class Membership:
             loss=report.loss,
             cursor=report.cursor,
             step_seconds=now_seconds - self._stepped_seconds,
-            since_seconds=max(0.0, now_seconds - self._runtime.round_opened_seconds),
+            since_seconds=max(0.0, now_seconds - self._runtime.transport.round_opened_seconds),
             rate_share=report.rate_share,
             adam_rate=report.adam_rate,
         )
         if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
             self._has_logged_cooldown = True
-            self._runtime.log_info(
+            self._runtime.log.info(
                 "the run nears its end at a high learning rate, so the outer rate cools down",
                 about="protocol",
             )
         if self._core.state.checkpointed_step != before.checkpointed_step:
             self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))
         if self._core.state.healed_step != before.healed_step:
-            self._runtime.log_warning(
+            self._runtime.log.warning(
                 "parameters were overwritten with the run's and the optimizer was reset, because a "
                 "delta was unfit; "
                 f"`replay show --learner {self._core.state.learner}` has the reason"
@@ -220,7 +224,7 @@ class Membership:
             if self._core.state.is_active and not self._ended:
                 result = leave_run(self._runtime, reason, seconds, checkpoint)
                 self._has_left = result.is_delivered
-                self._runtime.log_info(
+                self._runtime.log.info(
                     "leaves", is_kept=result.is_delivered, checkpoint=result.checkpoint_status
                 )
         finally:
@@ -253,7 +257,7 @@ class Membership:
         why = self._runtime.orphaned_reason
         if why:
             incarnation = self._core.state.incarnation
-            self._runtime.log_info("leaves because the run is silent", incarnation=incarnation)
+            self._runtime.log.info("leaves because the run is silent", incarnation=incarnation)
             try:
                 result = leave_run(self._runtime, "failed", LEAVE_SECONDS_MAX)
             finally:
@@ -352,7 +356,7 @@ def leave_run(
         if checkpoint:
             core.checkpoint(is_last=True)
     except (RuntimeError, DeviceFailed) as error:  # after a CUDA error every call fails
-        runtime.log_warning(f"leaves without a new checkpoint: {error}".splitlines()[0])
+        runtime.log.warning(f"leaves without a new checkpoint: {error}".splitlines()[0])
         checkpoint = False
     spent_seconds = runtime.host.monotonic() - (deadline_seconds - seconds)
     checkpoint_seconds = CHECKPOINT_SHARE * seconds - spent_seconds if checkpoint else 0.0
@@ -367,14 +371,14 @@ def leave_run(
         )
         if not is_stored:
             if core.disk.watch.is_awaited:
-                runtime.log_warning(f"leaves without waiting longer for disk {core.disk.url}")
+                runtime.log.warning(f"leaves without waiting longer for disk {core.disk.url}")
             core.give_up_checkpoint()
             runtime.notify()
         remaining_seconds = deadline_seconds - runtime.host.monotonic()
-        runtime.wait(lambda: is_over() or runtime.is_leave_delivered, remaining_seconds)
+        runtime.wait(lambda: is_over() or runtime.transport.is_leave_delivered, remaining_seconds)
         remaining_seconds = deadline_seconds - runtime.host.monotonic()
         runtime.wait(is_over, min(LEAVE_RECORDED_SECONDS_MAX, remaining_seconds))
-    is_delivered = core.state.left or runtime.is_leave_delivered
+    is_delivered = core.state.left or runtime.transport.is_leave_delivered
     return LeaveResult(is_delivered, _checkpoint_status(core.state, is_stored and checkpoint))
 
 
@@ -392,3 +396,44 @@ def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
     if recorded_step == state.checkpointed_step:
         return f"its checkpoint of step {recorded_step} is on the tape"
     return f"its checkpoint of step {state.checkpointed_step} is stored, and not on the tape yet"
+
+
+class Hold:
+    """A loop regains control at doubling intervals, so a whole night costs it a dozen steps."""
+
+    def __init__(self, runtime: LearnerRuntime) -> None:
+        self.is_active = False
+        self._runtime, self._core = runtime, runtime.core
+        self._since_seconds = 0.0
+        self._limit_seconds: float = HOLD_SECONDS
+        self._merge = -1
+        self._free_steps = 0
+
+    def after_step(self, is_leaving: bool) -> None:
+        state, runtime = self._core.state, self._runtime
+        self._free_steps = max(0, self._free_steps - 1)
+        awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
+        if awaited == "other learners" != runtime.waits.held_for:
+            runtime.log.info(
+                f"waits until {commands.learners_needed(state)} learners have joined, as "
+                "run.learners_min or run.quorum demands"
+            )
+        elif awaited == "last merges" != runtime.waits.held_for:
+            runtime.log.info("waits for the last merges: the run has reached its length")
+        runtime.waits.held_for, self.is_active = awaited, bool(awaited)
+        self._since_seconds = runtime.host.monotonic()
+
+    def wait(self, has_signal: bool) -> None:
+        """One look. After a signal the loop gets a period of steps in which to act on it."""
+        core, runtime = self._core, self._runtime
+        if has_signal:
+            self.is_active, self._free_steps = False, core.run.inner_steps + 1
+            return
+        runtime.wait(lambda: core.hold_action() != "wait", HOLD_POLL_SECONDS)
+        self.is_active = core.hold() in ("wait", "copy")
+        runtime.notify()
+        if self._merge != core.state.step:
+            self._merge, self._limit_seconds = core.state.step, HOLD_SECONDS
+            self._since_seconds = runtime.host.monotonic()
+        elif runtime.host.monotonic() - self._since_seconds > self._limit_seconds:
+            self.is_active, self._limit_seconds = False, 2 * self._limit_seconds

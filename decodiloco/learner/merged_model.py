@@ -55,7 +55,7 @@ class MergedView:
             REPORT_SECONDS_MAX,
         )
         if missing_pinned(core.state):
-            runtime.log_warning(
+            runtime.log.warning(
                 f"merge {merge[0].step} could not be downloaded in time; this evaluation is of the "
                 "learner's own weights, and is not recorded"
             )
@@ -82,7 +82,7 @@ class MergedView:
         if loss is not None:
             self._send_loss(RunClock(closed.step, closed.tokens), closed.versions, loss)
         elif 0 <= self._reported_step < closed.step:
-            self._runtime.log_warning(
+            self._runtime.log.warning(
                 f"the script last evaluated merge {self._reported_step}, not the final model of "
                 f"merge {closed.step}; evaluate, and save, once more after the loop"
             )
@@ -98,7 +98,7 @@ class MergedView:
             if self._runtime.wait(is_stored, REPORT_SECONDS_MAX):
                 self.load_statistics()
             else:
-                self._runtime.log_warning("the final model keeps this learner's running statistics")
+                self._runtime.log.warning("the final model keeps this learner's running statistics")
 
     def load_statistics(self) -> None:
         """Takes the newest ones on the tape, if there are any."""
@@ -113,7 +113,7 @@ class MergedView:
             if shapes == {name: each.shape for name, each in arrays.items()}:
                 tensors.write_statistics({name: each.tolist() for name, each in arrays.items()})
             else:
-                runtime.log_warning(f"the running statistics of {stored.speaker} do not fit")
+                runtime.log.warning(f"the running statistics of {stored.speaker} do not fit")
 
     def flush(self, seconds: float) -> None:
         """Waits for the inbox to take all messages, since the syncer may exit after a leave."""
@@ -124,9 +124,9 @@ class MergedView:
         self._reported_step = clock.step
         what = f"the held-out loss of merge {clock.step}"
         if self._core.run.model.files:
-            self._runtime.log_info(f"{what} is not recorded: this run has held-out text of its own")
+            self._runtime.log.info(f"{what} is not recorded: this run has held-out text of its own")
         elif not math.isfinite(loss):
-            self._runtime.log_warning(f"{what} is {loss}, and is not recorded")
+            self._runtime.log.warning(f"{what} is {loss}, and is not recorded")
         else:
             message = EvaluationReported(
                 **self._next_number(),
@@ -174,12 +174,9 @@ class MergedView:
                         why = str(error)
                     await asyncio.sleep(RESEND_SECONDS)
         except (TimeoutError, Failure) as error:
-            self._runtime.log_warning(f"gave up {what}: {str(error) or why}")
+            self._runtime.log.warning(f"gave up {what}: {str(error) or why}")
         return None
 
     async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
-        executor = self._runtime.host.daemon_executor(1, "decodiloco-buffers")
-        try:
+        with self._runtime.host.daemon_executor(1, "decodiloco-buffers") as executor:
             return await asyncio.wrap_future(executor.submit(function, *arguments))
-        finally:
-            executor.shutdown()

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from decodiloco.config import Config
@@ -54,7 +55,7 @@ class LearnerRuntime:
     core: LearnerCore
     store: BlobStore
     inbox: Inbox
-    _transport: Transport
+    transport: Transport
     _running: Future[None]
 
     def __init__(self, config: Config, learner: str, backends: Backends | None) -> None:
@@ -62,6 +63,7 @@ class LearnerRuntime:
         self._config = config
         self._learner = learner
         self.waits = WaitLog(config.run.name, learner, self.host, invitation_of(config))
+        self.log = self.waits.log
         self._network = self.host.loop_thread(f"decodiloco-{learner}")
         self._given_backends = backends
         self._own_backends: Backends | None = None
@@ -82,18 +84,14 @@ class LearnerRuntime:
                 )
             connecting = open_backends(self._config, f"learner-{self._learner}")
             backends = self._own_backends = self._await_startup("backends", self.submit(connecting))
-        log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
         checked = self._check_tape(backends)
-        first = retry_unreachable(lambda: joining.read_run_opened(backends), log, seconds_max)
+        first = self._retry_unreachable(lambda: joining.read_run_opened(backends))
         opened, digest = self._await_startup("tape", self.submit(first))
-        executor = self.host.daemon_executor(1, "decodiloco-opening")
-        try:
+        with self.host.daemon_executor(1, "decodiloco-opening") as executor:
             reading = executor.submit(
                 joining.read_opening, backends.store, self._config.run, opened
             )
             opening = self._await_startup("store", reading)
-        finally:
-            executor.shutdown()
         self._config = resolve_config(self._config, opening.run)
         name = disk_name(opening.run.name, digest, self._learner)
         disk = open_disk(self._config, backends, name, opening)
@@ -102,32 +100,14 @@ class LearnerRuntime:
     def notify(self) -> None:
         """Wakes the network thread after the training thread has changed the state."""
         with suppress(RuntimeError):  # the loop is already closed
-            self._network.loop.call_soon_threadsafe(self._transport.changes.notify)
-
-    @property
-    def round_opened_seconds(self) -> float:
-        """When the newest round was received, on this process's monotonic clock."""
-        return self._transport.round_opened_seconds
+            self._network.loop.call_soon_threadsafe(self.transport.changes.notify)
 
     @property
     def orphaned_reason(self) -> str:
         """An error message if the run has been silent for too long, otherwise empty."""
         seconds_max = self.core.run.times.orphan_seconds_max
-        is_silent = self._transport.silent_seconds > seconds_max
-        return self._transport.describe_silence() if is_silent else ""
-
-    @property
-    def is_leave_delivered(self) -> bool:
-        """Whether the inbox has acknowledged `LearnerLeft`."""
-        return self._transport.is_leave_delivered
-
-    def log_info(self, event: str, **fields: object) -> None:
-        """Logs a line with the names of the run and the learner."""
-        self.waits.info(event, **fields)
-
-    def log_warning(self, event: str) -> None:
-        """Like `log_info`."""
-        self.host.logger("learner").warning(event, run=self.core.run.name, learner=self._learner)
+        is_silent = self.transport.silent_seconds > seconds_max
+        return self.transport.describe_silence() if is_silent else ""
 
     def raise_failure(self) -> None:
         """Raises the error that stopped the transport, if it has stopped."""
@@ -137,7 +117,7 @@ class LearnerRuntime:
     def wait(self, until: Callable[[], bool], seconds: float) -> bool:
         """Waits at most `seconds` for a condition on the core's state; returns whether it holds."""
         try:
-            waiting = self._transport.changes.wait(until, seconds)
+            waiting = self.transport.changes.wait(until, seconds)
             limit_seconds = max(0.0, seconds) + NETWORK_CALL_MARGIN_SECONDS
             return self._run(waiting, min(limit_seconds, threading.TIMEOUT_MAX))
         except TimeoutError:  # the event loop itself is stuck
@@ -172,21 +152,21 @@ class LearnerRuntime:
         self.waits.end(what)
         return future.result()
 
+    async def _retry_unreachable(self, call: Callable[[], Awaitable[T]]) -> T:
+        seconds_max = self._config.run.times.orphan_seconds_max
+        return await retry_unreachable(call, self.host.logger("learner"), seconds_max)
+
     def _check_tape(self, backends: Backends) -> int:
         """Compares the tape with the store; returns the last position that was compared."""
-        log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
-        checking = retry_unreachable(
-            lambda: retry_denied(lambda: check_tape(backends), log), log, seconds_max
-        )
-        return self._await_startup("store", self.submit(checking))
+        check = partial(retry_denied, lambda: check_tape(backends), self.host.logger("learner"))
+        return self._await_startup("store", self.submit(self._retry_unreachable(check)))
 
     def _check_not_replaced(self, backends: Backends, checked: int) -> None:
         """Since the check, the server may have come up on an old copy that names deleted blobs."""
         if self.core.state.position >= checked:
             return
         # The newest records may be for other learners only.
-        log, seconds_max = self.host.logger("learner"), self._config.run.times.orphan_seconds_max
-        last = retry_unreachable(lambda: last_position(backends.tape), log, seconds_max)
+        last = self._retry_unreachable(lambda: last_position(backends.tape))
         if self._run(last) < checked:
             self._check_tape(backends)
 
@@ -196,10 +176,10 @@ class LearnerRuntime:
             raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
         self.store, self.inbox = backends.store, backends.inboxes[region]
         self.core = LearnerCore(self._learner, tensors, disk)
-        self._transport = Transport(self.core, backends, region, self.waits)
-        self._running = self.submit(self._transport.run())
+        self.transport = Transport(self.core, backends, region, self.waits)
+        self._running = self.submit(self.transport.run())
         self._running.add_done_callback(lambda _: self._waiting.cancel())
-        self._run(self._transport.catch_up())
+        self._run(self.transport.catch_up())
         self._check_not_replaced(backends, checked)
         was_closed = self.core.state.closed is not None
         self._log_traffic(tensors.opening)
@@ -208,14 +188,14 @@ class LearnerRuntime:
         if not self.core.state.closed:
             device = next(iter(tensors.parameters.values())).device
             fingerprint = self.host.fingerprint or joining.fingerprint(device, tensors.ranks)
-            self._run(self._transport.join(fingerprint, moments))
+            self._run(self.transport.join(fingerprint, moments))
         if not self.core.state.incarnation and not was_closed:
             self._load()  # the run was closed while this learner loaded or joined
 
     def _log_traffic(self, opening: Opening) -> None:
         run = opening.run
         up, down = rates_needed(opening.layout, run, 1.0)
-        self.waits.info(
+        self.log.info(
             f"every {run.inner_steps} steps the line carries {format_size(up * run.inner_steps)} "
             f"up and {format_size(down * run.inner_steps)} down: {8e-6 * up:.3g} and "
             f"{8e-6 * down:.3g} Mbit/s at one step a second; `decodiloco doctor` measures it"
@@ -227,7 +207,7 @@ class LearnerRuntime:
         for _ in range(LOAD_TRIES_MAX):
             newest = self.core.newest_fetch_jobs()
             jobs = [job for job in newest if job.command.fragment not in loaded]
-            loading = self._transport.transfers.load_versions(jobs)
+            loading = self.transport.transfers.load_versions(jobs)
             for job, fetched in zip(jobs, self._run(loading), strict=True):
                 if fetched is not None:
                     loaded[job.command.fragment] = job, cast(FetchedVersion, fetched)
@@ -235,7 +215,7 @@ class LearnerRuntime:
                 done, results = zip(*(loaded[index] for index in sorted(loaded)), strict=True)
                 self.core.write_fetched(list(done), list(results), self.host.random_bytes(16))
                 return
-            self.waits.info("a version was deleted during its download; loading the newest")
+            self.log.info("a version was deleted during its download; loading the newest")
         raise StoreUnreachable(
             f"run {self.core.run.name}: in {LOAD_TRIES_MAX} tries, the newest versions that "
             f"learner {self._learner} knew of were missing from the store; run "
@@ -244,19 +224,19 @@ class LearnerRuntime:
 
     def _restore_moments(self) -> Moments:
         def run_job(job: FetchCheckpointJob) -> Handle[LoadedState]:
-            loading = self._transport.transfers.load_checkpoint(job)
+            loading = self.transport.transfers.load_checkpoint(job)
             return cast(Handle[LoadedState], self._run(loading))
 
         moments = joining.load_moments(self.core, run_job)
         for skipped in moments.passed_over:
-            self.waits.info(
+            self.log.info(
                 "passed over a checkpoint",
                 of=skipped.learner,
                 learner_step=skipped.learner_step,
                 reason=skipped.reason,
             )
         place = {"place": moments.place} if moments.place else {}
-        self.waits.info(
+        self.log.info(
             "optimizer state loaded",
             source=moments.source,
             age_steps=moments.age_steps,

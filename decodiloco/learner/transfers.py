@@ -35,6 +35,7 @@ from decodiloco.learner.jobs import (
     StoreJob,
     UploadJob,
     WriteJob,
+    describe_job,
 )
 from decodiloco.learner.line_meter import PROBES, SHARE_MIN, LineMeter, MeteredStore
 from decodiloco.learner.machine.local_events import LatencyMeasured
@@ -85,7 +86,7 @@ class Transfers:
         self._core = core
         self._store = backends.store
         self._clock = backends.host.monotonic
-        self._wait_log = waits
+        self._wait_log, self._log = waits, waits.log
         self._changes = changes
         self._catch_up = catch_up
         self._wait = backends.host.wait
@@ -162,7 +163,7 @@ class Transfers:
                 probe = lane.executor.submit(lane.meter.probe, store, keys, is_up)
                 await asyncio.wrap_future(probe)
         except (Failure, TimeoutError) as error:
-            self._wait_log.info("cannot measure the latency", reason=str(error) or "timed out")
+            self._log.info("cannot measure the latency", reason=str(error) or "timed out")
         lane.is_paused = False
         self._changes.notify()
         with suppress(Failure):  # the next probe has the same keys
@@ -228,7 +229,7 @@ class Transfers:
         try:
             return _Done(await asyncio.wrap_future(running))
         except StoreUnreachable as error:  # the captured state is in a temporary file
-            self._wait_log.info("gave up writing a checkpoint", reason=str(error))
+            self._log.info("gave up writing a checkpoint", reason=str(error))
             return None
 
     async def _upload(self, job: UploadJob) -> _Done | None:
@@ -255,7 +256,7 @@ class Transfers:
         except Failure as error:
             if isinstance(error, Corrupt) and core.is_wanted(job):  # else it may be pruned
                 core.disk.report_loss(error)
-            self._wait_log.info(f"gave up {job.description}", reason=str(error))
+            self._log.info(f"gave up {describe_job(job)}", reason=str(error))
             return None
 
     async def _fetch_version(
@@ -294,7 +295,7 @@ class Transfers:
                 failures = await self._note_failure(job, error, failures)
                 verdict, why = policy.decide(failures)
                 if verdict != "retry":
-                    self._wait_log.info(f"gave up {job.description}", reason=f"{why}: {error}")
+                    self._log.info(f"gave up {describe_job(job)}", reason=f"{why}: {error}")
                     if verdict == "fail":
                         raise
                     return None
@@ -342,7 +343,7 @@ class Transfers:
         running.add_done_callback(self._on_attempt_ended)
         seconds_max = self._core.run.times.orphan_seconds_max if policy.limits_silence else math.inf
         try:
-            await self._watch(running, job.description, seconds_max)
+            await self._watch(running, describe_job(job), seconds_max)
         finally:
             lane.attempts -= 1
             self._changes.notify()

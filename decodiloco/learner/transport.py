@@ -209,7 +209,8 @@ class Transport:
                 elif is_delivered:
                     why = f"{message.kind} is not recorded yet"
                     why = "the host does not answer" if self.wait_log.invitation else why
-                    self.wait_log.begin("tape", why + self._refusal_suffix())
+                    complaint = core.state.complaint
+                    self.wait_log.begin("tape", f"{why} ({complaint})" if complaint else why)
 
     async def _wait_recorded(self, message: LearnerMessage) -> bool:
         """Waits a limited time for the message, or its refusal, to appear on the tape."""
@@ -229,10 +230,6 @@ class Transport:
 
     def _delays_leave(self, message: LearnerMessage) -> bool:
         return self.core.state.leaving is not None and not isinstance(message, LearnerLeft)
-
-    def _refusal_suffix(self) -> str:
-        complaint = self.core.state.complaint
-        return f" ({complaint})" if complaint else ""
 
     async def _send_once(self, message: LearnerMessage) -> bool:
         """Returns whether the inbox acknowledged the message."""

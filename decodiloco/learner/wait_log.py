@@ -24,7 +24,7 @@ from streams.heartbeats import Heartbeat, HeartbeatValue
 class WaitLog:
     """The waits of one learner, by what is waited for: store, inbox, syncer.
 
-    In a guest's log, all that is on its host is one wait.
+    In a guest's log, all that is on its host is one wait. `log` adds the names of run and learner.
     """
 
     def __init__(
@@ -35,12 +35,12 @@ class WaitLog:
         self.held_for = ""
         self.is_joining = False
         self._clock = host.monotonic
-        self._log = host.logger("learner").bind(run=run, learner=learner)
+        self.log = host.logger("learner").bind(run=run, learner=learner)
         self._since_seconds: dict[str, float] = {}
         self._reasons: dict[str, str] = {}
         self._kinds: dict[str, set[str]] = {}
         self._slow: dict[object, str] = {}
-        self._problems = ProblemLog(self._log)
+        self._problems = ProblemLog(self.log)
         self._rate = TokenRate()
         self._deaf_until_seconds = float("-inf")
 
@@ -52,7 +52,7 @@ class WaitLog:
         self._reasons[what] = why
         if kind not in kinds:
             kinds.add(kind)
-            self._log.warning(f"waits for the {name}", reason=why, waits_for=name)
+            self.log.warning(f"waits for the {name}", reason=why, waits_for=name)
 
     def end(self, what: str) -> None:
         """Logs the end of a wait, if there was one."""
@@ -60,7 +60,7 @@ class WaitLog:
         if since_seconds is not None and name not in map(self._name_of, self._since_seconds):
             del self._kinds[name]
             seconds = round(self._clock() - since_seconds, 1)
-            self._log.info(f"the {name} answers again", after_seconds=seconds)
+            self.log.info(f"the {name} answers again", after_seconds=seconds)
 
     def _name_of(self, what: str) -> str:
         is_hosted = self.invitation and (what != "store" or self.invitation.has_hosted_store)
@@ -69,7 +69,7 @@ class WaitLog:
     def begin_slow(self, transfer: object, why: str) -> None:
         """Notes a transfer that takes long. Logs it unless another is slow, or the store fails."""
         if not self._slow and "store" not in self._since_seconds:
-            self._log.info("a transfer is slow", reason=why)
+            self.log.info("a transfer is slow", reason=why)
         self._slow[transfer] = why
 
     def end_slow(self, transfer: object) -> None:
@@ -81,7 +81,7 @@ class WaitLog:
         began_seconds = logged_seconds = self._clock()
         done_bytes = 0
         if total_bytes:
-            self._log.info("loading the model", size=format_size(total_bytes))
+            self.log.info("loading the model", size=format_size(total_bytes))
 
         def advance(size_bytes: int) -> None:
             nonlocal done_bytes, logged_seconds
@@ -90,7 +90,7 @@ class WaitLog:
                 logged_seconds = self._clock()
                 left = (logged_seconds - began_seconds) * (total_bytes / done_bytes - 1)
                 done = f"{100 * done_bytes // total_bytes} %"
-                self._log.info("loading the model", done=done, time_left=format_age(left))
+                self.log.info("loading the model", done=done, time_left=format_age(left))
 
         return advance
 
@@ -114,7 +114,7 @@ class WaitLog:
         """Logs the join. The leader's last diagnosis may still miss this very learner."""
         self._deaf_until_seconds = self._clock() + 2 * DIAGNOSIS_SECONDS
         self.is_joining = False
-        self._log.info("joined", **fields)
+        self.log.info("joined", **fields)
 
     def hear(self, heartbeat: Heartbeat) -> None:
         """Logs the new problems in a leader's heartbeat."""
@@ -128,7 +128,3 @@ class WaitLog:
             self._problems.update(
                 [*map(for_guest, problems)] if self.invitation else problems, is_complete
             )
-
-    def info(self, event: str, **fields: object) -> None:
-        """Logs a line with the names of the run and the learner."""
-        self._log.info(event, **fields)

@@ -10,7 +10,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 
 import decodiloco
 from decodiloco.learner.ranks import wire
-from decodiloco.learner.ranks.failures import restart_warning
+from decodiloco.learner.ranks.wire import restart_warning
 from streams.errors import Failure
 from tests.ranks.models import Uneven, distribute, model_and_optimizer, train
 from tests.support.ranks import run_ranks

@@ -129,7 +129,7 @@ def test_tests_neither_sleep_nor_mock():
 def test_settings_come_from_the_config_and_not_from_the_environment():
     """launch/ and launch_ranks.py pass the environment on to their child processes.
 
-    ranks/failures.py only warns about variables of torchrun. connect/backends.py finds the user's
+    ranks/wire.py only warns about variables of torchrun. connect/backends.py finds the user's
     cache folder, the default of `here.disk`. open_store.py asks whether botocore has an endpoint.
     launch.py finds the config of a user's script.
     """
@@ -137,7 +137,7 @@ def test_settings_come_from_the_config_and_not_from_the_environment():
         "decodiloco/launch/",
         "decodiloco/process/launch.py",
         "decodiloco/cli/launch_ranks.py",
-        "decodiloco/learner/ranks/failures.py",
+        "decodiloco/learner/ranks/wire.py",
         "decodiloco/connect/backends.py",
         "decodiloco/store/backends/open_store.py",
     )

@@ -20,8 +20,7 @@ from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter
 
-from decodiloco.learner.ranks.failures import decode_error, encode_error
-from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.ranks.wire import Channel, Wire, decode_error, encode_error
 from decodiloco.learner.tensors.model import Handle
 from decodiloco.learner.tensors.version_part import Version
 from streams.errors import Failure

@@ -60,7 +60,7 @@ class RootTensors(LearnerTensors):
         super().__init__(opening, model, self._sharding)
         self._wire, self._handles = wire, RootHandles(opening.layout.fragments)
         self._deltas = RootDeltas(wire, self._sharding, self, self._handles)
-        self._versions = RootVersions(wire, self._sharding, self._handles)
+        self._versions = RootVersions(wire, self._sharding, self, self._handles)
         self._copies = itertools.count(1)
         self._checkpoints_lock = Lock()
 
@@ -133,17 +133,17 @@ class RootTensors(LearnerTensors):
     def ages_on_disks(
         self, disk: Disk, fragment: int, by_age: Sequence[Version]
     ) -> list[int] | None:
-        return self._versions.ages_on_disks(self, disk, fragment, by_age)
+        return self._versions.ages_on_disks(disk, fragment, by_age)
 
     def patch(
         self, disk: Disk, fragment: int, bases: Bases, version: Version
     ) -> Handle[HostTensors] | None:
-        return self._versions.patch(self, disk, fragment, bases, version)
+        return self._versions.patch(disk, fragment, bases, version)
 
     def download(
         self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
     ) -> Handle[HostTensors]:
-        return self._versions.download(self, store, fragment, version, disk)
+        return self._versions.download(store, fragment, version, disk)
 
     def save_checkpoint(
         self,

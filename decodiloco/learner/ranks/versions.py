@@ -21,7 +21,6 @@ from decodiloco.exact import Floats, checksum
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.ranks import requests
-from decodiloco.learner.ranks.failures import decode_error
 from decodiloco.learner.ranks.requests import (
     PeerHandles,
     ReadDisk,
@@ -31,7 +30,7 @@ from decodiloco.learner.ranks.requests import (
     send_request,
 )
 from decodiloco.learner.ranks.sharding import Sharding
-from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.ranks.wire import Channel, Wire, decode_error
 from decodiloco.learner.tensors import share
 from decodiloco.learner.tensors.model import Bases, Handle, LearnerTensors
 from decodiloco.learner.tensors.version_part import Version, read_slabs, whole_blocks
@@ -52,20 +51,22 @@ class RootVersions:
     A version counts as fetched when every rank has staged its shares.
     """
 
-    def __init__(self, wire: Wire, sharding: Sharding, handles: RootHandles) -> None:
+    def __init__(
+        self, wire: Wire, sharding: Sharding, tensors: LearnerTensors, handles: RootHandles
+    ) -> None:
         self._wire, self._sharding, self._handles = wire, sharding, handles
-        self._lock = Lock()
+        self._tensors, self._lock = tensors, Lock()
 
     def ages_on_disks(
-        self, tensors: LearnerTensors, disk: Disk, fragment: int, by_age: Sequence[Version]
+        self, disk: Disk, fragment: int, by_age: Sequence[Version]
     ) -> list[int] | None:
         request = requests.FindAge(disk.name, fragment, list(by_age))
         with self._lock, on_all_ranks(self._wire, request) as ages:
-            ages.append(tensors.parts[fragment].age_on(disk, by_age))
+            ages.append(self._tensors.parts[fragment].age_on(disk, by_age))
         return None if None in ages else ages
 
     def patch(
-        self, tensors: LearnerTensors, disk: Disk, fragment: int, bases: Bases, version: Version
+        self, disk: Disk, fragment: int, bases: Bases, version: Version
     ) -> Handle[HostTensors] | None:
         wire, staged = self._wire, self._handles.new(HostTensors())
         with self._lock:
@@ -83,7 +84,7 @@ class RootVersions:
             base, patches = bases[0]
             with requests.awaiting_replies(wire, Channel.VERSIONS) as checksums:
                 steps = [patch.read_elements for patch in patches]
-                own = tensors.patch_own(disk, fragment, base, steps, version)
+                own = self._tensors.patch_own(disk, fragment, base, steps, version)
         if own is None or UNSOUND in checksums:
             return None
         checksums.append(own.checksum if own else 0)
@@ -96,12 +97,7 @@ class RootVersions:
         return staged
 
     def download(
-        self,
-        tensors: LearnerTensors,
-        store: RangeReader,
-        fragment: int,
-        version: Version,
-        disk: Disk | None,
+        self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
     ) -> Handle[HostTensors]:
         wire, staged = self._wire, self._handles.new(HostTensors())
         disk_name = None if disk is None else disk.name
@@ -109,8 +105,8 @@ class RootVersions:
         with self._lock:
             self._release_copies()
             with on_all_ranks(wire, begin):
-                part = tensors.begin_version(fragment, version, disk)
-        slabs = read_slabs(store, version, tensors.shapes[fragment], share.SLAB_ELEMENTS)
+                part = self._tensors.begin_version(fragment, version, disk)
+        slabs = read_slabs(store, version, self._tensors.shapes[fragment], share.SLAB_ELEMENTS)
         for name, slab, values in slabs:
             if name in part.shares:
                 part.put(name, slab, part.shares[name].take(values, slab.start))

@@ -10,11 +10,15 @@ also looks for a cause in the store.
 `find_group` finds out which ranks form this learner, through the key-value store of their process
 group. A collective would hang if a rank does not call `join`. The store shows which rank is
 missing.
+
+`encode_error` and `decode_error` carry errors between ranks, and `restart_advice` says what
+torchrun needs to restart a failed learner.
 """
 
 from __future__ import annotations
 
 import atexit
+import os
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import Future
@@ -31,6 +35,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+import streams.errors
+from decodiloco import errors
 from decodiloco.config.times import (
     RANK_CLOSE_SECONDS,
     RANK_LOAD_SECONDS_MAX,
@@ -43,7 +49,6 @@ from decodiloco.config.times import (
 from decodiloco.errors import ModelUnfit, RankFailed
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.trained_tensors import reshard
-from decodiloco.learner.ranks import failures
 from decodiloco.process.host import Host
 from decodiloco.store.byte_buffer import allocate_bytes
 from streams.codec import pack, unpack
@@ -59,6 +64,11 @@ _PROBE_TAG = 99
 RANKS_MAX = PARTS_MAX  # each has a blob in the learner's checkpoint
 ARRIVAL_BYTES_MAX = 4096
 PLAIN, DDP, SHARDED = "an unwrapped model", "a DDP model", "a sharded model"
+
+EncodedError = tuple[str, str]
+
+MESSAGE_LENGTH_MAX = 2000
+_RESTART_VARIABLE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 
 
 class Channel(IntEnum):
@@ -88,7 +98,7 @@ class Wire:
         self._steps, self._bulk = (_connect(group, name) for name in ("steps", "bulk"))
         self._lock = threading.RLock()
         self._closed = threading.Event()
-        self._cause: failures.EncodedError | None = None
+        self._cause: EncodedError | None = None
         self._call, self._seconds_max = "", 0.0
         self._wait: _Wait | None = None
         self._threads: list[threading.Thread] = []
@@ -154,16 +164,16 @@ class Wire:
         group = self.group
         with self._lock:
             if self._cause is None:
-                self._cause = failures.encode_error(error, group.describe([group.rank]))
+                self._cause = encode_error(error, group.describe([group.rank]))
                 if dead := self._unreachable_ranks():
                     what = f"{group.label} lost {group.describe(dead)}"
-                    self._cause = RankFailed.__name__, f"{what}: {failures.restart_advice()}"
+                    self._cause = RankFailed.__name__, f"{what}: {restart_advice()}"
                 with suppress(RuntimeError):  # the store may have died with its rank
                     first = group.store.compare_set("cause", "", "\n".join(self._cause))
                     name, _, message = first.decode().partition("\n")
                     self._cause = name, message
             self._disconnect()
-            return failures.decode_error(self._cause)
+            return decode_error(self._cause)
 
     def start_thread(self, function: Callable[[], None]) -> None:
         """Runs a function beside training until the wire closes. Its error ends the learner."""
@@ -412,3 +422,36 @@ def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str]]) -> N
 
 def _describe(global_ranks: list[int]) -> str:
     return f"rank{'s' * (len(global_ranks) > 1)} {', '.join(map(str, global_ranks))}"
+
+
+def encode_error(error: BaseException, rank: str) -> EncodedError:
+    """Class name and message. An error that is not ours becomes a RankFailed."""
+    message = str(error).strip()[:MESSAGE_LENGTH_MAX]
+    if isinstance(error, Failure):
+        return type(error).__name__, f"{message} (reported by {rank})"
+    first_line = message.partition("\n")[0]
+    return errors.RankFailed.__name__, f"{rank} failed with {type(error).__name__}: {first_line}"
+
+
+def decode_error(encoded: EncodedError) -> Failure:
+    """An error of the same class, so that all ranks exit with the same code."""
+    name, message = encoded
+    kind: Any = getattr(errors, name, None) or getattr(streams.errors, name, errors.RankFailed)
+    error: Failure = kind.__new__(kind, message)  # some constructors take other arguments
+    return error
+
+
+def restart_advice() -> str:
+    """How a learner comes back after one of its ranks has died."""
+    return (
+        "start all its ranks again; `torchrun --max-restarts N` does that if "
+        f"{_RESTART_VARIABLE}=1 is set"
+    )
+
+
+def restart_warning() -> str:
+    """Empty unless torchrun will restart the ranks with stale addresses (pytorch #135712)."""
+    has_restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+    if has_restarts and os.environ.get(_RESTART_VARIABLE) != "1":
+        return f"torchrun cannot restart this learner unless {_RESTART_VARIABLE}=1 is set"
+    return ""

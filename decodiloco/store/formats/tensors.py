@@ -202,7 +202,7 @@ class TensorBlob:
         self.checksum = header.checksum
         self._store = store
         self._manifest = manifest
-        self._header = header
+        self.header = header
         self._head = head  # the start of the payload, as it came with the header; not verified
         self._chunk_source = source  # not `self.read_chunk`: a cycle would keep its bytes alive
         self._payload_start = manifest.bytes - header.payload_bytes
@@ -216,17 +216,17 @@ class TensorBlob:
         return tuple(self._entries)
 
     def shape(self, name: str) -> tuple[int, ...]:
-        index, shapes = self._entries[name], self._header.shapes
-        return self._header.entries[index].shape if shapes is None else shapes[index]
+        index, shapes = self._entries[name], self.header.shapes
+        return self.header.entries[index].shape if shapes is None else shapes[index]
 
     def squares(self, name: str) -> float | None:
         """The tensor's sum of squares according to the header, if the header has sums."""
-        sums = self._header.squares
+        sums = self.header.squares
         return None if sums is None else sums[self._entries[name]]
 
     def active_elements(self, name: str) -> int:
         """How many of the tensor's elements had a gradient, according to a delta's header."""
-        counts, elements = self._header.active, math.prod(self.shape(name))
+        counts, elements = self.header.active, math.prod(self.shape(name))
         return min(elements, counts[self._entries[name]]) if counts else elements
 
     def iter_elements(self, name: str, elements_max: int) -> Iterator[Floats]:
@@ -296,7 +296,7 @@ class TensorBlob:
             raise BlobCorrupt(f"blob {self.key}: {name}: {error}") from None
 
     def _entry(self, name: str) -> TensorEntry:
-        return self._header.entries[self._entries[name]]
+        return self.header.entries[self._entries[name]]
 
     def _read_payload(self, start: int, stop: int) -> Part:
         """Verified payload bytes: a view if they are within one chunk, else a copy."""
@@ -311,11 +311,11 @@ class TensorBlob:
 
     @property
     def chunk_count(self) -> int:
-        return len(self._header.chunks)
+        return len(self.header.chunks)
 
     def with_chunk_source(self, source: Callable[[int], memoryview]) -> TensorBlob:
         """A new reader of this blob that gets its verified chunks from `source(index)`."""
-        return TensorBlob(self._store, self.key, self._manifest, self._header, self._head, source)
+        return TensorBlob(self._store, self.key, self._manifest, self.header, self._head, source)
 
     def read_chunk(self, index: int, store: RangeReader | None = None) -> memoryview:
         """Read and verify one chunk without caching it, from `store` if given.
@@ -324,7 +324,7 @@ class TensorBlob:
         BlobMissing or BlobCorrupt.
         """
         start = index * CHUNK_BYTES
-        stop = min(start + CHUNK_BYTES, self._header.payload_bytes)
+        stop = min(start + CHUNK_BYTES, self.header.payload_bytes)
         for bypass_cache in (False, True):
             read = b"" if index else self._head
             if read and bypass_cache:  # a cache replaces only the very range that it has served
@@ -336,7 +336,7 @@ class TensorBlob:
             if first < last:
                 rest = (store or self._store).read(self.key, first, last, bypass_cache)
                 read = b"".join((read, rest)) if read else rest
-            if blake3(read).digest() == self._header.chunks[index]:
+            if blake3(read).digest() == self.header.chunks[index]:
                 return memoryview(read)
         raise BlobCorrupt(f"blob {self.key}: chunk {index} does not match its digest")
 

@@ -48,7 +48,7 @@ def test_a_diagnosis_that_may_predate_the_join_is_not_logged():
         waits.joined(position=5)
         for now[0] in (1.0, 5.0):
             waits.hear(Heartbeat(role="syncer", sender="s", values=values))
-            waits.info(f"at {now[0]}")
+            waits.log.info(f"at {now[0]}")
 
     assert [line["event"] for line in lines] == ["joined", "at 1.0", problem.text, "at 5.0"]
 
