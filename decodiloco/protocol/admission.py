@@ -7,6 +7,7 @@ that are already on the tape are ignored.
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass
 from typing import assert_never
 
@@ -23,7 +24,6 @@ from streams.events import (
     DeltaRefused,
     EvaluationReported,
     Event,
-    HardshipInjected,
     LearnerJoined,
     LearnerLeft,
     LearnerMessage,
@@ -92,18 +92,11 @@ def _admit_decoded(
         return InvalidMessage(subject, "it has seen facts that this tape does not hold")
     if not rules_of(state.rules).spares_the_line and _needs_rules_3(message):
         return InvalidMessage(subject, f"a message that rules {state.rules} do not have")
+    if isinstance(message, steering.NonLearnerMessage):
+        return _admit_non_learner_message(state, message, subject)
     match message:
         case LearnerJoined():
             return _admit_join(state, message, received, subject)
-        case (
-            EvaluationReported()
-            | BuffersStored()
-            | HardshipInjected()
-            | RetentionAsked()
-            | SettingsChanged()
-            | RunClosing()
-        ):
-            return _admit_non_learner_message(state, message, subject)
         case LearnerLeft() | DeltaOffered() | CheckpointStored() | CheckpointWritten():
             learner = state.learners.get(message.learner)
             if learner is None:
@@ -154,9 +147,7 @@ def _admit_join(
         return InvalidMessage(subject, "the model's layout is not the run's")
     if message.region != received.source.inbox:
         return InvalidMessage(subject, f"joins region {message.region} in another's inbox")
-    if len(message.versions) != len(state.fragments) or any(
-        claimed > newest for claimed, newest in zip(message.versions, state.versions, strict=True)
-    ):
+    if not _versions_exist(state, message.versions):
         return InvalidMessage(subject, "joins at versions that do not exist")
     inherited = state.opening.inherited
     origin = known or inherited.get(message.learner)
@@ -204,14 +195,14 @@ def _admit_non_learner_message(
 def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
     """Whether these versions can have been the newest at that step: a merge adds one version."""
     return (
-        len(message.versions) == len(state.fragments)
-        and all(
-            claimed <= newest
-            for claimed, newest in zip(message.versions, state.versions, strict=True)
-        )
+        _versions_exist(state, message.versions)
         and state.opening.step <= sum(message.versions) == message.step <= state.step
         and message.tokens <= state.tokens
     )
+
+
+def _versions_exist(state: RunState, versions: tuple[int, ...]) -> bool:
+    return len(versions) == len(state.fragments) and all(map(operator.le, versions, state.versions))
 
 
 def _admit_leave_or_checkpoint(

@@ -23,7 +23,7 @@ from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
 from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine
 from decodiloco.protocol.state import PendingOffer, Round, RunState
-from decodiloco.store.keys import delta_key
+from decodiloco.store.keys import key_of_offer
 from streams.event_parts import ChangedSetting
 
 INCARNATIONS_CACHED_MAX = 4096  # at most 1,024 learners are live at the same time
@@ -240,14 +240,8 @@ def _learner_commands(state: RunState) -> Iterator[Command]:
         if learner.status not in ("live", "lost"):
             continue
         if learner.marks and state.closed is None and is_due_for_quarantine(state, learner):
-            why = learner.marked_for
             yield DeclareLost(
-                name,
-                incarnation,
-                since=incarnation,
-                after_seconds=0.0,
-                reason="quarantined",
-                why=why,
+                name, incarnation, "quarantined", learner.marked_for, since=incarnation
             )
         elif learner.status == "live":
             yield _declare_lost_when_silent(name, incarnation, lost_seconds)
@@ -265,17 +259,10 @@ def _round_commands(state: RunState, number: int) -> Iterator[Command]:
         yield MergeFragment(number, round_.closed_at)
         return
     found = decide_window(state, round_)
-    if found.action == "close":
+    if found.action != "wait":
+        wait = round_.grace_seconds_max if found.action == "later" else 0.0
         yield CloseWindow(
-            number, found.reason, found.quorum_at, since=round_.since, after_seconds=0.0
-        )
-    elif found.action == "later":
-        yield CloseWindow(
-            number,
-            found.reason,
-            found.quorum_at,
-            since=round_.since,
-            after_seconds=round_.grace_seconds_max,
+            number, found.reason, found.quorum_at, since=round_.since, after_seconds=wait
         )
 
 
@@ -395,14 +382,7 @@ def _contribution(state: RunState, round_: Round, offer: PendingOffer) -> Contri
         learner=offer.learner,
         tokens=offer.tokens,
         inner_steps=offer.inner_steps,
-        key=delta_key(
-            state.run,
-            offer.learner,
-            offer.incarnation,
-            offer.fragment,
-            offer.learner_step,
-            offer.manifest,
-        ),
+        key=key_of_offer(state.run, offer),
         manifest=offer.manifest,
         distrusted=offer.position in round_.distrusted,
         versions_behind=state.versions_behind(offer.position),

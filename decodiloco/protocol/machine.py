@@ -26,7 +26,6 @@ from streams.events import (
     DeltaOffered,
     DeltaRefused,
     EvaluationReported,
-    Event,
     EventBase,
     EventsGivenUp,
     FragmentMerged,
@@ -76,12 +75,7 @@ def fold(state: RunState, envelope: Envelope) -> RunState:
         _advance_inbox(state, envelope.source) if envelope.source is not None else state.inboxes
     )
     state = replace(state, position=envelope.position, digest=envelope.digest, inboxes=inboxes)
-    return apply_event(state, envelope.event)
-
-
-def apply_event(state: RunState, event: Event) -> RunState:
-    """The state after this event, whose position is `state.position`."""
-    return TRANSITIONS[type(event)](state, event)
+    return TRANSITIONS[type(envelope.event)](state, envelope.event)
 
 
 def _check_fence(state: RunState, envelope: Envelope) -> None:
@@ -161,11 +155,7 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
         traffic=before.traffic if before else None,
         line=before.line if before else None,
     )
-    return replace(
-        state,
-        learners={**state.learners, event.learner: learner},
-        liveness_changed=state.position,
-    )
+    return state.with_learner(learner, changes_liveness=True)
 
 
 def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
@@ -185,8 +175,7 @@ def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
         cursor=event.cursor,
         traffic=event.traffic or learner.traffic,
     )
-    state = replace(state, learners={**state.learners, event.learner: learner})
-    return _end_incarnation(state, event.learner)
+    return _end_incarnation(state.with_learner(learner), event.learner)
 
 
 def _on_learner_lost(state: RunState, event: LearnerLost) -> RunState:
@@ -197,11 +186,7 @@ def _on_learner_lost(state: RunState, event: LearnerLost) -> RunState:
     if event.reason == "quarantined":
         return offers.drop_quarantined_offers(_end_incarnation(state, event.learner, "quarantined"))
     learner = replace(state.learners[event.learner], status="lost")
-    return replace(
-        state,
-        learners={**state.learners, event.learner: learner},
-        liveness_changed=state.position,
-    )
+    return state.with_learner(learner, changes_liveness=True)
 
 
 def _end_incarnation(
@@ -219,15 +204,14 @@ def _end_incarnation(
             account.with_incarnation_ended(learner.tokens_trained) for account in learner.accounts
         ),
     )
-    return replace(
-        state,
-        learners={**state.learners, name: learner},
-        liveness_changed=state.position,
-    )
+    return state.with_learner(learner, changes_liveness=True)
 
 
 def _on_checkpoint(state: RunState, event: CheckpointStored | CheckpointWritten) -> RunState:
-    return offers.record_message_number(state, event.learner, event.said)
+    """Records the number of the message, which is also a sign of life."""
+    before = state.learners[event.learner]
+    learner = replace(before, said=event.said, status="live")
+    return state.with_learner(learner, changes_liveness=before.status != "live")
 
 
 def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:

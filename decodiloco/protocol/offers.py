@@ -128,24 +128,8 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
         account = learner.accounts[event.fragment].with_refusal(
             event.tokens_trained - event.tokens, event.tokens_trained, state.position
         )
-        accounts = _replace_account(learner.accounts, event.fragment, account)
-        learner = replace(learner, accounts=accounts)
-    return replace(
-        state,
-        learners={**state.learners, event.learner: learner},
-        liveness_changed=state.position if revived else state.liveness_changed,
-    )
-
-
-def record_message_number(state: RunState, name: str, number: int) -> RunState:
-    """Records the number of a learner's message, which is also a sign of life."""
-    before = state.learners[name]
-    learner = replace(before, said=number, status="live")
-    return replace(
-        state,
-        learners={**state.learners, name: learner},
-        liveness_changed=state.liveness_changed if before.status == "live" else state.position,
-    )
+        learner = _with_account(learner, event.fragment, account)
+    return state.with_learner(learner, changes_liveness=revived)
 
 
 def with_adoptions(learner: Learner, adoptions: Iterable[Adoption], carry: bool) -> Learner:
@@ -242,18 +226,15 @@ def settle_offers(state: RunState, ends: Iterable[tuple[int, TokenFate]]) -> Run
         offer = state.offers[position]
         learner = learners[offer.learner]
         account = learner.accounts[offer.fragment].settle(position, fate, offer.learner_step)
-        accounts = _replace_account(learner.accounts, offer.fragment, account)
-        learners[offer.learner] = replace(learner, accounts=accounts)
+        learners[offer.learner] = _with_account(learner, offer.fragment, account)
         removed.append(offer)
     return replace(state, learners=learners, offers=state.offers.without(removed))
 
 
-def _replace_account(
-    accounts: tuple[FragmentAccount, ...], fragment: int, account: FragmentAccount
-) -> tuple[FragmentAccount, ...]:
-    changed = list(accounts)
-    changed[fragment] = account
-    return tuple(changed)
+def _with_account(learner: Learner, fragment: int, account: FragmentAccount) -> Learner:
+    accounts = list(learner.accounts)
+    accounts[fragment] = account
+    return replace(learner, accounts=tuple(accounts))
 
 
 def _fetch_average(old: float | None, adoptions: Iterable[Adoption]) -> float | None:

@@ -229,7 +229,7 @@ def _add_points(state: RunState, position: int, points: int, why: str) -> RunSta
         marks=min(PENALTY_POINTS_MAX, max(0, learner.marks + points)),
         marked_for=why or learner.marked_for,
     )
-    return replace(state, learners={**state.learners, learner.id: learner})
+    return state.with_learner(learner)
 
 
 def _is_new_stretch(learner: Learner, offer: PendingOffer, inner_steps: int) -> bool:

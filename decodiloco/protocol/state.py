@@ -31,6 +31,7 @@ from decodiloco.rules_versions import RULE_SETS, rules_of
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import LineRates, Traffic
 from streams.events import RunClosed
+from streams.fast_dataclass import replace
 from streams.manifest import Manifest
 
 KNOWN_RULES = tuple(RULE_SETS)
@@ -374,6 +375,12 @@ class RunState:
             for name in sorted(self.learners)
             if self.learners[name].status == "live"
         )
+
+    def with_learner(self, learner: Learner, changes_liveness: bool = False) -> RunState:
+        """The state with one learner added or replaced."""
+        changed = self.position if changes_liveness else self.liveness_changed
+        learners = {**self.learners, learner.id: learner}
+        return replace(self, learners=learners, liveness_changed=changed)
 
     def waiting_offers(self, fragment: int) -> tuple[PendingOffer, ...]:
         """Offers of a fragment that are in no closed window, one per learner, in id order."""

@@ -23,6 +23,7 @@ from streams.manifest import Manifest
 from streams.subjects import check_name
 
 if TYPE_CHECKING:
+    from decodiloco.protocol.state import PendingOffer
     from decodiloco.store.run.opening import Opening
 
 
@@ -85,7 +86,7 @@ def origin_of_delta(run: str, key: str) -> DeltaOrigin | None:
     return DeltaOrigin(found[2], int(found[3]), int(found[4]), int(found[5]))
 
 
-def key_of_offer(run: str, offer: DeltaOffered) -> str:
+def key_of_offer(run: str, offer: DeltaOffered | PendingOffer) -> str:
     return delta_key(
         run, offer.learner, offer.incarnation, offer.fragment, offer.learner_step, offer.manifest
     )
