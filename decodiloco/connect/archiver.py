@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 
 from decodiloco.config.times import (
@@ -20,7 +21,7 @@ from decodiloco.config.times import (
     ARCHIVE_STOP_SECONDS_MAX,
 )
 from decodiloco.connect.archive import encode_archive_segment, find_archive_end
-from decodiloco.connect.run_connection import RunAddress, connect_run
+from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
 from decodiloco.connect.tape_check import compare_with_store
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits
@@ -122,7 +123,9 @@ class Archiver:
         end = self.chain.position + pending
         while self.chain.position < end:
             if self._encoded_segment is None:
-                records = await self._read_events(min(end, self.chain.position + RECORDS_MAX))
+                start = self.chain.position
+                events = read_events(self._tape, min(end, start + RECORDS_MAX), after=start)
+                records = [each async for each in events]
                 key, payload = encode_archive_segment(self.chain, records)
                 after = Chain(self.chain.run, records[-1].position, records[-1].digest)
                 self._encoded_segment = key, payload, after
@@ -133,15 +136,6 @@ class Archiver:
             self.event_count += after.position - self.chain.position
             self.segment_count += 1
             self.chain, self._encoded_segment = after, None
-
-    async def _read_events(self, stop: int) -> list[Envelope]:
-        records: list[Envelope] = []
-        after = self.chain.position
-        while after < stop:
-            batch = await read_existing(self._tape, after, min(BATCH_MAX, stop - after))
-            records += batch
-            after = batch[-1].position
-        return records
 
     def _note_closing(self, records: list[Envelope]) -> None:
         self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
@@ -195,11 +189,9 @@ async def _archive_until_closed(
         is_idle = since is None and clock() - active_at >= ARCHIVE_COMPLETE_SECONDS
         if archiver.is_run_closed and is_idle:
             return
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(poll_seconds):
                 await stop.wait()
-        except TimeoutError:
-            continue
     try:
         async with asyncio.timeout(ARCHIVE_STOP_SECONDS_MAX):
             await archiver.archive_pending(await archiver.count_pending())

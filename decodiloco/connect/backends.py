@@ -6,15 +6,16 @@ import asyncio
 import os
 import tempfile
 from collections.abc import AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass, field
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from decodiloco.config import Config
 from decodiloco.errors import ConfigInvalid
 from decodiloco.health.waits import retry_unreachable
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.signals import first_error
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from streams.calls import Calls
@@ -25,12 +26,6 @@ from streams.tape import Tape
 
 if TYPE_CHECKING:
     from streams.nats.connection import Connection
-
-
-class Closable(Protocol):
-    """The connection that tape, inboxes and heartbeats share."""
-
-    async def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +40,7 @@ class Backends(AbstractAsyncContextManager["Backends"]):
     heartbeats: Heartbeats
     store: BlobStore
     calls: Calls | None = None
-    connections: tuple[Closable, ...] = field(default=())
+    connections: tuple[Connection, ...] = ()  # the one that tape, inboxes and heartbeats share
     host: Host = REAL_HOST
     disk: BlobStore | None = None
 
@@ -148,3 +143,15 @@ async def open_backends(config: Config, name: str) -> Backends:
         calls=connection.calls(run),
         connections=(connection,),
     )
+
+
+@asynccontextmanager
+async def role_backends(
+    config: Config, name: str, given: Backends | None = None
+) -> AsyncIterator[Backends]:
+    """The `given` backends, or new ones for the block, which is a role's whole work."""
+    async with nullcontext(given) if given else await open_backends(config, name) as backends:
+        try:
+            yield backends
+        except ExceptionGroup as group:  # a task group wraps the error of its failed task
+            raise first_error(group) from None

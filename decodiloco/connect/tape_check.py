@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -25,7 +25,7 @@ from blake3 import blake3
 from decodiloco.config import TimesConfig
 from decodiloco.config.times import TAPE_RECHECK_SECONDS, own_heartbeat_seconds_max
 from decodiloco.connect.archive import SegmentName, read_segment
-from decodiloco.connect.backends import Backends, Closable
+from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable, TapeBehind, TapeLost
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of, recovery_key
@@ -55,7 +55,7 @@ async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
     does a region's mirror, which may lag for any time: the syncers check the tape itself.
     Returns the last position that was compared, or 0.
     """
-    if await _is_mirror(backends.connections, backends.tape.run):
+    if await _is_mirror(backends):
         return 0
     return await compare_with_store(backends.tape, backends.store, may_read_archive)
 
@@ -110,14 +110,12 @@ async def _end_behind(tape: Tape, evidence: Evidence) -> TapeEnd | None:
     return end
 
 
-async def _is_mirror(connections: Iterable[Closable], run: str) -> bool:
-    for connection in connections:
-        from streams.nats.connection import Connection  # the client loads only where it is used
-        from streams.nats.provision import has_mirror
+async def _is_mirror(backends: Backends) -> bool:
+    if not backends.connections:
+        return False
+    from streams.nats.provision import has_mirror  # the client loads only where it is used
 
-        if isinstance(connection, Connection):
-            return await has_mirror(connection, run)
-    return False
+    return await has_mirror(backends.connections[0], backends.tape.run)
 
 
 def _behind_error(store: BlobStore, run: str, end: TapeEnd, evidence: Evidence) -> TapeBehind:

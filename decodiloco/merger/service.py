@@ -15,7 +15,7 @@ from threading import Lock
 from blake3 import blake3
 
 from decodiloco.config import Config
-from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.backends import Backends, role_backends
 from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
@@ -59,14 +59,9 @@ class Merger:
         self._log = backends.host.logger("merger")
         self._store_wait: dict[str, HeartbeatValue] = {}  # replaced whole by the merge threads
         self._threads = merge_threads(config.here)
-        self._executor = ThreadedMergeExecutor(
-            backends.store,
-            CONCURRENT_MERGES_MAX,
-            self._threads,
-            self._log_result,
-            backends.host,
+        self._jobs = MergeJobs(
+            config.run.name, backends.store, self._threads, self._log_result, backends.host
         )
-        self._jobs = MergeJobs(config.run.name, self._executor)
 
     async def run(self) -> None:
         """Serves until a syncer's heartbeat reports that the run is closed.
@@ -94,8 +89,8 @@ class Merger:
                 for task in tasks:
                     task.cancel()
         finally:
-            self._executor.close()
-        self._log.info("the run is over", merges=self._executor.merges_done)
+            self._jobs.close()
+        self._log.info("the run is over", merges=self._jobs.merges_done)
 
     async def _wait_until_closed(self, silent_seconds_max: float) -> None:
         clock = asyncio.get_running_loop().time
@@ -122,7 +117,7 @@ class Merger:
             self.name,
             {
                 "working": self._jobs.running_count,
-                "merges": self._executor.merges_done,
+                "merges": self._jobs.merges_done,
                 **self._store_wait,
             },
         )
@@ -144,47 +139,68 @@ class Merger:
 
 async def run_merger(config: Config, name: str, backends: Backends | None = None) -> None:
     """Runs a merger until the run is over. Raises Failure; cancel it to stop it."""
-    is_own = backends is None
-    backends = backends or await open_backends(config, f"merger-{name}")
-    try:
+    async with role_backends(config, f"merger-{name}", backends) as backends:
         await Merger(config, name, backends).run()
-    except ExceptionGroup as group:  # a task group wraps the error of its failed task
-        raise group.exceptions[0] from None
-    finally:
-        if is_own:
-            await backends.close()
 
 
-class ThreadedMergeExecutor:
-    """A merger's thread pool. A merge that waits for a blob frees its compute slot.
+class MergeJobs:
+    """Answers merge requests idempotently: one job per order, however often it is polled.
 
-    Computes `jobs` merges at a time with `threads` each; calls `report` in the job's thread.
+    Jobs are keyed by the digest of their order. The texts of MergeFailed are sent to the syncer.
+    A failed job is dropped once its failure is reported, so the next request retries it.
+
+    A merge computes with `threads` once a slot is free, and frees that while it waits for a blob.
+    `report` is called in the job's thread.
     """
 
     def __init__(
-        self,
-        store: BlobStore,
-        jobs: int,
-        threads: int,
-        report: ReportResult,
-        host: Host = REAL_HOST,
+        self, run: str, store: BlobStore, threads: int, report: ReportResult, host: Host = REAL_HOST
     ) -> None:
         self.merges_done = 0
         self._done_lock = Lock()
+        self._run = run
         self._store = store
         self._threads = threads
         self._report_result = report
-        self._slots = ComputeSlots(jobs, host)
-        self._pool = host.executor(jobs + WAITING_JOBS_MAX, "merge")
+        self._slots = ComputeSlots(CONCURRENT_MERGES_MAX, host)
+        self._pool = host.executor(CONCURRENT_MERGES_MAX + WAITING_JOBS_MAX, "merge")
+        self._jobs: dict[bytes, Future[MergeResult]] = {}  # done means that it is stored
 
-    def submit(self, order: MergeOrder) -> Future[MergeResult]:
-        """Starts a merge, or queues it until a slot is free. Done means that it is stored."""
-        return self._pool.submit(self._merge, order)
+    @property
+    def running_count(self) -> int:
+        return sum(not job.done() for job in self._jobs.values())
+
+    def answer(self, request: bytes) -> bytes:
+        """Returns the encoded status of a request's job, and starts the job if it is new."""
+        return encode_answer(self._handle(request))
 
     def close(self) -> None:
         """Cancels queued merges; running threads finish on their own."""
         self._slots.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
+
+    def _handle(self, request: bytes) -> MergerAnswer:
+        key = blake3(request).digest()
+        job = self._jobs.get(key)
+        if job is None:
+            try:
+                order = decode_order(request)
+            except Unreadable as error:
+                return MergeFailed(str(error))
+            if order.run != self._run:
+                return MergeFailed(f"an order of run {order.run}; this merger serves {self._run}")
+            if self.running_count >= WAITING_JOBS_MAX:
+                return MergeFailed(f"{WAITING_JOBS_MAX} orders are under way here already")
+            self._jobs[key] = self._pool.submit(self._merge, order)
+            self._drop_oldest()
+            return MergeRunning()
+        if not job.done():
+            return MergeRunning()
+        try:
+            return MergeDone.from_result(job.result())
+        except (Exception, asyncio.CancelledError) as error:
+            del self._jobs[key]
+            return MergeFailed(f"{type(error).__name__}: {error}")
 
     def _merge(self, order: MergeOrder) -> MergeResult:
         with self._slots as slots:
@@ -199,50 +215,6 @@ class ThreadedMergeExecutor:
             self.merges_done += 1
         self._report_result(order, result)
         return result
-
-
-class MergeJobs:
-    """Answers merge requests idempotently: one job per order, however often it is polled.
-
-    Jobs are keyed by the digest of their order. The texts of MergeFailed are sent to the syncer.
-    A failed job is dropped once its failure is reported, so the next request retries it.
-    """
-
-    def __init__(self, run: str, executor: ThreadedMergeExecutor) -> None:
-        self._run = run
-        self._executor = executor
-        self._jobs: dict[bytes, Future[MergeResult]] = {}
-
-    @property
-    def running_count(self) -> int:
-        return sum(not job.done() for job in self._jobs.values())
-
-    def answer(self, request: bytes) -> bytes:
-        """Returns the encoded status of a request's job, and starts the job if it is new."""
-        return encode_answer(self._handle(request))
-
-    def _handle(self, request: bytes) -> MergerAnswer:
-        key = blake3(request).digest()
-        job = self._jobs.get(key)
-        if job is None:
-            try:
-                order = decode_order(request)
-            except Unreadable as error:
-                return MergeFailed(str(error))
-            if order.run != self._run:
-                return MergeFailed(f"an order of run {order.run}; this merger serves {self._run}")
-            if self.running_count >= WAITING_JOBS_MAX:
-                return MergeFailed(f"{WAITING_JOBS_MAX} orders are under way here already")
-            self._jobs[key] = self._executor.submit(order)
-            self._drop_oldest()
-            return MergeRunning()
-        if not job.done():
-            return MergeRunning()
-        try:
-            return MergeDone.from_result(job.result())
-        except (Exception, asyncio.CancelledError) as error:
-            del self._jobs[key]
-            return MergeFailed(f"{type(error).__name__}: {error}")
 
     def _drop_oldest(self) -> None:
         while len(self._jobs) > JOBS_KEPT_MAX:

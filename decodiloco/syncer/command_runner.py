@@ -25,7 +25,12 @@ from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import Liveness
 from decodiloco.health.waits import DenialLimit, Waits
-from decodiloco.merge.compute_slots import WAITING_JOBS_MAX, ComputeSlots, merge_threads
+from decodiloco.merge.compute_slots import (
+    CONCURRENT_MERGES_MAX,
+    WAITING_JOBS_MAX,
+    ComputeSlots,
+    merge_threads,
+)
 from decodiloco.merge.fragment import WrittenVersions, cache_bytes, merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.order import MergeOrder
@@ -191,7 +196,7 @@ def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
 
 
 class CommandRunner:
-    """Runs one job per command key; at most `jobs` compute at a time.
+    """Runs one job per command key; at most CONCURRENT_MERGES_MAX compute at a time.
 
     Merges go to the run's mergers if there are any, and then do not count against that limit.
     """
@@ -199,7 +204,6 @@ class CommandRunner:
     def __init__(
         self,
         backends: Backends,
-        jobs: int,
         done: Callable[[str, EventDraft], None],
         mergers: MergerClient | None = None,
         waits: Waits | None = None,
@@ -213,8 +217,8 @@ class CommandRunner:
         self._written = WrittenVersions(backends.store, cache_bytes(here) if here else 0)
         self._threads = merge_threads(here) if here else 1
         self._jobs: dict[str, asyncio.Task[None]] = {}
-        self._slots = ComputeSlots(jobs, backends.host)
-        self._pool = backends.host.executor(jobs + WAITING_JOBS_MAX, "merge")
+        self._slots = ComputeSlots(CONCURRENT_MERGES_MAX, backends.host)
+        self._pool = backends.host.executor(CONCURRENT_MERGES_MAX + WAITING_JOBS_MAX, "merge")
 
     def reconcile(self, state: RunState, commands: tuple[Command, ...]) -> None:
         """Starts jobs for new commands and cancels those that are no longer pending."""
@@ -283,40 +287,23 @@ class CommandRunner:
             await asyncio.sleep(next(pauses))
 
     async def _attempt(self, state: RunState, command: LongCommand) -> EventDraft:
+        loop, clock = asyncio.get_running_loop(), self._backends.host.monotonic
         if isinstance(command, RetentionCommand):
-            return await self._run_retention(state, command)
-        remote = await self._merge_remotely(state, command)
-        if remote is not None:
-            return remote
-        loop = asyncio.get_running_loop()
+            events = await read_needed_events(self._backends, state, command)
+            store, check = self._backends.store, self._slots.raise_if_closed
+            work = partial(execute_retention, store, state, command, events, check)
+            return await loop.run_in_executor(self._pool, work)
+        if self._mergers is not None and isinstance(command, MergeFragment):
+            began = clock()
+            result = await self._mergers.merge(merge_order(state, command.round))
+            if result is not None:  # else the merge must run locally
+                return draft_events.from_merge(command, result, clock() - began)
         return await loop.run_in_executor(self._pool, self._run_in_thread, state, command)
 
     def _log_retention_failure(self, command: RetentionCommand, error: Failure) -> None:
         self._log.error(
             "retention failed; blobs were not deleted", command=command.key, error=str(error)
         )
-
-    async def _merge_remotely(self, state: RunState, command: LongCommand) -> EventDraft | None:
-        """The draft of a merger's result, or None if the command must run locally."""
-        if self._mergers is None or not isinstance(command, MergeFragment):
-            return None
-        began = self._backends.host.monotonic()
-        result = await self._mergers.merge(merge_order(state, command.round))
-        if result is None:
-            return None
-        return draft_events.from_merge(command, result, self._backends.host.monotonic() - began)
-
-    async def _run_retention(self, state: RunState, command: RetentionCommand) -> EventDraft:
-        events = await read_needed_events(self._backends, state, command)
-        work = partial(
-            execute_retention,
-            self._backends.store,
-            state,
-            command,
-            events,
-            self._slots.raise_if_closed,
-        )
-        return await asyncio.get_running_loop().run_in_executor(self._pool, work)
 
     def _run_in_thread(self, state: RunState, command: ComputeCommand) -> EventDraft:
         # A snapshot that waited behind a cycle of merges would delay the horizon by as much.

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from itertools import count
 
 from decodiloco.connect.backends import Backends
@@ -81,11 +81,9 @@ class TapeFollower:
 
     async def wait_for_change(self, seconds_max: float) -> None:
         """Waits for the next `notify`, at most `seconds_max`."""
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds_max)):
                 await self._changed.wait()
-        except TimeoutError:
-            return
 
     def folded_at(self, position: int, otherwise: float) -> float:
         """Event loop time at which a position was folded; `otherwise` if unknown."""

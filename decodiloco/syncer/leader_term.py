@@ -11,8 +11,9 @@ at the horizon and completes what its predecessor left.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Executor
+from typing import TypeVar
 
 from decodiloco.config import Config
 from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX, UPLOAD_IDLE_SECONDS_MAX
@@ -20,7 +21,6 @@ from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
 from decodiloco.health.liveness import Liveness
 from decodiloco.health.waits import Waits
-from decodiloco.merge.compute_slots import CONCURRENT_MERGES_MAX
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
     CloseRun,
@@ -47,6 +47,7 @@ from streams.events import CheckpointStored
 from streams.inbox import Inbox, InboxMessage
 from streams.tape import BATCH_MAX, Appended, AppendRefused, Tape, append_confirmed
 
+T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
 
@@ -66,7 +67,7 @@ class LeaderTerm:
     ) -> None:
         self.fence = writer.fence
         self.waits = Waits("syncer", backends.host)
-        self._config = config
+        self._here, self._times = config.here, config.run.times
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._follower = follower
@@ -84,16 +85,9 @@ class LeaderTerm:
 
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
-        calls, host, times = self._backends.calls, self._backends.host, self._config.run.times
+        calls, host, times = self._backends.calls, self._backends.host, self._times
         mergers = None if calls is None else MergerClient(calls, self._liveness, times, host)
-        runner = CommandRunner(
-            self._backends,
-            CONCURRENT_MERGES_MAX,
-            self._on_job_done,
-            mergers,
-            self.waits,
-            self._config.here,
-        )
+        runner = CommandRunner(self._backends, self._on_job_done, mergers, self.waits, self._here)
         tasks = [
             asyncio.create_task(self._read_inbox(inbox), name=f"read inbox {region}")
             for region, inbox in sorted(self._backends.inboxes.items())
@@ -135,18 +129,19 @@ class LeaderTerm:
             runner.raise_failures()
         except BlobMissing as error:
             self._log.warning("blob missing; checking for a new leader", error=str(error))
-            await self._follower.wait_for_position(await self._last_position())
+            last = await self._ask("tape", self._backends.tape.last)
+            await self._follower.wait_for_position(last)
             if self._follower.state.fence == self.fence:
                 raise
 
-    async def _last_position(self) -> int:
-        """The tape's last position; retries while the server is unreachable."""
+    async def _ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+        """Retries while the server is unreachable; a lasting outage makes an append fail."""
         while True:
             try:
-                return await self._backends.tape.last()
+                return await call()
             except ServerUnreachable as error:
-                self._log.warning("tape unreachable; retrying", error=str(error))
-                await asyncio.sleep(self._config.run.times.heartbeat_seconds)
+                self._log.warning(f"{what} unreachable; retrying", error=str(error))
+                await asyncio.sleep(self._times.heartbeat_seconds)
 
     async def _step(self, runner: CommandRunner) -> None:
         """Writes one batch, or waits for a change if there is nothing to write."""
@@ -164,9 +159,7 @@ class LeaderTerm:
             self._liveness.record("learner", message.sender)
             drafts.append(draft_events.from_message(message, self._invalid_messages.add))
         if not drafts:
-            await self._follower.wait_for_change(
-                min(due_seconds, self._config.run.times.heartbeat_seconds)
-            )
+            await self._follower.wait_for_change(min(due_seconds, self._times.heartbeat_seconds))
             return
         await self._write_batch(drafts)
         for key, _ in done:
@@ -186,7 +179,7 @@ class LeaderTerm:
             batch = [record.envelope for record in planned]
             self._follower.expect(planned)
             outcome = await append_and_report(
-                self._backends.tape, batch, self.waits, self._config.run.times.takeover_seconds
+                self._backends.tape, batch, self.waits, self._times.takeover_seconds
             )
             if isinstance(outcome, Appended):
                 await self._follower.wait_for_position(outcome.last)
@@ -226,7 +219,7 @@ class LeaderTerm:
 
         Checking hundreds of learners after each of their messages would be too slow.
         """
-        heartbeat_seconds, now = self._config.run.times.heartbeat_seconds, self._clock()
+        heartbeat_seconds, now = self._times.heartbeat_seconds, self._clock()
         if now < self._next_silence_check:
             return False, self._next_silence_check - now
         self._next_silence_check = now + heartbeat_seconds
@@ -253,7 +246,7 @@ class LeaderTerm:
 
     async def _read_inbox(self, inbox: Inbox) -> None:
         """Queues the messages after the cursor that the tape records for this inbox id."""
-        inbox_id = await self._inbox_id_of(inbox)
+        inbox_id = await self._ask("inbox", inbox.inbox_id)
         recorded_id, sequence = self._follower.state.inboxes.get(inbox.region, (inbox_id, 0))
         if recorded_id != inbox_id:
             self._log.warning(
@@ -266,15 +259,6 @@ class LeaderTerm:
         async for message in inbox.follow(sequence):
             await self._messages.put(message)
             self._follower.notify()
-
-    async def _inbox_id_of(self, inbox: Inbox) -> str:
-        """Retries while the server is unreachable; a lasting outage makes an append fail."""
-        while True:
-            try:
-                return await inbox.inbox_id()
-            except ServerUnreachable as error:
-                self._log.warning("inbox unreachable; retrying", error=str(error))
-                await asyncio.sleep(self._config.run.times.heartbeat_seconds)
 
     def _on_job_done(self, key: str, draft: EventDraft) -> None:
         self._finished_drafts.append((key, draft))

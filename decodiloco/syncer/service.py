@@ -18,7 +18,7 @@ import numpy as np
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import DIAGNOSIS_SECONDS, MERGED_SHARES_SECONDS
-from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.backends import Backends, role_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
@@ -250,18 +250,11 @@ async def _checked_state(backends: Backends) -> RunState:
 
 async def run_syncer(config: Config, name: str, backends: Backends | None = None) -> None:
     """Runs a syncer until the run is over. Raises Failure; cancel it to stop it."""
-    owns_backends = backends is None
-    backends = backends or await open_backends(config, f"syncer-{name}")
-    try:
+    async with role_backends(config, f"syncer-{name}", backends) as backends:
         log, seconds_max = backends.host.logger("syncer"), config.run.times.orphan_seconds_max
         state = await retry_unreachable(partial(_checked_state, backends), log, seconds_max)
         config = resolve_config(config, state.opening.run)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
-    except ExceptionGroup as group:  # a task group wraps the error of its failed task
-        raise group.exceptions[0] from None
-    finally:
-        if owns_backends:
-            await backends.close()
 
 
 class LeaderDiagnosis:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
@@ -23,7 +22,9 @@ from decodiloco.config.times import (
     OPEN_WAIT_SECONDS,
 )
 from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.close import random_incarnation
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.waits import Waits, retry_unreachable
 from decodiloco.learner.joining import read_opening
 from decodiloco.process.logs import get_logger
@@ -52,7 +53,7 @@ class Evaluator:
         self._backends = backends
         self._name = check_name(name, "evaluator")
         self._task = task
-        self._incarnation = 1 + secrets.randbelow(2**53 - 1)
+        self._incarnation = random_incarnation()
         self._message_number = 0
         self._position = 0
         self._caught_up_at = 0
@@ -76,7 +77,9 @@ class Evaluator:
         self._caught_up_at = await retry_unreachable(self._backends.tape.last, self._log, seconds)
         records = self._backends.tape.follow(0)
         async with contextlib.aclosing(records), asyncio.TaskGroup() as group:
-            heartbeats = group.create_task(self._send_heartbeats())
+            interval = self._config.run.times.heartbeat_seconds
+            sending = send_heartbeats(self._backends.heartbeats, self._heartbeat, interval)
+            heartbeats = group.create_task(sending)
             schedule = await self._read_opening(records)
             following = group.create_task(self._follow(records, schedule))
             await self._evaluate(schedule)
@@ -115,15 +118,9 @@ class Evaluator:
             self._position = envelope.position
             self._new_record.set()
 
-    async def _send_heartbeats(self) -> None:
-        while True:
-            heartbeat = Heartbeat(
-                "evaluator",
-                self._name,
-                {"position": self._position, **self._waits.heartbeat_values()},
-            )
-            await self._backends.heartbeats.send(heartbeat)
-            await asyncio.sleep(self._config.run.times.heartbeat_seconds)
+    def _heartbeat(self) -> Heartbeat:
+        values = {"position": self._position, **self._waits.heartbeat_values()}
+        return Heartbeat("evaluator", self._name, values)
 
     async def _evaluate(self, schedule: EvaluationSchedule) -> None:
         while not schedule.is_finished:

@@ -12,14 +12,13 @@ from dataclasses import dataclass
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import TOKENS_POLL_SECONDS
-from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.backends import Backends, role_backends
 from decodiloco.connect.run_connection import read_events
 from decodiloco.gateway.quota import reserve_bytes
 from decodiloco.health.budget import free_bytes
 from decodiloco.health.problems import format_size
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
-from decodiloco.process.signals import first_error
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.stored_opening import find_opening
@@ -131,8 +130,7 @@ def _parse(cursor: bytes) -> tuple[int, int, int] | None:
 
 async def follow_learners(config: Config) -> dict[str, int]:
     """Returns when the run is closed. Counts as `fill_cache` does."""
-    backends = await open_backends(config, "tokenize")
-    try:
+    async with role_backends(config, "tokenize") as backends:
         blocks = await asyncio.to_thread(TokenBlocks, config, backends.store, True)
         opening = await asyncio.to_thread(find_opening, backends.store, config.run.name)
         needs = Needs(config.run, blocks.shards)
@@ -146,10 +144,6 @@ async def follow_learners(config: Config) -> dict[str, int]:
             for task in tasks:
                 task.cancel()
         return counts
-    except ExceptionGroup as errors:
-        raise first_error(errors) from None
-    finally:
-        await backends.close()
 
 
 async def _store_needed(

@@ -29,7 +29,7 @@ async def running(name: str, **replaced):
     """Yields a runner, a new run's state, and a function that awaits the next finished key."""
     backends, done = memory_backends(name), []
     state = await (await open_scripted_run(config_of(name), backends)).state()
-    runner = CommandRunner(replace(backends, **replaced), 2, lambda key, _: done.append(key))
+    runner = CommandRunner(replace(backends, **replaced), lambda key, _: done.append(key))
 
     async def finished() -> str:
         await until(lambda: runner.raise_failures() or bool(done), "a job has finished")

@@ -24,7 +24,7 @@ from decodiloco.merger.request import (
     encode_answer,
     encode_order,
 )
-from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs, ThreadedMergeExecutor
+from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs
 from decodiloco.process.host import Host
 from decodiloco.syncer.command_runner import MergerClient
 from streams.calls import CallHandler
@@ -74,20 +74,20 @@ def order(bench):
 
 
 @pytest.fixture
-def executor(bench):
-    with closing(ThreadedMergeExecutor(bench.store, 1, 1, lambda *_: None)) as executor:
-        yield executor
+def jobs(bench):
+    with closing(MergeJobs(RUN, bench.store, 1, lambda *_: None)) as jobs:
+        yield jobs
 
 
 @async_test
-async def test_a_merger_stores_the_same_result_as_a_local_merge(driver, bench, order, executor):
+async def test_a_merger_stores_the_same_result_as_a_local_merge(driver, bench, order, jobs):
     local = FragmentBench(uuid4().hex)
     expected = merge_and_store(local.order({"a": filled(1), "b": filled(2)}), local.store)
-    driver.add("m1", MergeJobs(RUN, executor).answer)
+    driver.add("m1", jobs.answer)
 
     assert await driver.merge(order) == expected
 
-    assert isinstance(expected, StoredMerge) and executor.merges_done == 1 and driver.logs == []
+    assert isinstance(expected, StoredMerge) and jobs.merges_done == 1 and driver.logs == []
     assert set(bench.store.keys(f"{RUN}/")) == set(local.store.keys(f"{RUN}/"))
 
 
@@ -110,9 +110,9 @@ async def test_without_a_live_merger_the_syncer_merges_locally(driver, order):
     ],
 )
 @async_test
-async def test_after_a_failure_the_next_merger_is_tried(driver, order, executor, answer, reason):
+async def test_after_a_failure_the_next_merger_is_tried(driver, order, jobs, answer, reason):
     def fail(_: bytes) -> bytes:
-        driver.add("m2", MergeJobs(RUN, executor).answer)
+        driver.add("m2", jobs.answer)
         return answer
 
     driver.add("m1", fail)
@@ -179,31 +179,29 @@ def final_answer(jobs: MergeJobs, order: MergeOrder) -> MergeDone | MergeFailed:
     return decode_answer(answer)
 
 
-def test_a_repeated_request_is_one_job(order, executor):
-    jobs = MergeJobs(RUN, executor)
+def test_a_repeated_request_is_one_job(order, jobs):
     kinds = {decode_answer(jobs.answer(encode_order(order))).kind for _ in range(5)}
     answer = final_answer(jobs, order)
     assert kinds <= {"working", "done"} and isinstance(answer, MergeDone)
     assert decode_answer(jobs.answer(encode_order(order))) == answer
-    assert executor.merges_done == 1
+    assert jobs.merges_done == 1
 
 
 def test_a_failed_job_is_reported_once_and_then_retried(bench, order):
     expected = MergeDone.from_result(merge_and_store(order, bench.store))
     errors = iter([ConnectionError("reset")])
     store = FlakyStore(bench.store, lambda *_: next(errors, None))
-    with closing(ThreadedMergeExecutor(store, 1, 1, lambda *_: None)) as executor:
-        jobs = MergeJobs(RUN, executor)
+    with closing(MergeJobs(RUN, store, 1, lambda *_: None)) as jobs:
         assert "ConnectionError" in final_answer(jobs, order).why
         assert final_answer(jobs, order) == expected
 
 
-def test_an_order_of_another_run_is_refused(order, executor):
-    assert "of run other" in final_answer(MergeJobs(RUN, executor), replace(order, run="other")).why
+def test_an_order_of_another_run_is_refused(order, jobs):
+    assert "of run other" in final_answer(jobs, replace(order, run="other")).why
 
 
-def test_the_oldest_answers_are_evicted(order, executor):
-    jobs, empty = MergeJobs(RUN, executor), replace(order, contributions=(), quorum=1)
+def test_the_oldest_answers_are_evicted(order, jobs):
+    empty = replace(order, contributions=(), quorum=1)
     for number in range(JOBS_KEPT_MAX + 10):
         assert isinstance(final_answer(jobs, replace(empty, round=number)), MergeDone)
     assert len(jobs._jobs) <= JOBS_KEPT_MAX
