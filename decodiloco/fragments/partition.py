@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, cycle
 
 from decodiloco.config import RunConfig
 from decodiloco.errors import ConfigInvalid
@@ -41,8 +41,16 @@ def partition(
     With the partition `balanced`, large tensors are split by rows where that evens the fragments.
     Raises ConfigInvalid, naming the maximum, if `run.fragments` would leave a fragment empty.
     """
+    if run.fragments > (maximum := _fragments_max(specs, run.partition)):
+        raise ConfigInvalid(
+            f"run.fragments = {run.fragments}: with partition {run.partition!r} this model gives "
+            f"at most {maximum}; set run.fragments to {maximum} or less"
+        )
     ordered = sorted(specs, key=lambda spec: spec.name)
-    fragments = _STRATEGIES[run.partition](ordered, run.fragments)
+    if run.partition == "balanced":
+        fragments = _balanced(ordered, run.fragments)
+    else:
+        fragments = _strided(ordered, run.fragments, by_tensor=run.partition == "tensor")
     tensors = [_entry(spec, fragments[spec.name], run) for spec in ordered]
     if run.partition == "balanced":
         split = _split(ordered, run, split_elements_min)
@@ -131,7 +139,6 @@ def _balanced(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
 
     Size is counted in elements, because every tensor uses the same codec.
     """
-    _check_fragment_count(fragments, len(specs), "balanced")
     sizes = [0] * fragments
     assigned: dict[str, int] = {}
     for spec in sorted(specs, key=lambda spec: (-spec.elements, spec.name)):
@@ -141,62 +148,19 @@ def _balanced(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
     return assigned
 
 
-def _by_layer(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
-    """Fragment 0 holds what is outside all layers; layers go to the others by stride."""
-    layers = _layers(specs)
-    inside = [spec for spec in specs if layer_of(spec.name) is not None]
-    return _strided(specs, fragments, {spec.name: layers[_layer(spec)] for spec in inside}, "layer")
+def _strided(specs: Sequence[TensorSpec], fragments: int, by_tensor: bool) -> dict[str, int]:
+    """Fragment 0 holds what is outside all layers; layers or tensors go to the others by stride.
 
-
-def _by_tensor(specs: Sequence[TensorSpec], fragments: int) -> dict[str, int]:
-    """Fragment 0 holds what is outside all layers; the tensors go to the others by stride."""
-    layers = _layers(specs)
-    inside = [spec for spec in specs if layer_of(spec.name) is not None]
-    inside.sort(key=lambda spec: (layers[_layer(spec)], spec.name))
-    return _strided(
-        specs, fragments, {spec.name: index for index, spec in enumerate(inside)}, "tensor"
-    )
-
-
-def _strided(
-    specs: Sequence[TensorSpec], fragments: int, indexes: Mapping[str, int], strategy: str
-) -> dict[str, int]:
-    """Assigns tensors without an index to fragment 0, the others round-robin to the rest."""
-    outside = len(indexes) < len(specs)
-    _check_fragment_count(fragments, len(set(indexes.values())) + outside, strategy)
-    first = 1 if outside and fragments > 1 else 0
-    rest = fragments - first
-    return {
-        spec.name: first + indexes[spec.name] % rest if spec.name in indexes else 0
+    Layers are sorted by the name of their list and then their index in it.
+    """
+    units = {
+        spec.name: (layer, spec.name if by_tensor else "")
         for spec in specs
+        if (layer := layer_of(spec.name)) is not None
     }
-
-
-def _layers(specs: Sequence[TensorSpec]) -> dict[tuple[str, int], int]:
-    """Numbers the layers, sorted by the name of their list and then their index in it."""
-    found = sorted({layer for spec in specs if (layer := layer_of(spec.name)) is not None})
-    return {layer: index for index, layer in enumerate(found)}
-
-
-def _layer(spec: TensorSpec) -> tuple[str, int]:
-    layer = layer_of(spec.name)
-    assert layer is not None
-    return layer
-
-
-def _check_fragment_count(fragments: int, maximum: int, strategy: str) -> None:
-    if fragments > maximum:
-        raise ConfigInvalid(
-            f"run.fragments = {fragments}: with partition {strategy!r} this model gives at most "
-            f"{maximum}; set run.fragments to {maximum} or less"
-        )
-
-
-_STRATEGIES: dict[str, Callable[[Sequence[TensorSpec], int], dict[str, int]]] = {
-    "balanced": _balanced,
-    "layer": _by_layer,
-    "tensor": _by_tensor,
-}
+    first = 1 if len(units) < len(specs) and fragments > 1 else 0
+    assigned = dict(zip(sorted(set(units.values())), cycle(range(first, fragments))))
+    return {spec.name: assigned[units[spec.name]] if spec.name in units else 0 for spec in specs}
 
 
 def with_fitted_fragments(run: RunConfig, specs: Sequence[TensorSpec]) -> RunConfig:

@@ -32,15 +32,20 @@ def sum_tile(
     `unit_scales`, S = Σ unit_scales_m x_m: <S, S> and each <x_m, S>; with `momentum` h: <h, h> and
     each <x_m, h>. `unit_scales` and `momentum` may be empty.
     """
+
+    def sum_whole(blocks: Sequence[Any], moving: Floats, total: Floats, rows: Doubles) -> None:
+        addresses = np.array([each.ctypes.data for each in blocks], np.uint64)
+        sum_blocks(addresses, blocks[0].itemsize, scales, unit_scales, moving, total, rows)
+
     whole = len(out) // BLOCK_ELEMENTS * BLOCK_ELEMENTS
     if whole:
         blocks = [part[:whole] for part in parts]
-        _sum_blocks(blocks, scales, unit_scales, momentum[:whole], out[:whole], table)
+        sum_whole(blocks, momentum[:whole], out[:whole], table)
     if whole < len(out):
         total = np.empty(BLOCK_ELEMENTS, np.float32)
         rest = [_pad_to_block(part[whole:]) for part in parts]
         moving = _pad_to_block(momentum[whole:]) if len(momentum) else momentum
-        _sum_blocks(rest, scales, unit_scales, moving, total, table[-1:])
+        sum_whole(rest, moving, total, table[-1:])
         out[whole:] = total[: len(out) - whole]
 
 
@@ -62,18 +67,6 @@ def step_tile(
         factor = 1.0
     before = np.full(len(gradient), -0.0, np.float32) if momentum is None else momentum
     return bool(step_elements(parameter, before, gradient, stepped, np.float32(factor), *rates))
-
-
-def _sum_blocks(
-    parts: Sequence[EncodedElements],
-    scales: Doubles,
-    unit_scales: Doubles,
-    momentum: Floats,
-    out: Floats,
-    table: Doubles,
-) -> None:
-    addresses = np.array([part.ctypes.data for part in parts], np.uint64)
-    sum_blocks(addresses, parts[0].itemsize, scales, unit_scales, momentum, out, table)
 
 
 def _pad_to_block(part: Any) -> Any:

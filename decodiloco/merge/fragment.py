@@ -41,6 +41,7 @@ from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key, residual_key
 from streams.event_parts import LeftOut
+from streams.manifest import Manifest
 from streams.times import doubling_pauses
 
 THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
@@ -113,17 +114,13 @@ def _open_previous(
     order: MergeOrder, store: BlobReader, retrying: RetryingStore
 ) -> PreviousVersion:
     run, fragment, version = order.run, order.fragment, order.version - 1
-    parameters = open_tensors(
-        retrying, global_key(run, fragment, version, order.parameters), order.parameters
-    )
-    momentum = None
-    if order.momentum is not None:
-        key = outer_key(run, fragment, version, order.momentum)
-        momentum = open_tensors(retrying, key, order.momentum)
-    residual = None
-    if order.residual is not None:
-        key = residual_key(run, fragment, version, order.residual)
-        residual = open_tensors(retrying, key, order.residual)
+
+    def opened(key_of: Callable[[str, int, int, Manifest], str], manifest: Manifest) -> TensorBlob:
+        return open_tensors(retrying, key_of(run, fragment, version, manifest), manifest)
+
+    parameters = opened(global_key, order.parameters)
+    momentum = opened(outer_key, order.momentum) if order.momentum else None
+    residual = opened(residual_key, order.residual) if order.residual else None
     shapes = {tensor.name: tensor.shape for tensor in order.tensors}
     state = outer_step_named(order.settings.step).state_shapes(order.tensors)
     for blob, expected in ((parameters, shapes), (momentum, state), (residual, shapes)):

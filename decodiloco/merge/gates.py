@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.direction import Agreement
 from decodiloco.merge.plan import NORM_MAX
 from streams.sanitize import sanitize
+
+if TYPE_CHECKING:  # `up` needs the reasons, and no reader of blobs
+    from decodiloco.store.formats.tensors import TensorBlob
 
 REASON_MAX = 200
 
@@ -29,24 +32,13 @@ STORE_REASONS = (MISSING, UNREACHABLE, CORRUPT)
 """Reasons caused by the store, not by the learner."""
 
 
-class DeltaHeader(Protocol):
-    """What the gates use from the header of a delta's blob."""
-
-    @property
-    def names(self) -> tuple[str, ...]: ...
-
-    def shape(self, name: str) -> tuple[int, ...]: ...
-
-    def squares(self, name: str) -> float | None: ...
-
-
 def check_codec(codec: str, wanted: str) -> str | None:
     """The delta has the run's codec. Between q4 and q2 a run may change while it is under way."""
     is_usable = codec == wanted or {codec, wanted} == {"q4", "q2"}
     return None if is_usable else format_reason("wrong codec", f"{codec}, not {wanted}")
 
 
-def check_header(delta: DeltaHeader, tensors: Sequence[LayoutTensor]) -> str | None:
+def check_header(delta: TensorBlob, tensors: Sequence[LayoutTensor]) -> str | None:
     """The delta has the fragment's tensors in their shapes, with finite norms up to NORM_MAX."""
     wanted = tuple(tensor.name for tensor in tensors)
     if delta.names != wanted:

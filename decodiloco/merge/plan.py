@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 import operator
+import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
@@ -193,13 +194,8 @@ def compute_factor_and_norm(plan: MergePlan, sums: SquareSums) -> tuple[float, f
 
 def median(norms: Sequence[float]) -> float:
     """The median of the norms above zero; 0 if there are none."""
-    positive = sorted(norm for norm in norms if norm > 0.0)
-    if not positive:
-        return 0.0
-    middle = len(positive) // 2
-    if len(positive) % 2:
-        return positive[middle]
-    return (positive[middle - 1] + positive[middle]) / 2
+    positive = [norm for norm in norms if norm > 0.0]
+    return statistics.median(positive) if positive else 0.0
 
 
 def _norm_limit(norms: Sequence[float], clipping: Clipping) -> float | None:

@@ -6,7 +6,6 @@ float64 values.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -117,21 +116,10 @@ def append_version(history: tuple[float, ...], newest: float) -> tuple[float, ..
 
 def encode_report(report: Report) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of all bytes."""
-    payload = pack(
-        {
-            "schema": SCHEMA,
-            "round": report.round,
-            "fragment": report.fragment,
-            "version": report.version,
-            "contributors": [
-                {name: getattr(entry, name) for name in Contributor.__slots__}
-                for entry in report.contributors
-            ],
-            "step_norms": report.step_norms,
-            **_fields(report, ("peak_step_norm", "activities", "steps", "window_steps")),
-            "tensors": [_fields(tensor, TensorReport.__slots__) for tensor in report.tensors],
-        }
-    )
+    table = _fields(report)
+    table["contributors"] = [_fields(each) for each in report.contributors]
+    table["tensors"] = [_fields(each) for each in report.tensors]
+    payload = pack({"schema": SCHEMA, **table})
     assert len(payload) <= REPORT_BYTES_MAX, f"a report of {len(payload)} bytes"
     digest = blake3(payload).digest()
     return payload, Manifest(bytes=len(payload), digest=digest, codec="msgpack")
@@ -152,6 +140,6 @@ def decode_report(payload: bytes) -> Report:
         raise BlobCorrupt(f"the merge report cannot be read: {detail}"[:300]) from None
 
 
-def _fields(part: Report | TensorReport, names: Sequence[str]) -> dict[str, Any]:
-    values = ((name, getattr(part, name)) for name in names)
+def _fields(part: Report | Contributor | TensorReport) -> dict[str, Any]:
+    values = ((name, getattr(part, name)) for name in part.__slots__)
     return {name: value for name, value in values if value or name not in _OPTIONAL_FIELDS}

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
-from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Doubles, Floats, to_float32, tree_sum
+from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Floats, to_float32, tree_sum
 from decodiloco.merge.direction import DirectionSums
 from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
@@ -41,18 +41,26 @@ def sum_deltas(
     momentum: Iterator[Floats] | None = None,
 ) -> tuple[SquareSums, DirectionSums | None]:
     """Write Σ scales_m Δ_m to `out`; see `decodiloco.merge.tensor_numpy.sum_deltas`."""
+    from decodiloco.merge.compiled import sum_tile
+
     assert not plan.is_trimmed
     assert momentum is None or len(unit_scales) > 0
     count, elements = len(deltas), out.elements
     columns = (count + 1) * (1 + (len(unit_scales) > 0) + (momentum is not None))
     table = np.empty((-(-elements // BLOCK_ELEMENTS), columns))
     scales, units = np.array(plan.scales), np.array(unit_scales, np.float64)
+
+    def sum_from(start: int, parts: Sequence[Tile], moving: Floats) -> None:
+        tile = out.reserve(start, min(start + TILE_ELEMENTS, elements))
+        rows = table[start // BLOCK_ELEMENTS : (start + TILE_ELEMENTS) // BLOCK_ELEMENTS]
+        decoded = [part() if callable(part) else part for part in parts]
+        sum_tile(decoded, scales, units, moving, tile, rows)
+        out.commit(start, tile)
+
     for start in range(0, elements, TILE_ELEMENTS):
-        span, block = (start, min(start + TILE_ELEMENTS, elements)), start // BLOCK_ELEMENTS
-        rows = table[block : block + TILE_ELEMENTS // BLOCK_ELEMENTS]
         parts = [next(delta) for delta in deltas]
         moving = _NO_MOMENTUM if momentum is None else next(momentum)
-        executor.submit(partial(_sum_tile, parts, scales, units, moving, out, span, rows))
+        executor.submit(partial(sum_from, start, parts, moving))
     executor.wait()
     with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
         totals = [tree_sum(column) + 0.0 for column in table.T]  # + 0.0 turns -0.0 into 0.0
@@ -91,37 +99,6 @@ def apply_outer_step(
     executor.wait()
 
 
-def step_tile(
-    parameter: Floats,
-    momentum: Floats | None,
-    gradient: Floats,
-    factor: float,
-    rates: tuple[float, float],
-    stepped: Floats,
-) -> bool:
-    """`decodiloco.merge.compiled.step_tile`, loaded on first use."""
-    from decodiloco.merge import compiled
-
-    return compiled.step_tile(parameter, momentum, gradient, factor, rates, stepped)
-
-
-def _sum_tile(
-    parts: Sequence[Tile],
-    scales: Doubles,
-    unit_scales: Doubles,
-    momentum: Floats,
-    out: TensorBuffer,
-    span: tuple[int, int],
-    rows: Doubles,
-) -> None:
-    from decodiloco.merge.compiled import sum_tile
-
-    tile = out.reserve(*span)
-    decoded = [part() if callable(part) else part for part in parts]
-    sum_tile(decoded, scales, unit_scales, momentum, tile, rows)
-    out.commit(span[0], tile)
-
-
 def _step_tile(
     before: tuple[Floats, Floats | None],
     buffers: tuple[TensorSink, TensorBuffer],
@@ -129,6 +106,8 @@ def _step_tile(
     factor: float,
     rates: tuple[float, float],
 ) -> None:
+    from decodiloco.merge.compiled import step_tile
+
     parameter, momentum = buffers
     stepped, gradient = parameter.reserve(*span), momentum.read(*span)
     is_finite = step_tile(*before, gradient, factor, rates, stepped)

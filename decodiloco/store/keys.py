@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from decodiloco.store.run.opening import Opening
 
 
-def _digest_prefix(manifest: Manifest) -> str:
-    return manifest.digest.hex()[:16]
+def _key(run: str, stem: str, manifest: Manifest) -> str:
+    return f"{check_name(run, 'run')}/{stem}{manifest.digest.hex()[:16]}"
 
 
 BLOB_KINDS = (
@@ -56,17 +56,15 @@ def prefixes_of(run: str) -> dict[str, str]:
 
 
 def opening_key(run: str, manifest: Manifest) -> str:
-    return f"{check_name(run, 'run')}/opening/{_digest_prefix(manifest)}"
+    return _key(run, "opening/", manifest)
 
 
 def delta_key(
     run: str, learner: str, incarnation: int, fragment: int, learner_step: int, manifest: Manifest
 ) -> str:
     """`learner_step` is the step at which the learner copied the fragment."""
-    return (
-        f"{check_name(run, 'run')}/delta/{check_name(learner, 'learner')}/{incarnation}"
-        f"/f{fragment}-{learner_step}-{_digest_prefix(manifest)}"
-    )
+    folder = f"delta/{check_name(learner, 'learner')}/{incarnation}"
+    return _key(run, f"{folder}/f{fragment}-{learner_step}-", manifest)
 
 
 class DeltaOrigin(NamedTuple):
@@ -94,33 +92,30 @@ def key_of_offer(run: str, offer: DeltaOffered | PendingOffer) -> str:
 
 def global_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
     """Merged parameters of a fragment at a version (0: the opening's)."""
-    return f"{check_name(run, 'run')}/global/f{fragment}/{version}-{_digest_prefix(manifest)}"
+    return _key(run, f"global/f{fragment}/{version}-", manifest)
 
 
 def patch_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
     """The patch from the version before to this one. Who may read versions may read patches."""
-    return f"{prefixes_of(run)['global']}f{fragment}/{version}-patch-{_digest_prefix(manifest)}"
+    return _key(run, f"global/f{fragment}/{version}-patch-", manifest)
 
 
 def residual_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
     """What the patches up to this version lack of the outer steps."""
-    return f"{prefixes_of(run)['outer']}f{fragment}/{version}-residual-{_digest_prefix(manifest)}"
+    return _key(run, f"outer/f{fragment}/{version}-residual-", manifest)
 
 
 def outer_key(run: str, fragment: int, version: int, manifest: Manifest) -> str:
     """Outer momentum of a fragment at a version (from 1 on; before, it is zero)."""
-    return f"{check_name(run, 'run')}/outer/f{fragment}/{version}-{_digest_prefix(manifest)}"
+    return _key(run, f"outer/f{fragment}/{version}-", manifest)
 
 
 def report_key(run: str, round_number: int, manifest: Manifest) -> str:
-    return f"{check_name(run, 'run')}/report/{round_number}-{_digest_prefix(manifest)}"
+    return _key(run, f"report/{round_number}-", manifest)
 
 
 def checkpoint_key(run: str, learner: str, learner_step: int, manifest: Manifest) -> str:
-    return (
-        f"{check_name(run, 'run')}/checkpoint/{check_name(learner, 'learner')}"
-        f"/{learner_step}-{_digest_prefix(manifest)}"
-    )
+    return _key(run, f"checkpoint/{check_name(learner, 'learner')}/{learner_step}-", manifest)
 
 
 def key_of_checkpoint(run: str, stored: CheckpointStored) -> str:
@@ -129,22 +124,21 @@ def key_of_checkpoint(run: str, stored: CheckpointStored) -> str:
 
 def key_of_buffers(run: str, stored: BuffersStored) -> str:
     """A learner's running statistics at a merge."""
-    name = f"{stored.speaker}/{stored.step}-{_digest_prefix(stored.manifest)}"
-    return prefixes_of(run)["buffers"] + name
+    return _key(run, f"buffers/{stored.speaker}/{stored.step}-", stored.manifest)
 
 
 def snapshot_key(run: str, position: int, manifest: Manifest) -> str:
-    return f"{check_name(run, 'run')}/snapshot/{position}-{_digest_prefix(manifest)}"
+    return _key(run, f"snapshot/{position}-", manifest)
 
 
 def archive_key(run: str, first: int, manifest: Manifest) -> str:
     """A segment of the tape, by the position of its first event."""
-    return f"{prefixes_of(run)['archive']}{first}-{_digest_prefix(manifest)}"
+    return _key(run, f"archive/{first}-", manifest)
 
 
 def recovery_key(run: str, numbers: Iterable[int], manifest: Manifest) -> str:
     """The note of a recovery. Its numbers are in the key, for roles that may list but not read."""
-    return f"{prefixes_of(run)['recovery']}{'-'.join(map(str, numbers))}-{_digest_prefix(manifest)}"
+    return _key(run, f"recovery/{'-'.join(map(str, numbers))}-", manifest)
 
 
 class VersionManifests(NamedTuple):

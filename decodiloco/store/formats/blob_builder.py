@@ -22,15 +22,13 @@ from decodiloco.store.formats.codecs import (
     LOSSLESS,
     QUANTIZERS,
     encoded_bytes,
-    tensor_bytes,
     tensor_codec,
 )
 from decodiloco.store.formats.header import CHUNK_BYTES, ITEM_BYTES, lay_out
-from decodiloco.store.formats.tensors import Floats, PreparedBlob, build_header
+from decodiloco.store.formats.tensors import Floats, PreparedBlob, build_header, entry_spec
 from streams.manifest import Manifest
 
-_DTYPE = "F32"
-_ITEM_BYTES = ITEM_BYTES[_DTYPE]
+_ITEM_BYTES = ITEM_BYTES["F32"]
 
 Allocate = Callable[[int], ByteBuffer]
 
@@ -48,7 +46,7 @@ class BlobBuilder:
         self.checksums: list[int] | None = [] if has_checksum else None  # for the header, by tile
         self._shapes = {name: shapes[name] for name in sorted(shapes)}
         self._codec = codec
-        self._specs = [_spec(name, shape, codec) for name, shape in self._shapes.items()]
+        self._specs = [entry_spec(name, shape, codec) for name, shape in self._shapes.items()]
         entries = lay_out(self._specs)
         self._entries = {entry.name: entry for entry in entries}
         nbytes = entries[-1].stop if entries else 0
@@ -165,9 +163,3 @@ class TensorWriter:
 
     def _offset(self, element: int) -> int:
         return self._start_byte + element * _ITEM_BYTES
-
-
-def _spec(name: str, shape: tuple[int, ...], codec: str) -> tuple[str, str, tuple[int, ...]]:
-    if codec in QUANTIZERS:
-        return name, "U8", (tensor_bytes(codec, shape),)
-    return name, _DTYPE if codec == LOSSLESS else "BF16", shape

@@ -103,7 +103,8 @@ def encode_raw(arrays: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
     names = sorted(arrays, key=lambda name: (-arrays[name].dtype.itemsize, name))
     payload = [np.ascontiguousarray(arrays[name]).reshape(-1).view(np.uint8).data for name in names]
     specs = [(name, dtypes[name], arrays[name].shape) for name in names]
-    return _build_blob(specs, payload, RAW, None)
+    start, manifest = build_header(specs, chunk_digests(payload), RAW)
+    return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
 
 
 def build_header(
@@ -356,15 +357,14 @@ def blob_of_encoded(
     active: Sequence[int] = (),
 ) -> PreparedBlob:
     """Assemble encoded tensors. The header of a quantized blob also has the decoded shapes."""
-    dtype, payload = _DTYPE_OF_CODEC[codec], [part for _, parts in encoded for part in parts]
+    payload = [part for _, parts in encoded for part in parts]
     shapes = tuple(shape_of[name] for name, _ in encoded)
     if sum(active) == sum(map(math.prod, shapes)):
         active = ()
-    if codec not in QUANTIZERS:
-        specs = [(name, dtype, shape_of[name]) for name, _ in encoded]
-        return _build_blob(specs, payload, codec, sums, None, active)
-    specs = [(name, dtype, (sum(part.nbytes for part in parts),)) for name, parts in encoded]
-    return _build_blob(specs, payload, codec, sums, shapes, active)
+    specs = [entry_spec(name, shape_of[name], codec) for name, _ in encoded]
+    decoded = shapes if codec in QUANTIZERS else None
+    start, manifest = build_header(specs, chunk_digests(payload), codec, sums, decoded, active)
+    return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
 
 
 def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
@@ -377,16 +377,10 @@ def _has_matching_shapes(header: BlobHeader, manifest: Manifest) -> bool:
     )
 
 
-def _build_blob(
-    specs: Sequence[tuple[str, str, tuple[int, ...]]],
-    payload: Sequence[memoryview],
-    codec: str,
-    sums: Sequence[float] | None,
-    shapes: tuple[tuple[int, ...], ...] | None = None,
-    active: Sequence[int] = (),
-) -> PreparedBlob:
-    start, manifest = build_header(specs, chunk_digests(payload), codec, sums, shapes, active)
-    return PreparedBlob((start, *(part for part in payload if part.nbytes)), manifest)
+def entry_spec(name: str, shape: tuple[int, ...], codec: str) -> tuple[str, str, tuple[int, ...]]:
+    """Name, dtype and shape in the header; a quantized tensor is stored as bytes."""
+    stored = (tensor_bytes(codec, shape),) if codec in QUANTIZERS else shape
+    return name, _DTYPE_OF_CODEC[codec], stored
 
 
 def chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:

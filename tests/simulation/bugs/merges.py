@@ -30,7 +30,7 @@ def weight_of_steps():
 @bug(WRONG_RESULT)
 def no_momentum():
     """Each outer step starts without momentum."""
-    yield around(tensor_compiled, "step_tile", lambda step, old, _: step(old, None))
+    yield around(tensor_compiled, "_step_tile", lambda step, before: step((before[0], None)))
 
 
 @bug("no machine stumbles")
@@ -59,10 +59,10 @@ def merge_by_chance():
     calls = count()
 
     def wrong(step, *arguments):
-        *arrays, (lr, mu), stepped = arguments
-        return step(*arrays, (np.float32(lr * (1 + 1e-6 * (next(calls) % 7))), mu), stepped)
+        *arrays, (lr, mu) = arguments
+        return step(*arrays, (np.float32(lr * (1 + 1e-6 * (next(calls) % 7))), mu))
 
-    yield around(tensor_compiled, "step_tile", wrong)
+    yield around(tensor_compiled, "_step_tile", wrong)
 
 
 @bug(WRONG_RESULT)
