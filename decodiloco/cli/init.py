@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decodiloco.cli.data import NAMES_SHOWN, warning_lines
+from streams.atomic_file import write_atomically
 from streams.errors import AskedWrongly, Trouble
 from streams.json_text import to_json
 from streams.sanitize import sanitize
@@ -98,13 +99,13 @@ def init(
             find_data_set(data)  # a wrong path is corrected in the command, so it leaves no file
         folder.mkdir(parents=True, exist_ok=True)
         if earlier is not None:
-            _replace(config, text)
+            write_atomically(config, text)  # a full disk must not cost the user's edits
         elif not _create(config, text):
             raise exists
         if not _create(schema, to_json(config_schema(), indent=1) + "\n") and earlier is None:
             typer.echo(f"kept {schema}; `decodiloco config --schema` prints the current one")
         if _NO_END.search(text):
-            _replace(config, _with_end(text, config))
+            write_atomically(config, _with_end(text, config))
     except OSError as error:
         raise Trouble(
             f"cannot write into {folder}: {error.strerror}; name another folder"
@@ -209,13 +210,6 @@ def _survey(path: Path) -> Survey:
     if lines:
         typer.echo(f"after a change of {path}, `decodiloco init` in its folder sets the end again")
     return survey
-
-
-def _replace(path: Path, text: str) -> None:
-    """A full disk must not cost the user's edits."""
-    new = path.with_name(f".{path.name}.new")
-    new.write_text(text, "utf-8")
-    new.replace(path)
 
 
 def _create(path: Path, text: str) -> bool:

@@ -1,7 +1,9 @@
-"""The commands that maintain a run. Imports are deferred to keep --help fast."""
+"""The commands that steer and maintain a run. Imports are deferred to keep --help fast."""
 
 from __future__ import annotations
 
+import re
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -17,7 +19,7 @@ from decodiloco.cli.options import (
     find_run_config,
 )
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS, OPEN_WAIT_SECONDS
-from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, default_run
 from streams.errors import AskedWrongly
 from streams.json_text import to_json
 
@@ -164,7 +166,7 @@ def retain(
     address = resolve_run(run, store_endpoint)
     plan = asyncio.run(retain_run(address, keep_merges, apply, pin or (), unpin or (), budget_mb))
     lines = plan.summary() if is_unchanged else plan.lines()
-    typer.echo(to_json(plan.as_plain()) if as_json else "\n".join(lines))
+    typer.echo(to_json(asdict(plan)) if as_json else "\n".join(lines))
 
 
 def _key_option(role: str) -> Any:
@@ -205,7 +207,6 @@ def keys(
 
     from decodiloco.config import load_config
     from decodiloco.operate import keys as command
-    from streams.errors import AskedWrongly
 
     loaded = load_config(find_config(config), settings or ())
     wanted = [command.KeyRequest("learner", text) for text in learners or ()]
@@ -228,3 +229,34 @@ def keys(
     if apply:
         ids = asyncio.run(command.apply_keys(loaded, out))
         typer.echo(f"run {loaded.run.name} has consumers for {', '.join(ids) or 'no learner'}")
+
+
+def set_(
+    run: RunArgument = DEFAULT_RUN,
+    assignments: Annotated[
+        list[str] | None, typer.Argument(metavar="KEY=VALUE...", help="Such as training.lr=1e-3.")
+    ] = None,
+    reason: Annotated[str | None, typer.Option(help="Why; it is recorded too.")] = None,
+    by: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Who; default your login name.")
+    ] = None,
+    as_json: AsJson = False,
+    store_endpoint: StoreEndpoint = None,
+) -> None:
+    """Change settings of a live run, from its next round on.
+
+    Its end, inner and outer rates, momentum, inner_steps, quorum, codecs, gates and retention can
+    change; `none` removes an end. Learners follow without a restart. For other settings, use fork.
+    """
+    import asyncio
+
+    from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.operate.set_settings import change_settings
+
+    if re.match(r"[\w.]+=", run):  # RUN was left out
+        run, assignments = default_run(), [run, *(assignments or ())]
+    if not assignments:
+        raise AskedWrongly("name at least one change as KEY=VALUE, such as training.lr=1e-3")
+    address = resolve_run(run, store_endpoint)
+    report = asyncio.run(change_settings(address, assignments, reason or "", by))
+    typer.echo(to_json(asdict(report)) if as_json else "\n".join(report.lines()))

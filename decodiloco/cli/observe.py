@@ -209,7 +209,6 @@ def doctor(
     from decodiloco.config.loading import load_config, read_tables
     from decodiloco.launch.config import local_config
     from decodiloco.operate.run_outline import match_count
-    from streams.json_text import to_json
 
     if device:
         if run or config or settings or step_seconds or steps or offline or model:

@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from decodiloco.cli import data, init, invite, maintain, observe, roles, start, steer
+from decodiloco.cli import data, init, invite, maintain, observe, roles, start
 from decodiloco.cli.options import TakesCommand
 from decodiloco.process.command_line import examples, new_program, run_program
 
@@ -160,7 +160,7 @@ _add(
 )  # fmt: skip
 
 _add(
-    "Steer", "set", steer.set_, "Change settings of a live run.",
+    "Steer", "set", maintain.set_, "Change settings of a live run.",
     "set runs/demo training.lr=1e-3 --reason noisy",
     "set run.toml end.merges=4000 outer.momentum=0.7",
 )  # fmt: skip

@@ -41,8 +41,6 @@ _Names = Annotated[
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}),
 ]
 
-_ModuleName = Annotated[str, Field(min_length=1, max_length=300)]
-
 
 class LoraConfig(ConfigTable):
     """With this table, even an empty one, the model is frozen and a LoRA adapter is trained."""
@@ -51,15 +49,13 @@ class LoraConfig(ConfigTable):
     alpha: Positive | None = Field(
         None, description="Updates are scaled by alpha / rank. Default: twice the rank."
     )
-    targets: Literal["all-linear"] | Annotated[tuple[_ModuleName, ...], Field(min_length=1)] = (
-        Field(
-            "all-linear",
-            description="Layers that get an update, by the ends of their names, such as "
-            '`["q_proj", "v_proj"]`; `all-linear` is every linear layer but the head.',
-        )
+    targets: Literal["all-linear"] | Annotated[tuple[_Name, ...], Field(min_length=1)] = Field(
+        "all-linear",
+        description="Layers that get an update, by the ends of their names, such as "
+        '`["q_proj", "v_proj"]`; `all-linear` is every linear layer but the head.',
     )
     dropout: float = Field(0.0, ge=0, lt=1, description="Dropout on the input of each update.")
-    modules_to_save: tuple[_ModuleName, ...] = Field(
+    modules_to_save: tuple[_Name, ...] = Field(
         (),
         description='Modules that are also trained, in full, such as `["lm_head"]`.',
     )
@@ -142,11 +138,6 @@ class ModelConfig(ConfigTable):
         """The setting `from`."""
         source: str | None = getattr(self, "from")
         return source
-
-    @property
-    def is_pretrained(self) -> bool:
-        """Whether the built-in trainer fine-tunes a model."""
-        return bool(self.source) and self.weights == "pretrained"
 
     @model_validator(mode="after")
     def _check_source(self) -> ModelConfig:

@@ -78,10 +78,13 @@ async def check_server(config: Config) -> CheckOutcome:
             await _check_heartbeats(connection, run.name)
             report.append("may subscribe to syncer heartbeats")
         elif last := await last_position(connection.tape(run.name)):
-            mirror, mirror_text = await describe_mirror(connection, run.name)
-            report.append(
-                await _check_run(connection, config, last, mirror is not None) + mirror_text
-            )
+            mirror = await find_mirror(connection, run.name)
+            report.append(await _check_run(connection, config, last, mirror is not None))
+            if mirror is not None:
+                report.append(
+                    f"it is a mirror of the tape of {mirror.domain or 'another server'}, "
+                    f"{mirror.records_behind} records behind"
+                )
         else:
             may_open = identity is None or identity.role == "operator"
             advice = "run `decodiloco open`" if may_open else "wait until its host has opened it"
@@ -221,17 +224,6 @@ def _probe_event(position: int, previous: bytes) -> Envelope:
         speaker="doctor", life=0, said=position, hardship="probe", target="doctor", seed=0
     )
     return make_envelope(position, previous, 0, "doctor", None, time.time(), event)
-
-
-async def describe_mirror(connection: Connection, run: str) -> tuple[Mirror | None, str]:
-    """This server's mirror of the tape, if it has one, and a description to append."""
-    mirror = await find_mirror(connection, run)
-    if mirror is None:
-        return None, ""
-    return mirror, (
-        f"; it is a mirror of the tape of {mirror.domain or 'another server'}, "
-        f"{mirror.records_behind} records behind"
-    )
 
 
 async def measure_round_trips(

@@ -346,9 +346,7 @@ def print_report(report: DoctorReport, as_json: bool) -> int:
     return report.exit_code
 
 
-def _run_check(
-    report: DoctorReport, name: str, check: Callable[[], tuple[str, dict[str, float]]]
-) -> None:
+def _run_check(report: DoctorReport, name: str, check: Callable[[], CheckOutcome]) -> None:
     began_seconds = time.monotonic()
     try:
         message, times = check()

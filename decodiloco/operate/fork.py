@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -126,10 +126,6 @@ class ForkReport:
     learners: dict[str, str]
     next: tuple[str, ...]
     guests: tuple[str, ...] = ()
-
-    def as_plain(self) -> dict[str, Any]:
-        """The fields that --json prints."""
-        return asdict(self)
 
     def lines(self) -> Iterator[str]:
         """The fork as text."""

@@ -7,8 +7,8 @@ the horizon and deletes the blobs.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import asdict, dataclass, replace
-from typing import Any, TypedDict
+from dataclasses import dataclass, replace
+from typing import TypedDict
 
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
@@ -73,10 +73,6 @@ class RetentionPlan:
     bytes_max: int | None = None
     asked: str = ""
     pinned: str = ""
-
-    def as_plain(self) -> dict[str, Any]:
-        """The fields that --json prints."""
-        return asdict(self)
 
     def summary(self) -> Iterator[str]:
         """What the run keeps, as text."""
@@ -170,14 +166,17 @@ async def retain(
         if budget_mb is not None:
             assignments = [f"{key}={value}" for key, value in stated.items()]
             at = (await change_settings(address, assignments, "decodiloco retain")).position
-            return replace(plan, asked=f"applied: recorded on the tape at position {at}")
-        message = RetentionAsked(
-            speaker=SENDER, life=random_incarnation(), said=1, keep_merges=keep_merges
-        )
-        asked = await send_and_wait(
-            connection, message, lambda *record: _recorded_message(message, *record), state.position
-        )
-        return replace(plan, asked=asked)
+        else:
+            message = RetentionAsked(
+                speaker=SENDER, life=random_incarnation(), said=1, keep_merges=keep_merges
+            )
+            at = await send_and_wait(
+                connection,
+                message,
+                lambda event, at: at if event == message else None,
+                state.position,
+            )
+        return replace(plan, asked=f"applied: recorded on the tape at position {at}")
 
 
 def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
@@ -280,10 +279,6 @@ async def _read_run(connection: RunConnection) -> StoredRun:
         events = [each for each in events if each[0] > horizon.position or each[0] in kept]
     superseded = superseded_positions(events, checkpoints_to_keep(state))
     return StoredRun(state, [each for each in events if each.position not in superseded], states)
-
-
-def _recorded_message(message: RetentionAsked, event: object, position: int) -> str | None:
-    return f"applied: recorded on the tape at position {position}" if event == message else None
 
 
 def _format_merges(keep_merges: int) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import getpass
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -61,10 +61,6 @@ class SettingsReport:
     reason: str
     values: ChangedValues
     warnings: tuple[str, ...]
-
-    def as_plain(self) -> dict[str, Any]:
-        """The fields that --json prints."""
-        return asdict(self)
 
     def lines(self) -> Iterator[str]:
         """The change as text."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import asdict
 from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
@@ -79,4 +80,4 @@ def fork(
         opening = read_opening(blobs, first.event)
         parent = ParentRun(opening, chain([first], envelopes), blobs, place, here, old)
         report = fork_run(parent, request, report_progress)
-    typer.echo(to_json(report.as_plain()) if as_json else "\n".join(report.lines()))
+    typer.echo(to_json(asdict(report)) if as_json else "\n".join(report.lines()))

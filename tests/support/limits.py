@@ -43,10 +43,10 @@ from decodiloco.store.formats.header import (
     render_header,
 )
 from decodiloco.store.formats.tensors import open_tensors
-from decodiloco.training.fitted_defaults import FITTED_CONTEXT_MAX
 from decodiloco.training.text import corpus, documents
 from decodiloco.training.text.documents import TITLE_LINES_MAX
 from decodiloco.training.text.files import FILES_MAX, find_files
+from decodiloco.training.text.sample import FITTED_CONTEXT_MAX
 from replay.errors import TapeCorrupt
 from replay.tape.file import HEADER_BYTES_MAX as TAPE_HEADER_BYTES_MAX
 from replay.tape.file import MAGIC, VERSION, TapeFileScan, encode_header

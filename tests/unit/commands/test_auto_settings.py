@@ -13,8 +13,8 @@ from decodiloco.launch.config import with_learners
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.opening import decode_opening, encode_opening
-from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.gpt import build_gpt
+from decodiloco.training.text.sample import fitted_defaults
 
 AUTO = {"lr": "auto", "momentum": "auto"}
 

@@ -1,5 +1,7 @@
 """The plan that `decodiloco retain` prints."""
 
+from dataclasses import asdict
+
 import pytest
 
 from decodiloco.operate.retain import RetentionPlan, StoredRun, pins_after, plan_retention
@@ -71,7 +73,7 @@ def test_the_current_horizon_is_reported():
     driver.write(horizon_raised(at))
     plan = plan_of(driver, 1)
     assert plan.horizon == at and f"from position {at};" in next(plan.lines())
-    assert plan.as_plain()["run"] == "trial"
+    assert asdict(plan)["run"] == "trial"
 
 
 def test_older_states_are_shown_and_not_counted_as_deleted():

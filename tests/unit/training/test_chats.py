@@ -17,7 +17,6 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.training.batches import TokenBatches
 from decodiloco.training.evaluation import keeps_records_apart, mean_loss
-from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
@@ -28,6 +27,7 @@ from decodiloco.training.text.documents import Document
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START, UNTRAINED
 from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.records import chat_of
+from decodiloco.training.text.sample import fitted_defaults
 from decodiloco.training.text.survey import survey_data
 from decodiloco.training.trainer import apply_options, train_on_batch
 from streams.errors import AskedWrongly

@@ -20,12 +20,12 @@ from decodiloco.learner.device_link import DeviceLink
 from decodiloco.operate import device_check
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.devices import choose_precision, device_name, usable_device
-from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.long_steps import StepWatch
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.ranks import Ranks, process_group
 from decodiloco.training.run_model import evaluation_task
+from decodiloco.training.text.sample import fitted_defaults
 from decodiloco.training.trainer import fit_to_device, train_on_batch
 from tests.support.process_cluster import tiny
 from tests.support.ranks import run_ranks

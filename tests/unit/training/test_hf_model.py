@@ -8,11 +8,11 @@ import torch
 
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.training.evaluation import load_parameters, mean_loss
-from decodiloco.training.fitted_defaults import fitted_defaults
 from decodiloco.training.hf_opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.text.encoding import ID_BITS
+from decodiloco.training.text.sample import fitted_defaults
 from decodiloco.training.trainer import apply_options, train_on_batch
 from replay.retrain.retraining import check_reproducible
 from streams.errors import AskedWrongly
