@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-
 from pydantic import Field, model_validator
 
 from decodiloco.config.table import ConfigTable, Positive
@@ -38,60 +35,27 @@ class TimesConfig(ConfigTable):
         return self
 
 
-@dataclass(frozen=True, slots=True)
-class ConstraintSide:
-    """One side of a constraint: its name in messages, and its value in seconds."""
-
-    name: str
-    seconds: Callable[[TimesConfig], float]
-
-
-@dataclass(frozen=True, slots=True)
-class TimeConstraint:
-    """`shorter` must not exceed `longer`."""
-
-    shorter: ConstraintSide
-    longer: ConstraintSide
-    why: str
-
-    def violation(self, times: TimesConfig) -> str | None:
-        """The violated rule with both values, or None."""
-        shorter, longer = self.shorter.seconds(times), self.longer.seconds(times)
-        if shorter <= longer:
-            return None
-        return (
-            f"{self.longer.name} must be at least {self.shorter.name}: {longer:g} s is less than "
-            f"{shorter:g} s; {self.why}"
-        )
-
-
-def setting(name: str, factor: int = 1) -> ConstraintSide:
-    """A setting of `[run.times]`, times `factor`."""
-    label = name if factor == 1 else f"{factor} x {name}"
-    return ConstraintSide(label, lambda times: factor * float(getattr(times, name)))
-
-
-SETTING_CONSTRAINTS = (
-    TimeConstraint(
-        setting("heartbeat_seconds", factor=2),
-        setting("takeover_seconds"),
-        "one late heartbeat must not cause a takeover",
-    ),
-    TimeConstraint(
-        setting("takeover_seconds"),
-        setting("lost_seconds"),
-        "learners must not be declared lost during a takeover",
-    ),
-    TimeConstraint(
-        setting("lost_seconds"),
-        setting("orphan_seconds_max"),
+SETTING_ORDER = (
+    (2, "heartbeat_seconds", "takeover_seconds", "one late heartbeat must not cause a takeover"),
+    (1, "takeover_seconds", "lost_seconds", "learners must not be declared lost during a takeover"),
+    (
+        1,
+        "lost_seconds",
+        "orphan_seconds_max",
         "a learner must not stop before it can be declared lost",
     ),
 )
-"""Between settings: a config that violates one is refused."""
+"""A config is refused if the factor times the first setting exceeds the second; and why."""
 
 
 def violated_constraints(times: TimesConfig) -> list[str]:
     """One message per violated constraint between settings."""
-    found = (constraint.violation(times) for constraint in SETTING_CONSTRAINTS)
-    return [violation for violation in found if violation is not None]
+    violations = []
+    for factor, shorter, longer, why in SETTING_ORDER:
+        least, seconds = factor * getattr(times, shorter), getattr(times, longer)
+        if seconds < least:
+            label = shorter if factor == 1 else f"{factor} x {shorter}"
+            violations.append(
+                f"{longer} must be at least {label}: {seconds:g} s is less than {least:g} s; {why}"
+            )
+    return violations

@@ -5,15 +5,54 @@ Constraints between the settings themselves are in `decodiloco.config.run_times`
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass
+
 from decodiloco.config import times as run_waits
-from decodiloco.config.run_times import (
-    ConstraintSide,
-    TimeConstraint,
-    setting,
-)
+from decodiloco.config.run_times import SETTING_ORDER, TimesConfig
 from decodiloco.config.times import close_seconds, own_heartbeat_seconds_max
 from streams import times as stream_waits
 from streams.times import timeouts_in
+
+
+@dataclass(frozen=True, slots=True)
+class ConstraintSide:
+    """One side of a constraint: its name in messages, and its value in seconds."""
+
+    name: str
+    seconds: Callable[[TimesConfig], float]
+
+
+@dataclass(frozen=True, slots=True)
+class TimeConstraint:
+    """`shorter` must not exceed `longer`."""
+
+    shorter: ConstraintSide
+    longer: ConstraintSide
+    why: str
+
+    def violation(self, times: TimesConfig) -> str | None:
+        """The violated rule with both values, or None."""
+        shorter, longer = self.shorter.seconds(times), self.longer.seconds(times)
+        if shorter <= longer:
+            return None
+        return (
+            f"{self.longer.name} must be at least {self.shorter.name}: {longer:g} s is less than "
+            f"{shorter:g} s; {self.why}"
+        )
+
+
+def setting(name: str, factor: int = 1) -> ConstraintSide:
+    """A setting of `[run.times]`, times `factor`."""
+    label = name if factor == 1 else f"{factor} x {name}"
+    return ConstraintSide(label, lambda times: factor * float(getattr(times, name)))
+
+
+SETTING_CONSTRAINTS = tuple(
+    TimeConstraint(setting(shorter, factor), setting(longer), why)
+    for factor, shorter, longer, why in SETTING_ORDER
+)
+
 
 TIMEOUTS = {**timeouts_in(vars(stream_waits)), **timeouts_in(vars(run_waits))}
 

@@ -8,11 +8,10 @@ import pytest
 
 from decodiloco.config import TimesConfig
 from decodiloco.config import times as run_times
-from decodiloco.config.run_times import SETTING_CONSTRAINTS
 from replay import times as replay_times
 from streams import times as streams_times
 from streams.times import Timeout, timeouts_in
-from tests.support.time_constraints import FIXED_CONSTRAINTS, TIMEOUTS
+from tests.support.time_constraints import FIXED_CONSTRAINTS, SETTING_CONSTRAINTS, TIMEOUTS
 from tests.tidy.repository import PACKAGES, nodes_of, python_files, text_of, tree_of
 
 TABLES = {
