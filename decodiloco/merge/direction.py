@@ -74,16 +74,6 @@ class DirectionSummer:
     products are exact.
     """
 
-    __slots__ = (
-        "_delta_products",
-        "_momentum_products",
-        "_momentum_squares",
-        "_scratch",
-        "_sum",
-        "_sum_squares",
-        "_unit_scales",
-    )
-
     def __init__(self, unit_scales: Sequence[float], elements: int, with_momentum: bool) -> None:
         assert all(scale == to_float32(scale) for scale in unit_scales)
         self._unit_scales = tuple(unit_scales)
