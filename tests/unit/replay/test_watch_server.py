@@ -53,7 +53,7 @@ def test_any_address_but_loopback_gets_a_token(host):
 def test_a_busy_port_is_an_error_only_if_it_was_asked_for(replay, tape, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
-        monkeypatch.setattr("replay.page.server.DEFAULT_PORT", port)
+        monkeypatch.setattr("replay.page.server.PAGE_PORT", port)
         with listen("127.0.0.1", None, False).socket as other:
             assert other.getsockname()[1] != port
         done = replay("watch", tape, "--port", port)
