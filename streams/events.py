@@ -500,37 +500,11 @@ for _event in (EventBase, *EVENTS):
 
 def learner_of(event: Event) -> str | None:
     """The learner that an event concerns; None for events that the whole run needs."""
-    match event:
-        case (
-            LearnerJoined()
-            | LearnerLeft()
-            | LearnerLost()
-            | DeltaOffered()
-            | DeltaRefused()
-            | CheckpointWritten()
-        ):
-            return event.learner
-        case _:
-            return None
+    return event.learner if isinstance(event, LearnerEvent) else None
 
 
 def sender_of(message: LearnerMessage) -> str:
     """The sender of a message. It must equal the id in the subject that the message came in on."""
-    match message:
-        case (
-            EvaluationReported()
-            | BuffersStored()
-            | HardshipInjected()
-            | RetentionAsked()
-            | SettingsChanged()
-            | RunClosing()
-        ):
-            return message.speaker
-        case (
-            LearnerJoined()
-            | LearnerLeft()
-            | DeltaOffered()
-            | CheckpointStored()
-            | CheckpointWritten()
-        ):
-            return message.learner
+    if isinstance(message, LearnerEvent | CheckpointStored):
+        return message.learner
+    return message.speaker

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 
 from streams.access.permissions import Identity, heartbeat_filter
 from streams.calls import CALL_BYTES_MAX, CallHandler
@@ -125,10 +125,8 @@ class NatsHeartbeats:
             return
         subject = heartbeat_subject(self.run, heartbeat.role, heartbeat.sender)
         link.check_allowed(subject)
-        try:
+        with suppress(NoAnswer):
             await link.publish(Message(subject, encode_heartbeat(heartbeat)))
-        except NoAnswer:
-            return
 
     async def listen(self) -> AsyncGenerator[Heartbeat, None]:
         key = self._link.endpoint.key

@@ -153,9 +153,8 @@ async def follow(
     while True:
         try:
             link = await consumer.link.live_link(None)
-            queue = await _reset_and_request(
-                link, consumer, max(cursor, 1), BATCH_MESSAGES, FOLLOW_SECONDS
-            )
+            await _reset(link, consumer, max(cursor, 1))
+            queue = await _request(link, consumer, BATCH_MESSAGES, FOLLOW_SECONDS)
             try:
                 await on_open(cursor)
                 async for message in _receive_batch(queue, max(cursor, 1)):
@@ -211,13 +210,6 @@ async def _read(
         return found
     finally:
         await link.unsubscribe(queue)
-
-
-async def _reset_and_request(
-    link: Link, consumer: DurableConsumer, first: int, batch: int, seconds: float
-) -> SubscriptionQueue:
-    await _reset(link, consumer, first)
-    return await _request(link, consumer, batch, seconds)
 
 
 async def _reset(link: Link, consumer: DurableConsumer, first: int) -> int:

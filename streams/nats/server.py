@@ -109,12 +109,9 @@ class NatsServer:
         with suppress(ProcessLookupError):
             if self._process.poll() is None:
                 self._process.send_signal(signal.SIGTERM)
-        try:
+        with suppress(subprocess.TimeoutExpired):
             self._process.wait(STOP_SECONDS_MAX)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
-        self._lock.close()
+        self.kill()
 
     def kill(self) -> None:
         """Kills the server at once, as a crash would."""

@@ -37,7 +37,7 @@ async def read_stream_sizes(
 ) -> tuple[StreamSize, ...]:
     """The sizes of the tape and of each inbox, without those that cannot be read.
 
-    An inbox is on size server, so its size is unknown while that server is down. `on_unknown` is
+    An inbox is on one server, so its size is unknown while that server is down. `on_unknown` is
     called with the name of such a stream and the error. Raises ServerUnreachable if no server
     answers at all, and PermissionDenied.
     """

@@ -12,6 +12,7 @@ import itertools
 import secrets
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, NoReturn
 
 from streams.chain import LastKnownRecord, truncated_error
@@ -114,10 +115,7 @@ class JetStreamTape:
         """See `Tape.follow`. Raises StreamMissing, PermissionDenied and Corrupt."""
         last_known = LastKnownRecord(self.run, self._stream, after)
         filters = tape_filters(self.run, learner) if learner is not None else []
-
-        async def check_last_known() -> None:
-            await self.check_end(last_known)
-
+        check_last_known = partial(self.check_end, last_known)
         try:
             async with aclosing(
                 follow_stream(self._link, self._stream, after, filters, check_last_known)
