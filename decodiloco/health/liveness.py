@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from decodiloco.config import TimesConfig
 from decodiloco.config.times import own_heartbeat_seconds_max
+from decodiloco.health.relay import is_leading
 from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat, Heartbeats
 
@@ -57,11 +58,7 @@ class Liveness:
             self._newest, (heartbeat.role, heartbeat.sender), heartbeat, SENDERS_TRACKED_MAX
         )
         fence = heartbeat.values.get("fence")
-        if (
-            heartbeat.role == "syncer"
-            and heartbeat.values.get("leading") == 1
-            and isinstance(fence, int)
-        ):
+        if is_leading(heartbeat) and isinstance(fence, int):
             _keep_newest(self._leader_heard_at, fence, now, FENCES_TRACKED_MAX)
 
     def record(self, role: str, sender: str) -> None:

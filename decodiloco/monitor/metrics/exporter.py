@@ -157,7 +157,7 @@ async def _refresh_page(
             disks=disks,
             build=(version("decodiloco"), platform.python_version()),
         )
-        page.update(metric_values(counters, observed), counters.tally.histograms)
+        page.update(metric_values(counters, observed), counters.histograms)
         await asyncio.sleep(METRICS_REFRESH_SECONDS)
 
 

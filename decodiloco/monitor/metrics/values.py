@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from decodiloco.health.diagnosis import reason_class
 from decodiloco.health.growth import DiskSpace
 from decodiloco.health.problems import KINDS
+from decodiloco.health.relay import is_leading
 from decodiloco.monitor.metrics.families import FAMILY_BY_NAME
 from decodiloco.monitor.status.learner_usage import bytes_by_kind
 from decodiloco.monitor.status.report import StatusReport, status_report
@@ -54,7 +55,8 @@ class RunCounters:
 
     def __init__(self, opening: Opening) -> None:
         self.view: RunView = empty_view(opening)
-        self.tally = Tally()
+        self.counts: Values = {}
+        self.histograms: dict[str, Histogram] = {}
         self.last_event_seconds: dict[str, float] = {}
         self.last_merge_seconds: float | None = None
         self.gradient_norms: dict[int, float] = {}
@@ -62,7 +64,7 @@ class RunCounters:
         self._offered_seconds: dict[int, float] = {}
         self._reasons: dict[str, set[str]] = {}
         for name in ("syncer_takeovers", "merges_abandoned"):
-            self.tally.add(name, by=0)
+            self._add(name, by=0)
 
     @property
     def state(self) -> RunState:
@@ -73,20 +75,20 @@ class RunCounters:
         live = len(self.view.state.live_learners)
         self.view.apply(envelope)
         event, now = envelope.event, envelope.time_seconds
-        self.tally.add("facts", event.kind)
+        self._add("facts", event.kind)
         learner = learner_of(event)
         if learner is not None:
             self.last_event_seconds[learner] = now
         if isinstance(event, DeltaOffered | LearnerLeft) and event.traffic:
             for labels, count in bytes_by_kind(event.traffic).items():
-                self.tally.raise_to("traffic_bytes", event.learner, *labels, value=count)
+                self._raise_to("traffic_bytes", event.learner, *labels, value=count)
         match event:
             case DeltaOffered():
                 self._count_offer(event, envelope)
             case FragmentMerged():
                 self._count_merge(event, now, live)
             case WindowClosed():
-                self.tally.add("windows_closed", self._reason_label("windows_closed", event.reason))
+                self._add_reason("windows_closed", reason=event.reason)
                 self._observe("quorum_wait_seconds", event.quorum_seconds)
                 self._observe("window_seconds", event.waited_seconds)
             case _:
@@ -95,36 +97,33 @@ class RunCounters:
     def _count(self, event: object) -> None:
         match event:
             case DeltaRefused():
-                reason = self._reason_label("offers_refused", event.reason)
-                self.tally.add("offers_refused", event.learner, reason)
+                self._add_reason("offers_refused", event.learner, reason=event.reason)
             case MessageRefused():
-                reason = self._reason_label("messages_refused", event.reason)
-                self.tally.add("messages_refused", reason, by=event.count)
+                self._add_reason("messages_refused", reason=event.reason, by=event.count)
             case MergeAbandoned():
-                self.tally.add("merges_abandoned")
+                self._add("merges_abandoned")
                 self._count_left_out(event)
             case LearnerLost(learner=learner, reason=reason):
-                self.tally.add("learners_lost", learner, reason)
+                self._add("learners_lost", learner, reason)
             case LearnerJoined(learner=learner):
-                self.tally.add("learners_joined", learner)
+                self._add("learners_joined", learner)
             case SyncerTookOver():
-                self.tally.add("syncer_takeovers")
+                self._add("syncer_takeovers")
             case CheckpointStored(learner=learner):
-                self.tally.add("checkpoints_stored", learner)
+                self._add("checkpoints_stored", learner)
             case HardshipInjected(hardship=hardship):
-                reason = self._reason_label("hardships_injected", hardship)
-                self.tally.add("hardships_injected", reason)
+                self._add_reason("hardships_injected", reason=hardship)
             case _:
                 pass
 
     def _count_offer(self, offer: DeltaOffered, envelope: Envelope) -> None:
-        self.tally.add("offers", offer.learner)
+        self._add("offers", offer.learner)
         self._observe("inner_step_seconds", offer.step_seconds)
         self._observe("upload_seconds", offer.upload_seconds)
         self._offered_seconds[envelope.position] = envelope.time_seconds
 
     def _count_merge(self, merge: FragmentMerged, now_seconds: float, live: int) -> None:
-        self.tally.add("merges", str(merge.fragment))
+        self._add("merges", str(merge.fragment))
         self._observe("merge_seconds", merge.merge_seconds)
         for position in merge.contributions:
             offered_seconds = self._offered_seconds.get(position)
@@ -143,18 +142,28 @@ class RunCounters:
 
     def _count_left_out(self, merge: FragmentMerged | MergeAbandoned) -> None:
         for each in merge.left_out:
-            self.tally.add("offers_left_out", self._reason_label("offers_left_out", each.reason))
+            self._add_reason("offers_left_out", reason=each.reason)
+
+    def _add(self, name: str, *labels: str, by: float = 1) -> None:
+        counts = self.counts.setdefault(name, {})
+        counts[labels] = counts.get(labels, 0) + by
+
+    def _raise_to(self, name: str, *labels: str, value: float) -> None:
+        """Follow a reported total, but never down: Prometheus would count all of it again."""
+        counts = self.counts.setdefault(name, {})
+        counts[labels] = max(counts.get(labels, 0), value)
 
     def _observe(self, name: str, value: float) -> None:
-        self.tally.observe(name, value, FAMILY_BY_NAME[name].bounds)
+        if name not in self.histograms:
+            self.histograms[name] = Histogram.empty(FAMILY_BY_NAME[name].bounds)
+        self.histograms[name].observe(value)
 
-    def _reason_label(self, name: str, text: str) -> str:
-        """The class of a reason as a label, with a limit on the number of classes per metric."""
-        label, known = reason_class(text), self._reasons.setdefault(name, set())
-        if label not in known and len(known) >= REASONS_MAX:
-            return "other"
-        known.add(label)
-        return label
+    def _add_reason(self, name: str, *labels: str, reason: str, by: float = 1) -> None:
+        """The class of the reason is the last label; a metric has a limited number of classes."""
+        label, known = reason_class(reason), self._reasons.setdefault(name, set())
+        if len(known) < REASONS_MAX:
+            known.add(label)
+        self._add(name, *labels, label if label in known else "other", by=by)
 
 
 @dataclass(slots=True)
@@ -173,41 +182,12 @@ class Histogram:
         self.counts[bisect_left(self.bounds, value)] += 1
         self.sum += value
 
-    @property
-    def count(self) -> int:
-        return sum(self.counts)
-
     def cumulative(self) -> Iterator[tuple[str, int]]:
         """Each bound as text, with the number of values up to it."""
         total = 0
         for bound, count in zip((*self.bounds, None), self.counts, strict=True):
             total += count
             yield ("+Inf" if bound is None else repr(bound)), total
-
-
-@dataclass(slots=True)
-class Tally:
-    """The counters and histograms of a run, by metric name."""
-
-    counts: Values = field(default_factory=dict)
-    histograms: dict[str, Histogram] = field(default_factory=dict)
-
-    def add(self, name: str, *labels: str, by: float = 1) -> None:
-        """Increase a counter."""
-        counts = self.counts.setdefault(name, {})
-        counts[labels] = counts.get(labels, 0) + by
-
-    def raise_to(self, name: str, *labels: str, value: float) -> None:
-        """Follow a reported total, but never down: Prometheus would count all of it again."""
-        counts = self.counts.setdefault(name, {})
-        counts[labels] = max(counts.get(labels, 0), value)
-
-    def observe(self, name: str, value: float, bounds: tuple[float, ...]) -> None:
-        """Add a value to a histogram."""
-
-        if name not in self.histograms:
-            self.histograms[name] = Histogram.empty(bounds)
-        self.histograms[name].observe(value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,7 +209,7 @@ def metric_values(counters: RunCounters, observed: Observations) -> Values:
     """Every counter and gauge that has a value, by name and labels without `run`."""
     probes = ProbeResults((), observed.streams, observed.disks)
     report = status_report(counters.view, observed.heartbeats, observed.now_seconds, probes)
-    values: Values = {name: dict(counts) for name, counts in counters.tally.counts.items()}
+    values: Values = {name: dict(counts) for name, counts in counters.counts.items()}
     values["build_info"] = {observed.build: 1.0}
     for name, value in _run_values(counters, report, observed).items():
         if value is not None:
@@ -344,8 +324,7 @@ def _syncer_values(counters: RunCounters, observed: Observations) -> Values:
     return {
         "syncer_heard": {(name,): float(name in heard) for name in names},
         "syncer_is_leader": {
-            (name,): float(name in heard and heard[name].values.get("leading") == 1)
-            for name in names
+            (name,): float(name in heard and is_leading(heard[name])) for name in names
         },
     }
 

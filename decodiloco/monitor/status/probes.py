@@ -19,7 +19,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any
 from urllib.parse import unquote, urlsplit
-from urllib.request import getproxies, proxy_bypass
+from urllib.request import ProxyHandler, build_opener, getproxies, proxy_bypass
 
 from decodiloco.config.times import DISK_PROBE_SECONDS, STATUS_CHECK_SECONDS
 from decodiloco.connect.run_connection import RunAddress
@@ -85,9 +85,6 @@ def check_nats_disk(where: str) -> None:
 
 def measure_disk(holds: str, where: str) -> DiskSpace:
     """The file system of a folder, or the storage limit at a monitoring port. Raises Trouble."""
-    from http.client import HTTPException
-    from urllib.request import ProxyHandler, build_opener
-
     try:
         if "://" not in where:
             usage = shutil.disk_usage(where)

@@ -225,8 +225,7 @@ async def open_reader(
     """Connects to a run. Raises ServerUnreachable, PermissionDenied or StreamMissing."""
     check_reader_key(address.nats, needs_all=True)
     async with AsyncExitStack() as stack:
-        connection = await connect_server(address, "status")
-        stack.push_async_callback(connection.close)
+        connection = await stack.enter_async_context(await connect_server(address, "status"))
         monitor = HeartbeatMonitor(address.times or TimesConfig())
         listening = asyncio.create_task(monitor.listen(connection.heartbeats(address.run)))
         stack.callback(listening.cancel)

@@ -104,7 +104,7 @@ class TrackFollower:
             settings = flat_settings(opening.run.model_dump(mode="json"))
             run = TrackedRun(name, options.project, folder, first.time_seconds, settings)
             stack.callback(thread.close)
-            tracker = await thread.open(run, cursor)
+            tracker = await thread.call(partial(TRACKERS[options.tracker], run, cursor))
             stack.push_async_callback(thread.call, lambda: tracker.close(self.result.closed))
             self.result.where = tracker.where
             self._log.info("tracking", where=tracker.where, after_position=tracker.resume_after)
@@ -175,9 +175,6 @@ class TrackerThread:
             raise AskedWrongly(f'--to {name} needs that package; pip install "decodiloco[{name}]"')
         self.name = name
         self._executor = ThreadPoolExecutor(1, name)
-
-    async def open(self, run: TrackedRun, cursor: TrackCursor) -> Tracker:
-        return await self.call(partial(TRACKERS[self.name], run, cursor))
 
     async def call(self, work: Callable[[], T]) -> T:
         """Raises Trouble for any error: each package has its own exception classes."""

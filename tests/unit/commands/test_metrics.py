@@ -238,7 +238,7 @@ def test_a_different_final_model_is_reported(driver):
 def test_the_same_tape_gives_the_same_metrics(driver):
     first, again = counters_of(driver), counters_of(driver)
     assert metric_values(first, observed()) == metric_values(again, observed())
-    assert first.tally.histograms == again.tally.histograms
+    assert first.histograms == again.histograms
 
 
 def test_histogram_bounds_are_inclusive():
@@ -252,7 +252,7 @@ def test_histogram_bounds_are_inclusive():
 def test_the_page_is_what_prometheus_reads(driver):
     counters = counters_of(driver)
     page = MetricsPage("trial")
-    page.update(metric_values(counters, observed(streams=(TAPE, HOME))), counters.tally.histograms)
+    page.update(metric_values(counters, observed(streams=(TAPE, HOME))), counters.histograms)
     registry = CollectorRegistry(auto_describe=False)
     registry.register(page)
     families = {
