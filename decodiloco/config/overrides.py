@@ -21,7 +21,7 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
     keys = path.split(".")
     if keys[0] not in ("run", "here"):
         keys.insert(0, "run")
-    value = _parse_value(text)
+    value = parse_value(text)
     if takes_text(Config, keys) and not isinstance(value, str | list | dict):
         value = text  # a name such as 2024, 1e3 or inf
     table = tables
@@ -38,7 +38,7 @@ def apply_override(tables: dict[str, Any], setting: str) -> None:
     table[keys[-1]] = value
 
 
-def _parse_value(text: str) -> Any:
+def parse_value(text: str) -> Any:
     """Parse a TOML value; anything else is a string."""
     try:
         tables = tomllib.loads(f"value = {text}")

@@ -1,5 +1,5 @@
 """A seeded simulation of goodput and uptime on clusters of millions of failing chips.
 
 The model is pure and takes its random streams as arguments. `experiments` seeds the streams, and
-`command` implements `replay goodput`.
+`reporting` has the modes of `replay goodput`.
 """

@@ -152,16 +152,8 @@ def simulate_job(
     return {kind: seconds[kind] / total for kind in CHECKPOINT_CLASSES}
 
 
-@dataclass(frozen=True, slots=True)
-class KnownJob:
-    """A reference job for validating the simulation."""
-
-    name: str
-    job: CheckpointedJob
-
-
-def known_jobs() -> tuple[KnownJob, ...]:
-    """Five reference jobs, each with Young's checkpoint interval."""
+def known_jobs() -> dict[str, CheckpointedJob]:
+    """Five reference jobs for validating the simulation, each with Young's checkpoint interval."""
     year = 365.25 * 86400.0
     jobs = (
         ("16,384 GPUs, as Llama 3 405B", 5.8 * year / 16_384, 60.0, 600.0),
@@ -170,7 +162,7 @@ def known_jobs() -> tuple[KnownJob, ...]:
         ("100,000 GPUs, saved to memory", 3.4 * year / 100_000, 2.0, 120.0),
         ("1,000,000 chips at 1 year", year / 1_000_000, 2.0, 30.0),
     )
-    return tuple(
-        KnownJob(name, CheckpointedJob(mtbf, young_interval_seconds(mtbf, save), save, restore))
+    return {
+        name: CheckpointedJob(mtbf, young_interval_seconds(mtbf, save), save, restore)
         for name, mtbf, save, restore in jobs
-    )
+    }

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from replay.goodput import draws
 from replay.goodput.baselines import BarrierOutcome, run_with_barrier
-from replay.goodput.learner import LearnerHistory, simulate_learners, summarize_learners
+from replay.goodput.learner import LearnerHistory, simulate_learner, summarize_learners
 from replay.goodput.paper import CHIPS, TABLE_1
-from replay.goodput.rounds import RoundsOutcome, run_rounds
+from replay.goodput.rounds import RoundsOutcome, RoundsSimulation
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
 from replay.progress import ReportProgress
 
@@ -119,7 +119,8 @@ def simulate_rounds(scenario: Scenario, days: float, seed: int) -> RoundsOutcome
     seconds, learners = days * DAY_SECONDS, range(scenario.cluster.learners)
     histories = simulate_histories(scenario, seconds, seed)
     steps = [draws.uniforms(seed, draws.ROUNDS, m) for m in learners]
-    return run_rounds(scenario, histories, seconds, steps, draws.uniforms(seed, draws.SYNCER))
+    syncer = draws.uniforms(seed, draws.SYNCER)
+    return RoundsSimulation(scenario, histories, seconds, steps, syncer).run()
 
 
 def simulate_barrier(scenario: Scenario, days: float, seed: int) -> BarrierOutcome:
@@ -130,10 +131,11 @@ def simulate_barrier(scenario: Scenario, days: float, seed: int) -> BarrierOutco
 
 
 def simulate_histories(scenario: Scenario, seconds: float, seed: int) -> list[LearnerHistory]:
-    """The failure history of every learner for one seed."""
-    learners = range(scenario.cluster.learners)
-    streams = [draws.uniforms(seed, draws.LEARNER, learner) for learner in learners]
-    return simulate_learners(scenario, seconds, streams)
+    """The failure history of every learner for one seed, each from its own random stream."""
+    return [
+        simulate_learner(scenario, learner, seconds, draws.uniforms(seed, draws.LEARNER, learner))
+        for learner in range(scenario.cluster.learners)
+    ]
 
 
 def _mean(values: Iterable[float]) -> float:

@@ -278,17 +278,6 @@ class ClusterOutcome:
         return self.up_at_least[1]
 
 
-def simulate_learners(
-    scenario: Scenario, until_seconds: float, streams: Sequence[Iterator[float]]
-) -> list[LearnerHistory]:
-    """Simulates each learner with its own random stream."""
-    assert len(streams) == scenario.cluster.learners
-    return [
-        simulate_learner(scenario, learner, until_seconds, stream)
-        for learner, stream in enumerate(streams)
-    ]
-
-
 def summarize_learners(histories: Sequence[LearnerHistory], until_seconds: float) -> ClusterOutcome:
     """Averages the histories. All learners have the same size and therefore the same weight."""
     total = until_seconds * len(histories)

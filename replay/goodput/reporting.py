@@ -1,4 +1,4 @@
-"""Formats results as terminal tables and as JSON values.
+"""The modes of `replay goodput`: each prints its tables and returns the fields of `--json`.
 
 `write_plot` plots the simulated table 1 as lines and the paper's figures as points. SVG and HTML
 output is self-contained and needs no library. PNG output imports matplotlib, from the optional
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from html import escape
 from pathlib import Path
@@ -17,15 +17,28 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from decodiloco.config.availability import Availability
+from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
 from replay.errors import Unwritable
-from replay.goodput import bandwidth, baselines
+from replay.goodput import bandwidth, baselines, draws, scavenging
 from replay.goodput.baselines import BarrierOutcome
-from replay.goodput.experiments import Cell, PaperErrors
+from replay.goodput.experiments import (
+    Cell,
+    PaperErrors,
+    RunLength,
+    compare_with_paper,
+    simulate_barrier,
+    simulate_cell,
+    simulate_rounds,
+    simulate_table,
+)
 from replay.goodput.paper import CHIPS, TABLE_1, TABLE_13, UTILISATIONS, PaperRow
 from replay.goodput.rounds import RoundsOutcome
-from replay.goodput.scavenging import ScavengingOutcome
+from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
+from replay.progress import progress
 
+CHECKPOINT_FAILURES = 20_000
 WIDTH = 110
 
 COLOURS = ("#b2182b", "#ef8a62", "#8073ac", "#5aae61", "#2166ac", "#01665e")
@@ -33,11 +46,126 @@ PANEL_WIDTH, PANEL_HEIGHT, MARGIN = 420, 320, 48
 PANELS = ("goodput", "uptime")
 
 
-def print_tables(*tables: Table | str) -> None:
+def report_table(
+    scenario: Scenario, clocks: list[Clock], length: RunLength, plots: list[Path]
+) -> dict[str, object]:
+    """The paper's table 1, for each clock."""
+    with progress("simulating") as report_progress:
+        cells = list(simulate_table(scenario, clocks, length, report_progress))
+    errors = {}
+    for clock in clocks:
+        clock_cells = [cell for cell in cells if cell.clock == clock]
+        errors[clock] = compare_with_paper(clock_cells)
+        for metric in ("goodput", "uptime"):
+            title = f"{metric}, percent: {clock} clock, ours (paper)"
+            _print(paper_table(clock_cells, metric, title))
+        _print(errors_line(clock, errors[clock]))
+    for path in plots:
+        write_plot(path, cells)
+    return {
+        "cells": [cell_json(cell) for cell in cells],
+        "errors": {clock: errors_json(error) for clock, error in errors.items()},
+    }
+
+
+def report_cluster(
+    scenario: Scenario, clocks: list[Clock], length: RunLength, rounds_days: float
+) -> dict[str, object]:
+    """One cluster, and its merge rounds under the first clock."""
+    cells = []
+    with progress("simulating") as report_progress:
+        for done, clock in enumerate(clocks, 1):
+            cells.append(simulate_cell(scenario.with_clock(clock), length))
+            report_progress(done, len(clocks))
+    _print(cells_table(cells))
+    result: dict[str, object] = {"cells": [cell_json(cell) for cell in cells]}
+    if rounds_days:
+        first = scenario.with_clock(clocks[0])
+        rounds = simulate_rounds(first, rounds_days, length.seed)
+        barrier = simulate_barrier(first, rounds_days, length.seed)
+        _print(rounds_table(rounds, barrier, scenario.sync.quorum))
+        result["rounds"] = rounds_json(rounds)
+        result["barrier"] = {
+            "goodput": round(100 * barrier.goodput, 3),
+            "quorum_wait": round(100 * barrier.quorum_wait, 3),
+        }
+    return result
+
+
+def report_bandwidth() -> dict[str, object]:
+    """Table 13: one row per setting and method, with the paper's figures in parentheses."""
+    headers = (f"{100 * utilisation:g} %" for utilisation in UTILISATIONS)
+    table = _table("Gbit/s for a compute utilisation, 5 B model", "step, sites", "method", *headers)
+    rows = []
+    for (step_seconds, sites), methods in TABLE_13.items():
+        for traffic, published in zip(bandwidth.traffics(), methods, strict=True):
+            setting = {"step_seconds": step_seconds, "sites": sites, "method": traffic.name}
+            pairs = []
+            for share, paper in zip(UTILISATIONS, published, strict=True):
+                ours = round(bandwidth.gigabits_needed(traffic, share, step_seconds, sites), 4)
+                figures = {"gigabits_per_second": ours, "paper": paper}
+                rows.append({**setting, "utilisation": round(100 * share), **figures})
+                pairs.append(f"{ours:.3g} ({paper:g})")
+            table.add_row(f"{step_seconds:g} s, {sites} sites", traffic.name, *pairs)
+    _print(table)
+    return {"bandwidth": rows}
+
+
+def report_checkpoints(seed: int) -> dict[str, object]:
+    """The exact formula beside the simulation, and where the time went."""
+    badput = baselines.CHECKPOINT_CLASSES[1:]
+    table = _table("data parallel with checkpoints, percent", "", "Daly", "simulated", *badput)
+    rows = []
+    for index, (name, job) in enumerate(baselines.known_jobs().items()):
+        stream = draws.uniforms(seed, draws.CHECKPOINTS, index)
+        simulated = baselines.simulate_job(job, CHECKPOINT_FAILURES, stream)
+        shares = {"daly": baselines.daly_efficiency(job), **simulated}
+        percent = {kind: round(100 * share, 3) for kind, share in shares.items()}
+        rows.append({"name": name, **percent})
+        table.add_row(name, *(f"{value:.1f}" for value in percent.values()))
+    _print(table)
+    return {"checkpoints": rows}
+
+
+def report_scavenging(scenario: Scenario, trace: str) -> dict[str, object]:
+    """Time to the token budget relative to the base cluster, and badput."""
+    settings, base = scenario.scavenging, float(scenario.cluster.learners)
+    availability = load_availability(scenario, trace)
+    budget_seconds = settings.budget_days * DAY_SECONDS
+    outcomes = {
+        "decoupled": scavenging.simulate_decoupled(
+            base, availability, budget_seconds, settings.join_seconds
+        ),
+        "data parallel": scavenging.simulate_data_parallel(
+            base, availability, budget_seconds, settings.resize_seconds, settings.extended_step
+        ),
+    }
+    ideal = scavenging.simulate_decoupled(base, availability, budget_seconds, 0.0).relative_time
+    table = _table("time to the budget, base alone = 1", "", "time", "badput", "changes")
+    rows = {}
+    for name, outcome in outcomes.items():
+        time, badput = outcome.relative_time, 100 * (1 - outcome.shares["useful"])
+        rows[name] = {"relative_time": time, "badput": badput, "changes": outcome.changes}
+        table.add_row(name, f"{time:.4f}", f"{badput:.2f} %", str(outcome.changes))
+    table.add_row("ideal: no overhead", f"{ideal:.4f}", "", "")
+    _print(table)
+    return {"scavenging": rows, "ideal": ideal}
+
+
+def load_availability(scenario: Scenario, trace: str) -> Availability:
+    """The extra learners that `--scavenge` names."""
+    settings, base = scenario.scavenging, float(scenario.cluster.learners)
+    period_seconds = settings.period_hours * 3600.0
+    if trace == "work":
+        return scavenging.extra_by_work(base, settings.extra, period_seconds)
+    if trace == "clock":
+        return scavenging.extra_by_clock(settings.extra, period_seconds, settings.share)
+    return read_trace(Path(trace))
+
+
+def _print(table: Table | str) -> None:
     """Prints to stdout, 110 columns wide if it is not a terminal."""
-    console = Console(width=None if sys.stdout.isatty() else WIDTH, highlight=False)
-    for table in tables:
-        console.print(table)
+    Console(width=None if sys.stdout.isatty() else WIDTH, highlight=False).print(table)
 
 
 def cell_json(cell: Cell) -> dict[str, object]:
@@ -77,8 +205,7 @@ def paper_table(cells: Sequence[Cell], metric: str, title: str) -> Table:
     """Table 1, with the paper's figures in parentheses."""
     table = _table(title, "", *(f"{chips / 1e6:g} M" for chips in CHIPS))
     for row in TABLE_1:
-        pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
-        table.add_row(row.name, *(f"{value:.1f} ({published})" for value, published in pairs))
+        table.add_row(row.name, *_beside_paper(cells, row, metric))
     return table
 
 
@@ -124,60 +251,6 @@ def rounds_table(outcome: RoundsOutcome, barrier: BarrierOutcome, quorum: int) -
     table.add_section()
     table.add_row("goodput with a barrier instead", f"{100 * barrier.goodput:.1f} %")
     table.add_row("waiting at that barrier", f"{100 * barrier.quorum_wait:.1f} %")
-    return table
-
-
-def bandwidth_rows() -> list[dict[str, object]]:
-    """Table 13: each computed figure with the paper's."""
-    return [
-        {
-            "step_seconds": step_seconds,
-            "sites": sites,
-            "method": traffic.name,
-            "utilisation": round(100 * utilisation),
-            "gigabits_per_second": round(
-                bandwidth.gigabits_needed(traffic, utilisation, step_seconds, sites), 4
-            ),
-            "paper": figure,
-        }
-        for (step_seconds, sites), methods in TABLE_13.items()
-        for traffic, published in zip(bandwidth.traffics(), methods, strict=True)
-        for utilisation, figure in zip(UTILISATIONS, published, strict=True)
-    ]
-
-
-def bandwidth_table(rows: Sequence[Mapping[str, object]]) -> Table:
-    """One row per setting and method, with the paper's figures in parentheses."""
-    headers = (f"{100 * utilisation:g} %" for utilisation in UTILISATIONS)
-    table = _table("Gbit/s for a compute utilisation, 5 B model", "step, sites", "method", *headers)
-    width = len(UTILISATIONS)
-    for begin in range(0, len(rows), width):
-        line = rows[begin : begin + width]
-        pairs = (f"{cell['gigabits_per_second']:.3g} ({cell['paper']:g})" for cell in line)
-        where = f"{line[0]['step_seconds']:g} s, {line[0]['sites']} sites"
-        table.add_row(where, str(line[0]["method"]), *pairs)
-    return table
-
-
-def checkpoints_table(rows: Sequence[Mapping[str, float | str]]) -> Table:
-    """The exact formula beside the simulation, and where the time went."""
-    table = _table(
-        "data parallel with checkpoints, percent", "", "Daly", "simulated",
-        *baselines.CHECKPOINT_CLASSES[1:],
-    )  # fmt: skip
-    for row in rows:
-        numbers = (f"{row[name]:.1f}" for name in ("daly", *baselines.CHECKPOINT_CLASSES))
-        table.add_row(str(row["name"]), *numbers)
-    return table
-
-
-def scavenging_table(outcomes: Mapping[str, ScavengingOutcome], ideal: float) -> Table:
-    """Time to the token budget relative to the base cluster, and badput."""
-    table = _table("time to the budget, base alone = 1", "", "time", "badput", "changes")
-    for name, outcome in outcomes.items():
-        badput = 100 * (1 - outcome.shares["useful"])
-        table.add_row(name, f"{outcome.relative_time:.4f}", f"{badput:.2f} %", str(outcome.changes))
-    table.add_row("ideal: no overhead", f"{ideal:.4f}", "", "")
     return table
 
 
@@ -276,8 +349,7 @@ def _html_table(cells: Sequence[Cell], metric: str) -> str:
     headers = "".join(f"<th>{chips / 1e6:g} M</th>" for chips in CHIPS)
     rows = [f"<tr><th>{metric}, ours (paper)</th>{headers}</tr>"]
     for row in TABLE_1:
-        pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
-        columns = "".join(f"<td>{value:.1f} ({paper})</td>" for value, paper in pairs)
+        columns = "".join(f"<td>{text}</td>" for text in _beside_paper(cells, row, metric))
         rows.append(f"<tr><td>{escape(row.name)}</td>{columns}</tr>")
     return "<table>" + "\n".join(rows) + "</table>"
 
@@ -327,6 +399,11 @@ def simulated_values(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[
 
 def paper_values(row: PaperRow, metric: str) -> Sequence[int]:
     return row.goodput if metric == "goodput" else row.uptime
+
+
+def _beside_paper(cells: Sequence[Cell], row: PaperRow, metric: str) -> list[str]:
+    pairs = zip(simulated_values(cells, row, metric), paper_values(row, metric), strict=True)
+    return [f"{value:.1f} ({published})" for value, published in pairs]
 
 
 def _x(left: float, chips: int) -> float:

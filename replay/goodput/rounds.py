@@ -12,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from statistics import median
+from statistics import median, median_high, median_low
 
 from decodiloco.learner.machine.commands import SKIPPED_MAX
 from decodiloco.protocol.pace import (
@@ -56,20 +56,9 @@ class _Round:
     closed: bool = False
 
 
-def run_rounds(
-    scenario: Scenario,
-    histories: Sequence[LearnerHistory],
-    until_seconds: float,
-    steps: Sequence[Iterator[float]],
-    syncer: Iterator[float],
-) -> RoundsOutcome:
-    """Runs the rounds from 0 to `until_seconds`; `steps` and `syncer` are uniform draws."""
-    simulation = _RoundsSimulation(scenario, histories, until_seconds, steps, syncer)
-    simulation.run()
-    return simulation.outcome()
+class RoundsSimulation:
+    """The rounds from 0 to `until` seconds; `steps` and `syncer` are uniform draws."""
 
-
-class _RoundsSimulation:
     def __init__(
         self,
         scenario: Scenario,
@@ -79,9 +68,7 @@ class _RoundsSimulation:
         syncer: Iterator[float],
     ) -> None:
         self.sync, self.until = scenario.sync, until
-        self.step_seconds = sorted(scenario.step_seconds(m) for m in range(len(histories)))[
-            (len(histories) - 1) // 2
-        ]
+        self.step_seconds = median_low(scenario.step_seconds(m) for m in range(len(histories)))
         self.pace_seconds = self.sync.inner_steps / self.sync.fragments * self.step_seconds
         overlap = self.sync.fragments if self.sync.overlap == "auto" else self.sync.overlap
         share = min(AWAITED_CYCLE_SHARE, overlap / self.sync.fragments)
@@ -101,7 +88,7 @@ class _RoundsSimulation:
         self.contributors = [0] * (len(histories) + 1)
         self.weights = 0.0
 
-    def run(self) -> None:
+    def run(self) -> RoundsOutcome:
         """Processes events ordered by time, then kind, then learner or round."""
         for index, learner in enumerate(self.learners):
             self._schedule(learner.first_boundary(), STEP, index)
@@ -123,9 +110,9 @@ class _RoundsSimulation:
                     self._schedule_next_step(now, index)
             else:
                 self._open(now)
+        return self._outcome()
 
-    def outcome(self) -> RoundsOutcome:
-        """Call after `run`."""
+    def _outcome(self) -> RoundsOutcome:
         merges = sum(self.contributors)
         tokens = dict.fromkeys(("merged", "overwritten", "left_out", "open"), 0.0)
         for learner in self.learners:
@@ -134,7 +121,7 @@ class _RoundsSimulation:
         trained = sum(tokens.values())
         shares = {kind: amount / trained if trained else 0.0 for kind, amount in tokens.items()}
         waited = sum(learner.waited_seconds for learner in self.learners)
-        steps = self._median_steps()
+        steps = median_high(learner.steps for learner in self.learners)
         return RoundsOutcome(
             opened=len(self.rounds),
             merges=merges,
@@ -255,10 +242,6 @@ class _RoundsSimulation:
             self._schedule(learner.down_free_at + self.sync.fetch_seconds, READY, index, number)
         self._open(now)
 
-    def _median_steps(self) -> float:
-        steps = sorted(learner.steps for learner in self.learners)
-        return steps[len(steps) // 2]
-
     def _syncer_up_at(self, time: float) -> float:
         index = bisect_right(self.outages, (time, math.inf)) - 1
         return max(time, self.outages[index][1]) if index >= 0 else time
@@ -337,7 +320,6 @@ class RoundsLearner:
         self.is_absent = False  # a window has waited in vain, and no offer has come since
         self.skipped: dict[int, tuple[int, int]] = {}  # by fragment: windows in a row, last round
         self.index = 0  # the current or next stepping interval
-        self.step_started_at = 0.0  # when the step in progress began
         self.step_fraction = 0.0  # less than 1 if a failure interrupts the step
         self.steps = self.tokens = self.waited_seconds = 0.0
         self.fragments = [_FragmentTokens() for _ in range(sync.fragments)]
@@ -473,13 +455,13 @@ class RoundsLearner:
             self.index += 1
         if self.index >= len(ends):
             return None
-        self.step_started_at = max(now, self.intervals.begins[self.index])
+        started_at = max(now, self.intervals.begins[self.index])
         jitter = 1.0
         if self.sync.jitter:
             jitter += self.sync.jitter * (2.0 * next(self.draws) - 1.0)
         length = self.step_seconds * jitter
-        end = min(self.step_started_at + length, ends[self.index])
-        self.step_fraction = (end - self.step_started_at) / length
+        end = min(started_at + length, ends[self.index])
+        self.step_fraction = (end - started_at) / length
         return end
 
     def _stepping_between(self, begin: float, end: float) -> float:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import difflib
 import math
-import tomllib
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 from pydantic import Field, ValidationError
 
 from decodiloco.config import ConfigTable
+from decodiloco.config.overrides import parse_value
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.formats.codecs import Codec, encoded_bytes
 
@@ -195,7 +195,7 @@ def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]
         table, dot, key = path.strip().partition(".")
         if not (equals and dot and table and key):
             raise ConfigInvalid(f"--set {setting!r}: write it as costs.up_seconds=25")
-        tables.setdefault(table, {})[key] = _parse_value(text.strip())
+        tables.setdefault(table, {})[key] = parse_value(text.strip())
     for table, values in overrides.items():
         tables.setdefault(table, {}).update(values)
     if tables.get("line"):
@@ -224,13 +224,6 @@ def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]
             f"each step of a learner; at most {FAILURES_PER_STEP_MAX} are simulated"
         )
     return scenario
-
-
-def _parse_value(text: str) -> Any:
-    try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:
-        return text
 
 
 def _describe_error(detail: Any) -> str:

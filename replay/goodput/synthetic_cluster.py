@@ -340,8 +340,5 @@ def from_availability(availability: Availability, until_seconds: float) -> list[
 
 def _from_spans(spans: Sequence[tuple[float, float]]) -> StepSchedule:
     intervals = SteppingIntervals([a for a, _ in spans], [b for _, b in spans], [1.0] * len(spans))
-    return StepSchedule(intervals, [Lifetime(a, b, _end(b)) for a, b in spans])
-
-
-def _end(time: float) -> Literal["preempted", "never"]:
-    return "never" if math.isinf(time) else "preempted"
+    lifetimes = [Lifetime(a, b, "never" if math.isinf(b) else "preempted") for a, b in spans]
+    return StepSchedule(intervals, lifetimes)

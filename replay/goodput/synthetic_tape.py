@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from itertools import cycle
@@ -41,7 +41,7 @@ from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.tape.source import STORE_NAME, TAPE_NAME
 from streams.envelope import Envelope
-from streams.events import FragmentMerged, LearnerJoined, RunClosed, RunOpened
+from streams.events import FragmentMerged, LearnerJoined, RunClosed
 
 STORE_URL = "memory://synthetic"  # a placeholder: readers use the store next to the tape
 ATTEMPTS_MAX = 7  # each attempt doubles the time limit
@@ -49,39 +49,34 @@ EXTRA_DRAWS = 1 << 20  # offset that separates the random streams of extra learn
 SLACK_STEPS = 200.0
 
 
-@dataclass(frozen=True, slots=True)
-class TapeRequest:
-    """The options of `--tape`. If `failures` is None, time is not scaled."""
-
-    folder: Path
-    config: Path
-    failures: float | None
-    seed: int
-
-
 def write_tape(
-    scenario: Scenario, request: TapeRequest, availability: Availability | None
+    scenario: Scenario,
+    folder: Path,
+    config: Path,
+    failures: float | None,
+    seed: int,
+    availability: Availability | None,
 ) -> dict[str, object]:
     """Writes the tape and returns the summary that `--json` prints.
 
-    With `availability`, no chips fail, as in the scavenging model. Raises ConfigInvalid if the
-    options, the run and the cluster are incompatible.
+    If `failures` is None, time is not scaled. With `availability`, no chips fail, as in the
+    scavenging model. Raises ConfigInvalid if the options, the run and the cluster are incompatible.
     """
-    run = load_config(request.config).run
+    run = load_config(config).run
     check_same_rounds(run, scenario)
     steps = inner_steps_of(run, scenario.cluster.learners)
     big_steps = 1.0
-    if request.failures is not None:
+    if failures is not None:
         if availability is not None:
             raise ConfigInvalid(
                 "--failures cannot be combined with --scavenge, where no chips fail"
             )
-        big_steps = big_steps_for(scenario, request.failures, steps)
+        big_steps = big_steps_for(scenario, failures, steps)
     cluster = _scaled_cluster(scenario, big_steps, steps, availability)
     if scenario.line.parameters:
         parameters = sum(each.numel() for each in build_gpt(run.model).parameters())
         cluster = replace(cluster, lines=lines_of(scenario, parameters, big_steps))
-    written = asdict(write_synthetic(request.folder, run, cluster, request.seed))
+    written = asdict(write_synthetic(folder, run, cluster, seed))
     written["tape"] = str(written["tape"])
     written["goodput"] = round(100 * float(written["goodput"]), 3)
     return {**written, "inner_steps": round(steps, 3), "big_steps": big_steps}
@@ -188,15 +183,12 @@ def synthetic_records(opening: Opening, cluster: SyntheticCluster, seed: int) ->
     steps = inner_steps_of(opening.run, cluster.learners)
     seconds = (1.5 * steps + SLACK_STEPS) * max(cluster.step_seconds)
     for _ in range(ATTEMPTS_MAX):
-        run = SyntheticRun(
-            opening, run_opened_event(opening, STORE_URL, RULES_VERSION), cluster, seed
-        )
-        for plan in _learner_plans(cluster, opening.run.regions, seed, seconds):
-            run.add_learner(plan)
-        if run.play(seconds):
-            return run.syncer.tape
+        plans = _learner_plans(cluster, opening.run.regions, seed, seconds)
+        syncer = _play(SyntheticContext(opening, cluster, seed), plans, seconds)
+        state = syncer.state
+        if state.closed is not None and not state.live_learners:
+            return syncer.tape
         seconds *= 2.0
-    state = run.syncer.state
     raise ConfigInvalid(
         f"run {opening.run.name} does not finish on this cluster: {state.step} merges and "
         f"{state.tokens:,} tokens after {seconds / 2.0:.3g} s; check that enough learners are up "
@@ -233,35 +225,26 @@ def _schedule(
     return with_failures(simulate_learner(cluster.failures, number, until_seconds, stream))
 
 
-class SyntheticRun:
-    """Connects the syncer and the learners of a synthetic run.
+def _play(
+    context: SyntheticContext, plans: Iterable[LearnerPlan], seconds_max: float
+) -> SyntheticSyncer:
+    """Connects the syncer and the learners of a synthetic run, and plays it up to a time limit.
 
     Transfers, merges and messages take time but never fail. All timing comes from the learners'
     schedules and random streams, so a cluster and a seed give the same tape in any process.
-
-    Add the learners, call `play`, then read `syncer.tape`.
     """
 
-    def __init__(
-        self, opening: Opening, opened: RunOpened, cluster: SyntheticCluster, seed: int
-    ) -> None:
-        self._context = SyntheticContext(opening, cluster, seed)
-        self._slots: list[LearnerSlot] = []
-        self.syncer = SyntheticSyncer(self._context, opened, self._publish)
-
-    def add_learner(self, plan: LearnerPlan) -> None:
-        self._slots.append(LearnerSlot(self._context, plan, self.syncer))
-
-    def play(self, seconds_max: float) -> bool:
-        """Returns whether the run closed and all learners left within the time limit."""
-        for slot in self._slots:
-            slot.begin()
-        self._context.scheduler.run_until(seconds_max)
-        return self.syncer.state.closed is not None and not self.syncer.state.live_learners
-
-    def _publish(self, envelope: Envelope) -> None:
+    def publish(envelope: Envelope) -> None:
         def deliver() -> None:
-            for slot in self._slots:
+            for slot in slots:
                 slot.receive(envelope)
 
-        self._context.scheduler.call_later(self._context.cluster.message_seconds, deliver)
+        context.scheduler.call_later(context.cluster.message_seconds, deliver)
+
+    opened = run_opened_event(context.opening, STORE_URL, RULES_VERSION)
+    syncer = SyntheticSyncer(context, opened, publish)
+    slots = [LearnerSlot(context, plan, syncer) for plan in plans]
+    for slot in slots:
+        slot.begin()
+    context.scheduler.run_until(seconds_max)
+    return syncer

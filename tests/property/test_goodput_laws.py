@@ -67,7 +67,7 @@ def test_goodput_depends_only_on_chips_per_learner(factor):
 
 @pytest.mark.parametrize("index", range(5))
 def test_checkpointed_jobs_agree_with_daly_within_a_point(index):
-    job = known_jobs()[index].job
+    job = list(known_jobs().values())[index]
     shares = simulate_job(job, 40_000, draws.uniforms(0, draws.CHECKPOINTS, index))
     assert 100 * shares["useful"] == pytest.approx(100 * daly_efficiency(job), abs=1.0)
     assert math.fsum(shares.values()) == pytest.approx(1)
