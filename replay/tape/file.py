@@ -132,10 +132,7 @@ class TapeFileScan:
         last = self.chain.position
         rest = self._file.read(SEAL_BYTES - len(prefix) + 1)
         seal = prefix + rest
-        if len(seal) < SEAL_BYTES:
-            self.ending = "torn"
-            return
-        if self._is_blank(seal):
+        if len(seal) < SEAL_BYTES or self._is_blank(seal):
             self.ending = "torn"
             return
         if len(seal) > SEAL_BYTES:

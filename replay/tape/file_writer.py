@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import fcntl
 import os
-import secrets
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,6 +16,7 @@ from blake3 import blake3
 
 from replay.errors import TapeFileBusy, Unwritable
 from replay.tape.file import TapeFileHeader, TapeFileScan, encode_header
+from streams.atomic_file import write_atomically
 from streams.chain import Chain
 from streams.codec import encode_envelope
 from streams.envelope import Envelope
@@ -54,11 +54,9 @@ class TapeFileWriter:
 
     def sync(self) -> None:
         """Makes all appended records durable, also against a power loss."""
-        try:
+        with _errors_as_unwritable(self.path):
             self._file.flush()
             os.fsync(self._file.fileno())
-        except OSError as error:
-            raise _unwritable(self.path, error) from None
 
     def seal(self) -> None:
         """Writes the seal, syncs and closes. Only a sealed file can be read."""
@@ -72,15 +70,13 @@ class TapeFileWriter:
         self._file.close()
 
     def _write(self, data: bytes) -> None:
-        try:
+        with _errors_as_unwritable(self.path):
             if not self._is_at_end:
                 self._file.truncate(self._offset)
                 self._file.seek(self._offset)
                 self._is_at_end = True
                 self._is_sealed = False
             self._file.write(data)
-        except OSError as error:
-            raise _unwritable(self.path, error) from None
         self._hasher.update(data)
 
 
@@ -91,45 +87,19 @@ def open_writer(path: Path, header: TapeFileHeader) -> TapeFileWriter:
     TapeCorrupt or ChainBroken for any other damage, TapeFileBusy while another process records into
     it, and Unwritable for I/O errors.
     """
-    try:
+    with _errors_as_unwritable(path), ExitStack() as on_failure:
         if not path.exists():
-            _create(path, header)
+            write_atomically(path, encode_header(header))  # so that a header is never torn
         if not path.is_file():
             raise Unwritable(f"tape file {path}: not a regular file; name another one with -o")
-        file = path.open("r+b")
-    except OSError as error:
-        raise _unwritable(path, error) from None
-    try:
+        file = on_failure.enter_context(path.open("r+b"))
         _lock(file, path)
         scan = TapeFileScan(file, path)
         for _ in scan.records():
             pass
-        return TapeFileWriter(file, path, scan)
-    except OSError as error:
-        file.close()
-        raise _unwritable(path, error) from None
-    except BaseException:
-        file.close()
-        raise
-
-
-def _create(path: Path, header: TapeFileHeader) -> None:
-    """Creates the file atomically, so that a header is never torn."""
-    temporary = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
-    try:
-        with temporary.open("xb") as file:
-            file.write(encode_header(header))
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.rename(path)
-        folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
-    finally:
-        with suppress(OSError):
-            temporary.unlink()
+        writer = TapeFileWriter(file, path, scan)
+        on_failure.pop_all()
+        return writer
 
 
 def _lock(file: BinaryIO, path: Path) -> None:
@@ -142,5 +112,9 @@ def _lock(file: BinaryIO, path: Path) -> None:
         ) from None
 
 
-def _unwritable(path: Path, error: OSError) -> Unwritable:
-    return Unwritable(f"tape file {path}: {error.strerror or error}")
+@contextmanager
+def _errors_as_unwritable(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise Unwritable(f"tape file {path}: {error.strerror or error}") from None

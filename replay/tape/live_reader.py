@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import threading
-from collections.abc import Coroutine, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import Any, TypeVar
 
 from decodiloco.connect.run_connection import check_reader_key
+from decodiloco.process.threads import NetworkThread
 from streams.address import redacted_address
 from streams.chain import Chain
 from streams.envelope import Envelope
@@ -17,39 +16,25 @@ from streams.errors import ChainBroken, StreamMissing, Trouble
 from streams.nats.connection import connect
 from streams.tape import BATCH_MAX, Tape
 
-T = TypeVar("T")
-
 CLIENT = "replay"
 
 
-class LoopThread:
+class LoopThread(NetworkThread):
     """An event loop in its own thread, so that it also works under a running loop (notebooks)."""
 
-    def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name=CLIENT, daemon=True)
-
-    def __enter__(self) -> LoopThread:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
+    def stop(self) -> None:
         if self.can_wait():
-            self._thread.join()
-            self._loop.close()
+            super().stop()
+        else:
+            self.loop.call_soon_threadsafe(self.loop.stop)
 
     def can_wait(self) -> bool:
-        """Whether `wait_for` would return.
+        """Whether `call` would return.
 
         The garbage collector closes an abandoned iterator in any thread, also in this loop's, and
         at exit, when daemon threads no longer run.
         """
         return not sys.is_finalizing() and threading.current_thread() is not self._thread
-
-    def wait_for(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The coroutine's result, or its exception."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
 
 class LiveReader:
@@ -60,23 +45,24 @@ class LiveReader:
 
     def __init__(self, url: str, run: str) -> None:
         with ExitStack() as stack:
-            self._loop = stack.enter_context(LoopThread())
-            connection = self._loop.wait_for(connect(url, CLIENT))
+            self._loop = LoopThread(CLIENT)
+            stack.callback(self._loop.stop)
+            connection = self._loop.call(connect(url, CLIENT))
 
             def disconnect() -> None:
                 if self._loop.can_wait():
-                    self._loop.wait_for(connection.close())
+                    self._loop.call(connection.close())
 
             stack.callback(disconnect)
             check_reader_key(url)  # not earlier: without a server, a tape file serves any key
             self._tape: Tape = connection.tape(run)
-            records = self._loop.wait_for(self._tape.read(0, 1))
+            records = self._loop.call(self._tape.read(0, 1))
             if not records:
                 raise StreamMissing(
                     f"run {run}: the server at {redacted_address(url)} has no record of it"
                 )
             self.first = records[0]
-            self.last = self._loop.wait_for(self._tape.last())
+            self.last = self._loop.call(self._tape.last())
             self._open = stack.pop_all()
 
     def read_all(self) -> Iterator[Envelope]:
@@ -104,7 +90,7 @@ class LiveReader:
 
     def _batch(self, after: int, limit: int) -> list[Envelope]:
         """At least one record, in order, none after `last`."""
-        records = self._loop.wait_for(self._tape.read(after, min(limit, self.last - after)))
+        records = self._loop.call(self._tape.read(after, min(limit, self.last - after)))
         if not records:
             raise Trouble(
                 f"run {self._tape.run}: the server returned nothing after position {after}, though "

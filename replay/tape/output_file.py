@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from replay.errors import Unwritable
 from replay.tape.file import MAGIC
+from streams.atomic_file import replacing
 from streams.errors import AskedWrongly
 
 
@@ -23,14 +22,8 @@ def output_file(path: Path, what: str) -> Iterator[Path]:
         if path.exists():
             _check_replaceable(path, what)
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary = path.with_name(f".{path.name}-{secrets.token_hex(4)}")
-        try:
+        with replacing(path) as temporary:
             yield temporary
-            with temporary.open("rb") as file:
-                os.fsync(file.fileno())
-            temporary.replace(path)
-        finally:
-            temporary.unlink(missing_ok=True)
     except OSError as error:
         raise Unwritable(f"{what} {path}: {error}") from None
 

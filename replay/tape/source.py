@@ -288,9 +288,7 @@ def _from_tape_file(path: Path, store: str | None, endpoint: str | None) -> Tape
     if not _looks_like_tape(path):
         raise PlaceUnknown(f"{path} is not a tape file; name {SOURCE_KINDS}")
     header = read_header(path)
-    stores = StoreCandidates(
-        requested=store, beside=path.parent / STORE_NAME, configured=None, endpoint=endpoint
-    )
+    stores = StoreCandidates(store, beside=path.parent / STORE_NAME, endpoint=endpoint)
     return TapeSource(header.run, path=path, stores=stores)
 
 
