@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from contextlib import closing
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,10 +14,7 @@ from replay.progress import progress
 
 if TYPE_CHECKING:
     from replay.diff.blobs import BlobComparison
-    from replay.diff.comparison import Comparison
     from replay.diff.opened_tapes import OpenedTape
-    from replay.progress import ReportProgress
-    from streams.events import Event
 
 STORE_HELP = "Blob store of {}, instead of the one on its tape."
 
@@ -47,25 +45,17 @@ def diff(
     differs.
     """
     from replay.diff.comparison import compare
-    from replay.diff.opened_tapes import open_tapes
+    from replay.diff.opened_tapes import compare_stores, open_tapes
     from replay.diff.report import comparison_as_json, report_lines
     from replay.tape.source import find_source
 
-    sources = [
-        find_source(source, store, store_endpoint) for source, store in ((a, store_a), (b, store_b))
-    ]
-    tapes = open_tapes(sources[0], sources[1])
-    try:
-        with progress("comparing") as report_progress:
-            comparison = compare(tapes[0].side(report_progress), tapes[1].side(report_progress))
-            compared = (
-                _compare_bytes(comparison, tapes, merges, report_progress)
-                if compare_bytes
-                else None
-            )
-    finally:
-        for tape in tapes:
-            tape.close()
+    sources = find_source(a, store_a, store_endpoint), find_source(b, store_b, store_endpoint)
+    tapes = open_tapes(*sources)
+    with closing(tapes[0]), closing(tapes[1]), progress("comparing") as report_progress:
+        comparison = compare(tapes[0].side(report_progress), tapes[1].side(report_progress))
+        compared = None
+        if compare_bytes:
+            compared = compare_stores(comparison, tapes, merges, report_progress, print_note)
     notes = [source.note for source in sources] + tapes[0].notes + tapes[1].notes
     for note in dict.fromkeys(notes):
         print_note(note)
@@ -88,70 +78,6 @@ def diff(
         raise typer.Exit(1)
 
 
-def _compare_bytes(
-    comparison: Comparison,
-    tapes: tuple[OpenedTape, OpenedTape],
-    merges: int,
-    report_progress: ReportProgress,
-) -> BlobComparison | None:
-    """Compares both copies of each blob in the common prefix, and the merges that are shown."""
-    from itertools import islice
-
-    from decodiloco.store.keys import blobs_named_by
-    from replay.diff.blobs import BlobComparison, compare_copies, compare_merges
-    from replay.diff.merges import first_differing
-    from replay.diff.opened_tapes import read_available
-    from streams.manifest import Manifest
-
-    one, other = tapes
-    if one.store is None or other.store is None:
-        print_note("no bytes are compared: a store is not found")
-        return None
-    compared = BlobComparison()
-    horizons = [each.horizon() for each in tapes]
-    if any(horizon.position for horizon in horizons):
-        positions = (
-            f"A's is position {horizons[0].position}, B's is position {horizons[1].position}"
-        )
-        print_note(f"bytes beyond a horizon are not compared: {positions}")
-    if comparison.same_run and one.store.url == other.store.url:
-        print_note(f"both tapes name one store, {one.store.url}; name a copy of it with --store-b")
-    elif comparison.same_run:
-
-        def named() -> Iterator[tuple[str, Manifest]]:
-            for envelope in islice(read_available(one.source, []), comparison.agreed.position):
-                report_progress(envelope.position, comparison.agreed.position)
-                if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
-                    continue
-                if _is_deleted_checkpoint(envelope.event, tapes):
-                    continue
-                yield from blobs_named_by(one.source.run, envelope.event, one.opening)
-
-        compare_copies(compared, named(), one.store, other.store)
-    shown = [
-        pair
-        for pair in first_differing(comparison.pairs, merges)
-        if all(
-            merge is None or horizon.has_blobs_at(merge.position)
-            for merge, horizon in zip((pair.one, pair.other), horizons, strict=True)
-        )
-    ]
-    runs = one.source.run, other.source.run
-    compare_merges(compared, shown, runs, one.store, other.store)
-    return compared
-
-
-def _is_deleted_checkpoint(event: Event, tapes: Iterable[OpenedTape]) -> bool:
-    """Whether retention has deleted this checkpoint in one of the stores."""
-    from replay.tape.checkpoints import is_deleted_from
-
-    return any(
-        is_deleted_from(each.store, each.opening.run, event)
-        for each in tapes
-        if each.store is not None and each.opening is not None
-    )
-
-
 def _broken_lines(tapes: tuple[OpenedTape, OpenedTape]) -> Iterator[str]:
     for name, tape in zip("AB", tapes, strict=True):
         if tape.broken:
@@ -166,8 +92,8 @@ def _bytes_lines(compared: BlobComparison | None) -> Iterator[str]:
     yield ""
     size = format_bytes(compared.bytes)
     yield f"{compared.blobs} blobs compared ({size}); {compared.count} differ"
-    for each in compared.differences:
-        yield f"    {each.key}: {each.description}"
+    for key, what in compared.differences:
+        yield f"    {key}: {what}"
 
 
 def _bytes_as_json(compared: BlobComparison) -> dict[str, object]:
@@ -175,7 +101,7 @@ def _bytes_as_json(compared: BlobComparison) -> dict[str, object]:
         "blobs": compared.blobs,
         "bytes": compared.bytes,
         "differ": compared.count,
-        "unlike": [{"key": each.key, "what": each.description} for each in compared.differences],
+        "unlike": [{"key": key, "what": what} for key, what in compared.differences],
     }
 
 

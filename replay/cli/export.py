@@ -13,9 +13,11 @@ import typer
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
 from replay.cli.options import (
     MergeOption,
+    PositionOption,
     StepOption,
     StoreOption,
     TapeArgument,
+    find_tape,
     print_json,
     print_note,
 )
@@ -46,9 +48,7 @@ def export(
     output: Annotated[Path, typer.Option("-o", "--output", help="A new or empty folder.")],
     merge: MergeOption = None,
     step: StepOption = None,
-    position: Annotated[
-        int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
-    ] = None,
+    position: PositionOption = None,
     best: Annotated[
         bool, typer.Option("--best", help="The merge with the lowest held-out loss.")
     ] = False,
@@ -75,14 +75,12 @@ def export(
     from replay.export.folder import staged_folder, write_model
     from replay.state.moment import Moment, parse_moment
     from replay.state.rebuild import rebuild_state
-    from replay.tape.source import find_source
 
     shard_bytes_max = _parse_size(max_shard_size)
     moment = parse_moment(position, either_spelling({"--merge": merge, "--step": step}), None, None)
     if best and not moment.is_end:
         raise AskedWrongly("--best chooses the merge; leave out --merge and --at")
-    source = find_source(place, store, store_endpoint)
-    print_note(source.note)
+    source = find_tape(place, store, store_endpoint)
     lowest = best_evaluation(source, print_note) if best else None
     moment = Moment(step=lowest.step) if lowest else moment
     with progress("folding") as report_progress:

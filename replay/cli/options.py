@@ -6,13 +6,16 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from decodiloco.process.command_line import run_argument
 from streams.errors import AskedWrongly
 from streams.json_text import to_json
+
+if TYPE_CHECKING:
+    from replay.tape.source import TapeSource
 
 TAPE_HELP = "A run folder, run.toml, nats://host:port/run, tape file, or archive: s3://bucket/run."
 RUN_HELP = "A live run: a run folder, its run.toml, or nats://host:port/run."
@@ -21,6 +24,9 @@ THREADS_MAX = 256
 
 TapeArgument = Annotated[str, run_argument(TAPE_HELP)]
 LiveRunArgument = Annotated[str, run_argument(RUN_HELP)]
+PositionOption = Annotated[
+    int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
+]
 MergeOption = Annotated[int | None, typer.Option(min=0, help="After this merge; 0: opening.")]
 StepOption = Annotated[int | None, typer.Option(min=0, hidden=True)]  # released for --merge
 StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=STORE_HELP)]
@@ -36,6 +42,15 @@ def print_note(text: str) -> None:
     """Prints a note to stderr, unless it is empty."""
     if text:
         print(f"replay: {text}", file=sys.stderr, flush=True)
+
+
+def find_tape(place: str, store: str | None = None, endpoint: str | None = None) -> TapeSource:
+    """Resolves a command's run, and prints why a preferred source was skipped."""
+    from replay.tape.source import find_source
+
+    source = find_source(place, store, endpoint)
+    print_note(source.note)
+    return source
 
 
 def print_json(fields: Mapping[str, object]) -> None:

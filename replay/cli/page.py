@@ -29,6 +29,14 @@ if TYPE_CHECKING:
 LOOPBACK = "127.0.0.1"
 OTHERS_MAX = 5  # each run has a colour of its own
 
+Positions = Annotated[
+    list[int] | None,
+    typer.Option(
+        min=1,
+        metavar="POSITION",
+        help="Open the page at this position. With -o: repeatable; the file includes each.",
+    ),
+]
 OtherRuns = Annotated[
     list[str] | None,
     typer.Argument(metavar="[OTHER]...", help=f"Up to {OTHERS_MAX} runs to compare its loss with."),
@@ -38,14 +46,7 @@ OtherRuns = Annotated[
 def watch(
     place: TapeArgument = DEFAULT_RUN,
     others: OtherRuns = None,
-    at: Annotated[
-        list[int] | None,
-        typer.Option(
-            min=1,
-            metavar="POSITION",
-            help="Open the page at this position. With -o: repeatable; the file includes each.",
-        ),
-    ] = None,
+    at: Positions = None,
     output: Annotated[
         Path | None,
         typer.Option("-o", "--output", help="Serve nothing: write the page as one HTML file."),
@@ -103,19 +104,12 @@ def report(
     others: OtherRuns = None,
     *,
     output: Annotated[Path, typer.Option("-o", "--output", help="The HTML file.")],
-    at: Annotated[
-        list[int] | None,
-        typer.Option(
-            min=1,
-            metavar="POSITION",
-            help="Include this position; repeatable. The report opens at the first.",
-        ),
-    ] = None,
+    at: Positions = None,
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
 ) -> None:
-    """The same as `replay watch -o`."""
+    """The same as `replay watch -o`. The report opens at the first --at."""
     import asyncio
 
     from replay.page.bundle import Bundle, make_bundle, render_page

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated
 
@@ -12,9 +13,11 @@ from replay.cli.export import LikeOption
 from replay.cli.options import (
     LiveRunArgument,
     MergeOption,
+    PositionOption,
     StepOption,
     StoreOption,
     TapeArgument,
+    find_tape,
     ignore_broken_pipe,
     print_json,
     print_note,
@@ -39,10 +42,13 @@ def record(
     A complete file ends with a seal (a checksum). If the recorder is killed, run the same command
     again to continue the unsealed file.
     """
+    import asyncio
+
     from replay.tape.recording import RecordOutput, record_run
 
     with progress("recording") as report_progress:
-        recorded = record_run(run, output, follow, RecordOutput(print_note, report_progress))
+        callbacks = RecordOutput(print_note, report_progress)
+        recorded = asyncio.run(record_run(run, output, follow, callbacks))
     fields = {"tape": str(output), "run": recorded.run, "events": recorded.events}
     if as_json:
         print_json({**fields, "added": recorded.added, "digest": recorded.digest.hex()})
@@ -77,7 +83,6 @@ def show(
     """Print the tape as a table: one row per event, one column per learner."""
     from replay.tables.events import TableFilter
     from replay.tables.printing import print_tape
-    from replay.tape.source import find_source
 
     if following:
         filters = {"--learner": learner, "--fragment": fragment, "--to": last, "--clocks": clocks}
@@ -91,17 +96,14 @@ def show(
         position = 0
     if position < 1:
         raise AskedWrongly(f"--from must be a position >= 1, or `now` with --follow; got {first!r}")
-    source = find_source(place)
-    print_note(source.note)
+    source = find_tape(place)
     with ignore_broken_pipe():
         print_tape(source, TableFilter(learner, fragment, position, last, clocks))
 
 
 def state(
     place: TapeArgument = DEFAULT_RUN,
-    position: Annotated[
-        int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
-    ] = None,
+    position: PositionOption = None,
     merge: MergeOption = None,
     step: StepOption = None,
     fragment: Annotated[int | None, typer.Option(min=0, help="With --version.")] = None,
@@ -129,23 +131,19 @@ def state(
     from replay.export.choice import save_state
     from replay.state.moment import parse_moment
     from replay.state.rebuild import rebuild_state, state_as_json
-    from replay.tape.source import find_source
 
     if like is not None and output is None:
         raise AskedWrongly("--like describes the model file; name that file with -o")
-    source = find_source(place, store, store_endpoint)
-    print_note(source.note)
+    source = find_tape(place, store, store_endpoint)
     moment = parse_moment(
         position, either_spelling({"--merge": merge, "--step": step}), fragment, version
     )
     with progress("folding") as report_progress:
         rebuilt = rebuild_state(source, moment, report_progress, print_note, from_start)
-    try:
+    with closing(rebuilt):
         if output is not None:
             save_state(rebuilt, output, like, print_note)
         fields = state_as_json(rebuilt)
-    finally:
-        rebuilt.close()
     if as_json:
         print_json(fields)
         return

@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.process.command_line import AsJson
+from replay.cli.options import print_json
 from replay.progress import progress
 from replay.times import GIT_SECONDS_MAX
 from replay.world.fault_plan import FAULT_KINDS
 from streams.errors import AskedWrongly
-from streams.json_text import to_json
 
 if TYPE_CHECKING:
     from replay.world.campaign import Campaign
@@ -54,9 +55,7 @@ def simulate(
     processes: Annotated[
         int | None, typer.Option(min=1, max=1024, help="Runs in parallel; all cores by default.")
     ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="One JSON object as the last line of stdout.")
-    ] = False,
+    as_json: AsJson = False,
 ) -> None:
     """Run syncers, mergers and learners in virtual time with faults, and check every invariant.
 
@@ -65,7 +64,8 @@ def simulate(
     """
     faults = old_faults if faults is None else faults
     if faults == "list":
-        _print_kinds()
+        for name, kind in sorted(FAULT_KINDS.items()):
+            print(f"{name:16} {kind.description}")
         return
     wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
@@ -93,7 +93,7 @@ def simulate(
     for line in _lines(result, seconds):
         print(line)
     if as_json:
-        print(to_json(_as_json(result, seconds)), flush=True)
+        print_json(_as_json(result, seconds))
     if not result.ok:
         raise typer.Exit(1)
 
@@ -136,11 +136,6 @@ def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
                 f"unknown fault {name!r}; did you mean {nearest}? `--faults list` prints all kinds"
             )
     return names
-
-
-def _print_kinds() -> None:
-    for name, kind in sorted(FAULT_KINDS.items()):
-        print(f"{name:16} {kind.description}")
 
 
 def _lines(result: Campaign, seconds: float) -> Iterator[str]:

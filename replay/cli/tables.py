@@ -13,6 +13,7 @@ from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
 from replay.cli.options import (
     StoreOption,
     TapeArgument,
+    find_tape,
     print_json,
     print_note,
     refuse_options,
@@ -63,7 +64,7 @@ def table(
     and offers for each learner, and an arrow from each contribution to its merge.
     """
     from replay.tables.write import write_table
-    from replay.tape.source import SinglePass, find_source
+    from replay.tape.source import SinglePass
 
     if norms and what != TableName.OFFERS:
         raise AskedWrongly("--norms fills columns of the offers; add --what offers")
@@ -81,8 +82,7 @@ def table(
         )
         return
     refuse_options("only with --what trace", {"--from": first, "--to": last})
-    source = find_source(place, store, store_endpoint)
-    print_note(source.note)
+    source = find_tape(place, store, store_endpoint)
     with progress("reading") as report_progress:
         tape = SinglePass(source, report_progress, print_note)
         rows = write_table(tape, what, output, norms)
@@ -104,12 +104,11 @@ def trace(
 ) -> None:
     """The same as `replay table --what trace`."""
     from replay.tables.write import write_trace
-    from replay.tape.source import SinglePass, find_source
+    from replay.tape.source import SinglePass
 
     if last is not None and last < first:
         raise AskedWrongly(f"--to {last} is before --from {first}")
-    source = find_source(place, None, store_endpoint)
-    print_note(source.note)
+    source = find_tape(place, None, store_endpoint)
     with progress("reading") as report_progress:
         tape = SinglePass(source, report_progress, print_note)
         entries = write_trace(tape, output, first, last and min(last, sys.maxsize))

@@ -28,7 +28,7 @@ from streams.json_text import to_json
 
 if TYPE_CHECKING:
     from replay.tape.source import TapeSource
-    from replay.verify.live_report import Alarm, FollowResult
+    from replay.verify.live_report import Alarm
     from replay.verify.live_verifier import FollowOutput
 
 
@@ -188,6 +188,7 @@ def follow(
     import asyncio
 
     from replay.tape.source import find_live_run
+    from replay.verify.live_verifier import verify_live
 
     if not verify and (alarm or store or store_endpoint or threads != 1):
         raise AskedWrongly("--alarm, --store, --store-endpoint and --threads require --verify")
@@ -200,7 +201,8 @@ def follow(
         if as_json:
             print_json(fields)
         return
-    result = asyncio.run(_verify(source, first, threads))
+    with _open_output() as output:
+        result = asyncio.run(verify_live(source, first, threads, output))
     if result.alarm is not None:
         _report_alarm(result.alarm, alarm, as_json)
     if as_json:
@@ -209,37 +211,6 @@ def follow(
         print(result.format())
     if result.alarm is not None:
         raise typer.Exit(1)
-
-
-async def _verify(source: TapeSource, start: str, threads: int) -> FollowResult:
-    import asyncio
-
-    from decodiloco.connect.run_connection import check_reader_key, connect_server
-    from replay.verify.live_verifier import (
-        CLIENT,
-        LiveVerifier,
-        open_blobs,
-        parse_first,
-        start_shadow,
-        stop_on_signal,
-    )
-
-    assert source.address is not None
-    check_reader_key(source.address.nats, needs_all=True)
-    stop = asyncio.Event()
-    stop_on_signal(stop)
-    async with await connect_server(source.address, CLIENT) as connection:
-        tape = connection.tape(source.run)
-        blobs, opened = await open_blobs(tape, source)
-        try:
-            first = await parse_first(tape, start)
-            with _open_output() as output:
-                shadow = await start_shadow(tape, blobs, opened, first, output.note)
-                verifier = LiveVerifier(tape, shadow, threads, output)
-                verifier.stop = stop
-                return await verifier.run()
-        finally:
-            await asyncio.to_thread(blobs.close)
 
 
 @contextmanager
@@ -253,7 +224,7 @@ def _open_output() -> Iterator[FollowOutput]:
     from rich.console import Console
 
     with Console(stderr=True).status("following") as status:
-        yield FollowOutput(print_note, lambda line: status.update(line))
+        yield FollowOutput(print_note, status.update)
 
 
 def _report_alarm(alarm: Alarm, path: Path | None, as_json: bool) -> None:

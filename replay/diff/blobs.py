@@ -15,25 +15,16 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.formats.codecs import decode
 from decodiloco.store.formats.header import LENGTH_BYTES, TensorEntry, parse_header
-from decodiloco.store.formats.tensors import RAW, open_tensors
+from decodiloco.store.formats.tensors import open_tensors
 from decodiloco.store.keys import global_key
 from replay.diff.merges import ComparedMerge, MergePair
-from replay.state.blob_checks import SMALL_CODEC
+from replay.state.blob_checks import READ_BYTES, SMALL_CODEC, first_difference, read_whole
 from streams.manifest import Manifest
 
-READ_BYTES = 8 * 1024 * 1024
 HEADER_BYTES_MAX = 64 * 1024 * 1024
 DIFFERENCES_MAX = 5
 
 _CODECS = {"F32": "fp32", "BF16": "bf16"}
-
-
-@dataclass(frozen=True, slots=True)
-class BlobDifference:
-    """A blob key or merge name, and how the two sides differ in it."""
-
-    key: str
-    description: str
 
 
 @dataclass(slots=True)
@@ -43,12 +34,12 @@ class BlobComparison:
     blobs: int = 0
     bytes: int = 0
     count: int = 0
-    differences: list[BlobDifference] = field(default_factory=list)
+    differences: list[tuple[str, str]] = field(default_factory=list)  # key or merge name, and how
 
     def add(self, key: str, what: str) -> None:
         self.count += 1
         if len(self.differences) < DIFFERENCES_MAX:
-            self.differences.append(BlobDifference(key, what))
+            self.differences.append((key, what))
 
 
 def compare_copies(
@@ -110,11 +101,9 @@ def _parameters_key(run: str, merge: ComparedMerge) -> str:
 def _first_differing_byte(one: BlobStore, other: BlobStore, key: str, size: int) -> int | None:
     for start in range(0, size, READ_BYTES):
         stop = min(start + READ_BYTES, size)
-        mine = np.frombuffer(one.read(key, start, stop), np.uint8)
-        theirs = np.frombuffer(other.read(key, start, stop), np.uint8)
-        differing = np.flatnonzero(mine != theirs)
-        if differing.size:
-            return start + int(differing[0])
+        offset = first_difference(one.read(key, start, stop), other.read(key, start, stop))
+        if offset is not None:
+            return start + offset
     return None
 
 
@@ -122,12 +111,12 @@ def _describe_copies(
     one: BlobStore, other: BlobStore, key: str, manifest: Manifest, at: int
 ) -> str:
     """Where two copies of a blob first differ, and which of them matches the tape."""
-    intact = [_is_intact(store, key, manifest) for store in (one, other)]
+    intact = _is_intact(one, key, manifest), _is_intact(other, key, manifest)
     verdict = {
         (True, False): "; only A's copy matches the tape",
         (False, True): "; only B's copy matches the tape",
         (False, False): "; neither copy matches the tape",
-    }.get((intact[0], intact[1]), "")
+    }.get(intact, "")
     found = _tensor_at(one, other, key, manifest, at)
     if found is None:
         return f"byte {at} is the first that differs{verdict}"
@@ -142,13 +131,8 @@ def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
     try:
         if manifest.codec == SMALL_CODEC:
             read_small(store, key, manifest)
-            return True
-        blob = open_tensors(store, key, manifest)
-        for name in blob.names:
-            if manifest.codec == RAW:
-                blob.read_raw(name)
-            else:
-                blob.read(name)
+        else:
+            read_whole(open_tensors(store, key, manifest))
     except (BlobMissing, BlobCorrupt):
         return False
     return True

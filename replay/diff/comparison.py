@@ -28,7 +28,7 @@ from streams.events import DeltaOffered, EvaluationReported, FragmentMerged, Run
 StateSummary = Mapping[str, str]
 
 DIGITS = 16
-ABSENT = "absent"
+_ABSENT = object()  # stands for a field that one side lacks
 TEXT_MAX = 120
 
 
@@ -95,10 +95,8 @@ class ComparedTape:
     step: int = 0
     loss: float | None = None
     closed: bool = False
-    merges: MergeCollector = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.merges = MergeCollector(self.run)
+    state: RunState | None = None  # up to the divergence; None if it could not be folded
+    merges: MergeCollector = field(default_factory=MergeCollector)
 
     def next(self) -> Envelope | None:
         """The next record, or None at the end."""
@@ -173,9 +171,10 @@ def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
     assert first is not None and record_b is not None, "a tape holds at least its opening"
     same_run = first.digest == record_b.digest
     opening = () if same_run else _opening_changes(one, first, other, record_b)
-    states = [_first_state(one, first), _first_state(other, record_b)]
-    one.add(first)
-    other.add(record_b)
+    for side, opened in ((one, first), (other, record_b)):
+        side.add(opened)
+        if side.opening is not None:
+            side.state = _next_state(initial_state(side.opening), opened)
     agreed = AgreedPoint(1, first.time_seconds, 0)
     divergence = None
     while True:
@@ -183,11 +182,13 @@ def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
         if record_a is None or record_b is None:
             break
         if not _is_same(record_a, record_b, same_run):
-            divergence = _find_divergence(one, record_a, other, record_b, states, same_run)
+            divergence = _find_divergence(one, record_a, other, record_b, same_run)
             break
         one.add(record_a)
         other.add(record_b)
-        states = _next_states(states, (record_a, record_b), same_run)
+        one.state = _next_state(one.state, record_a)
+        # Tapes of one run share a state, which is folded once.
+        other.state = one.state if same_run else _next_state(other.state, record_b)
         agreed = AgreedPoint(record_a.position, record_a.time_seconds, one.step)
     for side, record in ((one, record_a), (other, record_b)):
         if divergence is not None:
@@ -206,18 +207,6 @@ def _is_same(one: Envelope, other: Envelope, same_run: bool) -> bool:
     return (one.event, one.fence) == (other.event, other.fence)
 
 
-def _first_state(side: ComparedTape, first: Envelope) -> RunState | None:
-    return None if side.opening is None else _next_state(initial_state(side.opening), first)
-
-
-def _next_states(
-    states: list[RunState | None], records: tuple[Envelope, Envelope], same_run: bool
-) -> list[RunState | None]:
-    """Both states after one more event. Tapes of one run share a state, which is folded once."""
-    one = _next_state(states[0], records[0])
-    return [one, one] if same_run else [one, _next_state(states[1], records[1])]
-
-
 def _next_state(state: RunState | None, envelope: Envelope) -> RunState | None:
     """None if the event cannot be folded; `replay verify` explains why."""
     if state is None:
@@ -233,10 +222,9 @@ def _find_divergence(
     record_a: Envelope,
     other: ComparedTape,
     record_b: Envelope,
-    states: list[RunState | None],
     same_run: bool,
 ) -> Divergence:
-    summaries = [None if state is None else summarize_state(state) for state in states]
+    summaries = [summarize_state(side.state) if side.state else None for side in (one, other)]
     changes = [
         *field_changes(record_a.event.kind, record_b.event.kind, "kind"),
         *field_changes(record_a.fence, record_b.fence, "fence"),
@@ -288,9 +276,6 @@ def field_changes(one: object, other: object, path: str = "") -> Iterator[FieldC
 
     Descends into models, dataclasses, mappings and sequences. A missing field is `absent`.
     """
-    if isinstance(one, _Absent) or isinstance(other, _Absent):
-        yield FieldChange(path, format_value(one), format_value(other))
-        return
     parts, others = _parts(one), _parts(other)
     if parts is None or others is None:
         is_nan = all(isinstance(each, float) and math.isnan(each) for each in (one, other))
@@ -305,8 +290,8 @@ def field_changes(one: object, other: object, path: str = "") -> Iterator[FieldC
 def format_value(value: object) -> str:
     """A short text for a value; digests are cut to their first digits."""
     match value:
-        case _Absent():
-            text = ABSENT
+        case _ if value is _ABSENT:
+            text = "absent"
         case bytes():
             text = value.hex()[:DIGITS] or "empty"
         case str():
@@ -342,10 +327,3 @@ def _child_path(path: str, name: str | int) -> str:
     if isinstance(name, int):
         return f"{path}[{name}]"
     return f"{path}.{name}" if path else name
-
-
-class _Absent:
-    """Stands for a field that one side lacks."""
-
-
-_ABSENT = _Absent()

@@ -6,10 +6,8 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 
 from decodiloco.merge.rules import token_weight
-from decodiloco.store.keys import key_of_offer
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, FragmentMerged, WindowClosed
-from streams.manifest import Manifest
 
 MERGES_MAX = 10_000
 """Merges kept in memory for comparison; later ones are only counted."""
@@ -19,13 +17,8 @@ MERGES_MAX = 10_000
 class MergeShare:
     """One learner's contribution to a merge, with its exact normalized weight."""
 
-    learner: str
-    learner_step: int
-    inner_steps: int
-    tokens: int
+    offer: DeltaOffered
     weight: Fraction
-    key: str
-    manifest: Manifest
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,25 +45,14 @@ class MergePair:
         """The aspects in which the two merges differ."""
         if self.one is None or self.other is None:
             return ("made by one only",)
-        one, other = self.one, self.other
-        names = {
-            "contributions": (_contributors(one), _contributors(other)),
-            "weights": (_weights(one), _weights(other)),
-            "deltas": (_deltas(one), _deltas(other)),
-            "left out": (one.left_out, other.left_out),
-            "parameters": (one.event.parameters, other.event.parameters),
-            "momentum": (one.event.momentum, other.event.momentum),
-            "patch": (one.event.patch, other.event.patch),
-            "residual": (one.event.residual, other.event.residual),
-        }
-        return tuple(name for name, (mine, theirs) in names.items() if mine != theirs)
+        one, other = _aspects(self.one), _aspects(self.other)
+        return tuple(name for name in one if one[name] != other[name])
 
 
 @dataclass(slots=True)
 class MergeCollector:
     """Tracks a tape's offers. From the divergence on, counts its merges and keeps the first."""
 
-    run: str
     is_collecting: bool = False
     count: int = 0
     collected: dict[tuple[int, int], ComparedMerge] = field(default_factory=dict)
@@ -103,15 +85,7 @@ class MergeCollector:
         offers = [self.offers[each] for each in event.contributions if each in self.offers]
         total = sum((_weight_of(offer, event) for offer in offers), Fraction(0))
         shares = tuple(
-            MergeShare(
-                learner=offer.learner,
-                learner_step=offer.learner_step,
-                inner_steps=offer.inner_steps,
-                tokens=offer.tokens,
-                weight=_weight_of(offer, event) / total if total else Fraction(0),
-                key=key_of_offer(self.run, offer),
-                manifest=offer.manifest,
-            )
+            MergeShare(offer, _weight_of(offer, event) / total if total else Fraction(0))
             for offer in sorted(offers, key=lambda offer: offer.learner)
         )
         left_out = tuple(
@@ -151,15 +125,15 @@ def _weight_of(offer: DeltaOffered, merged: FragmentMerged) -> Fraction:
     )
 
 
-def _contributors(merge: ComparedMerge) -> list[tuple[str, int, int, int]]:
-    return [
-        (each.learner, each.learner_step, each.inner_steps, each.tokens) for each in merge.shares
-    ]
-
-
-def _weights(merge: ComparedMerge) -> list[tuple[str, Fraction]]:
-    return [(each.learner, each.weight) for each in merge.shares]
-
-
-def _deltas(merge: ComparedMerge) -> list[Manifest]:
-    return [each.manifest for each in merge.shares]
+def _aspects(merge: ComparedMerge) -> dict[str, object]:
+    offers = [share.offer for share in merge.shares]
+    return {
+        "contributions": [(o.learner, o.learner_step, o.inner_steps, o.tokens) for o in offers],
+        "weights": [(share.offer.learner, share.weight) for share in merge.shares],
+        "deltas": [offer.manifest for offer in offers],
+        "left out": merge.left_out,
+        "parameters": merge.event.parameters,
+        "momentum": merge.event.momentum,
+        "patch": merge.event.patch,
+        "residual": merge.event.residual,
+    }

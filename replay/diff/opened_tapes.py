@@ -1,23 +1,28 @@
-"""Opens two tapes for a comparison. Tolerates unsealed files, corrupt tails, missing stores."""
+"""Two tapes and their stores, compared despite unsealed files, corrupt tails or missing stores."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, islice
 
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.opening import Opening
-from replay.diff.comparison import ComparedTape
+from replay.diff.blobs import BlobComparison, compare_copies, compare_merges
+from replay.diff.comparison import ComparedTape, Comparison
+from replay.diff.merges import first_differing
 from replay.errors import TapeCorrupt, TapeUnsealed
-from replay.progress import ReportProgress
+from replay.progress import Notify, ReportProgress
 from replay.state.rebuild import opening_event, read_opening
+from replay.tape.checkpoints import is_deleted_from
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.source import TapeSource
 from streams.envelope import Envelope
 from streams.errors import Corrupt, Failure
-from streams.events import RunOpened
+from streams.events import Event, RunOpened
+from streams.manifest import Manifest
 
 UNSEALED_NOTE = "no seal yet: it is still being recorded, or its recorder was killed"
 
@@ -95,3 +100,58 @@ def _open_one(source: TapeSource) -> OpenedTape:
     except Failure as error:
         notes.append(f"{source.description}: the syncer's state is unavailable ({error})")
     return tape
+
+
+def compare_stores(
+    comparison: Comparison,
+    tapes: tuple[OpenedTape, OpenedTape],
+    merges: int,
+    report_progress: ReportProgress,
+    note: Notify,
+) -> BlobComparison | None:
+    """Compares both copies of each blob in the common prefix, and the merges that are shown."""
+    one, other = tapes
+    if one.store is None or other.store is None:
+        note("no bytes are compared: a store is not found")
+        return None
+    compared = BlobComparison()
+    horizons = [each.horizon() for each in tapes]
+    if any(horizon.position for horizon in horizons):
+        positions = (
+            f"A's is position {horizons[0].position}, B's is position {horizons[1].position}"
+        )
+        note(f"bytes beyond a horizon are not compared: {positions}")
+    if comparison.same_run and one.store.url == other.store.url:
+        note(f"both tapes name one store, {one.store.url}; name a copy of it with --store-b")
+    elif comparison.same_run:
+
+        def named() -> Iterator[tuple[str, Manifest]]:
+            for envelope in islice(read_available(one.source, []), comparison.agreed.position):
+                report_progress(envelope.position, comparison.agreed.position)
+                if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
+                    continue
+                if _is_deleted_checkpoint(envelope.event, tapes):
+                    continue
+                yield from blobs_named_by(one.source.run, envelope.event, one.opening)
+
+        compare_copies(compared, named(), one.store, other.store)
+    shown = [
+        pair
+        for pair in first_differing(comparison.pairs, merges)
+        if all(
+            merge is None or horizon.has_blobs_at(merge.position)
+            for merge, horizon in zip((pair.one, pair.other), horizons, strict=True)
+        )
+    ]
+    runs = one.source.run, other.source.run
+    compare_merges(compared, shown, runs, one.store, other.store)
+    return compared
+
+
+def _is_deleted_checkpoint(event: Event, tapes: Iterable[OpenedTape]) -> bool:
+    """Whether retention has deleted this checkpoint in one of the stores."""
+    return any(
+        is_deleted_from(each.store, each.opening.run, event)
+        for each in tapes
+        if each.store is not None and each.opening is not None
+    )

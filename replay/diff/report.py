@@ -165,10 +165,10 @@ def _merge_lines(merge: ComparedMerge | None) -> dict[str, str]:
         "momentum": event.momentum.digest.hex()[:16],
     }
     for share in merge.shares:
-        lines[learner_key(share.learner, lines)] = (
-            f"step {share.learner_step}, {share.inner_steps} steps "
-            f"{format_count(share.tokens)} tokens, weight {_format_weight(share.weight)}, "
-            f"delta {share.manifest.digest.hex()[:8]}"
+        lines[learner_key(share.offer.learner, lines)] = (
+            f"step {share.offer.learner_step}, {share.offer.inner_steps} steps "
+            f"{format_count(share.offer.tokens)} tokens, weight {_format_weight(share.weight)}, "
+            f"delta {share.offer.manifest.digest.hex()[:8]}"
         )
     for learner, reason in merge.left_out:
         lines[f"{learner} left out"] = reason
@@ -220,10 +220,10 @@ def _merge_as_json(merge: ComparedMerge | None) -> dict[str, object] | None:
 
 def _share_as_json(share: MergeShare) -> dict[str, object]:
     return {
-        "learner": share.learner,
-        "learner_step": share.learner_step,
-        "inner_steps": share.inner_steps,
-        "tokens": share.tokens,
+        "learner": share.offer.learner,
+        "learner_step": share.offer.learner_step,
+        "inner_steps": share.offer.inner_steps,
+        "tokens": share.offer.tokens,
         "weight": f"{share.weight.numerator}/{share.weight.denominator}",
-        "delta": share.manifest.digest.hex(),
+        "delta": share.offer.manifest.digest.hex(),
     }

@@ -9,7 +9,6 @@ and the exact GELU.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing
 from dataclasses import replace
 from importlib.util import find_spec
 from itertools import count
@@ -29,7 +28,7 @@ from decodiloco.training.export.model import (
 from replay.errors import BeyondHorizon, NotExportable, NotReached
 from replay.export.script_model import state_dict_of
 from replay.progress import Notify
-from replay.state.rebuild import StateAt, opening_event, read_opening
+from replay.state.rebuild import StateAt, read_run
 from replay.state.weights_file import save_weights
 from replay.tape.source import TapeSource
 from streams.events import EvaluationReported
@@ -175,15 +174,12 @@ def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
 
     Raises NotReached if there is none, and BeyondHorizon if retention deleted its state.
     """
-    envelopes = source.envelopes()
-    opened = opening_event(next(envelopes, None), source)
-    with closing(source.open_store(opened)) as store:
-        kept = KeptStates(read_opening(store, opened).step)
-    run, evaluations = opened.run, []
-    for envelope in envelopes:
-        kept.add(envelope)
-        if type(envelope.event) is EvaluationReported:
-            evaluations.append(envelope.event)
+    with read_run(source) as (opening, _, envelopes):
+        run, kept, evaluations = opening.run.name, KeptStates(opening.step), []
+        for envelope in envelopes:
+            kept.add(envelope)
+            if type(envelope.event) is EvaluationReported:
+                evaluations.append(envelope.event)
     if not evaluations:
         raise NotReached(
             f"run {run} has no evaluation on its tape, so no merge is the best. Export the newest "

@@ -14,7 +14,7 @@ from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.retention import KeptStates
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
-from replay.tape.horizon import BlobHorizon
+from replay.tape.horizon import BlobHorizon, horizon_of
 from streams.envelope import Envelope
 from streams.events import (
     CheckpointStored,
@@ -230,9 +230,7 @@ class DeletesOnlyBelowHorizon(Invariant):
         is_excused: Callable[[str], bool],
     ) -> None:
         """Checks at the end that the store still has every blob that the horizon keeps."""
-        horizon = BlobHorizon()
-        for envelope in records:
-            horizon = horizon.after(envelope)
+        horizon = horizon_of(records)
         has_deleted = horizon.position or self._superseded
         for envelope in records:
             position = envelope.position

@@ -56,25 +56,18 @@ class TapeComparator:
         if self._result.synthetic:
             return actual
         row.deltas.compared += 1
+        where = offer.learner, offer.learner_step, offer.fragment
+        must_match = not row.fingerprint_differences
         if pack(recomputed.cursor) != offer.cursor:
             description = f"the recomputed data cursor {recomputed.cursor} differs from the tape"
-            where = offer.learner, offer.learner_step, offer.fragment
-            self._result.add_difference(
-                RetrainDifference(recomputed.position, description, *where),
-                not row.fingerprint_differences,
-            )
+            difference = RetrainDifference(recomputed.position, description, *where)
+            self._result.add_difference(difference, must_match)
         if actual == offer.manifest:
             row.deltas.identical += 1
             return actual
-        difference = RetrainDifference(
-            recomputed.position,
-            f"the recomputed delta has digest {_short(actual)}; the tape has "
-            f"{_short(offer.manifest)}",
-            offer.learner,
-            offer.learner_step,
-            offer.fragment,
-        )
-        self._result.add_difference(difference, not row.fingerprint_differences)
+        description = _other_digest("delta", actual, offer.manifest)
+        difference = RetrainDifference(recomputed.position, description, *where)
+        self._result.add_difference(difference, must_match)
         try:
             recorded = read_tensors(self._store, key_of_offer(self._run, offer), offer.manifest)
         except (BlobMissing, BlobCorrupt):
@@ -107,8 +100,7 @@ class TapeComparator:
             return None
         difference = RetrainDifference(
             recomputed.position,
-            f"the recomputed checkpoint has digest {_short(actual)}; the tape has "
-            f"{_short(stored.manifest)}",
+            _other_digest("checkpoint", actual, stored.manifest),
             stored.learner,
             stored.learner_step,
         )
@@ -185,6 +177,10 @@ def _same_moments(actual: Mapping[str, Any], recorded: Mapping[str, Any]) -> boo
     return names == sorted(name for name in recorded if name.startswith(kinds)) and all(
         np.array_equal(actual[name], recorded[name]) for name in names
     )
+
+
+def _other_digest(what: str, actual: Manifest, recorded: Manifest) -> str:
+    return f"the recomputed {what} has digest {_short(actual)}; the tape has {_short(recorded)}"
 
 
 def _short(manifest: Manifest) -> str:

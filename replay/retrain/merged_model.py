@@ -6,10 +6,7 @@ version of each fragment, and older ones until their last adoption.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-
-import numpy as np
-import numpy.typing as npt
+from collections.abc import Iterator, Sequence
 
 from decodiloco.config.changes import settings_at
 from decodiloco.exact import Floats
@@ -17,9 +14,15 @@ from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import AbandonedMerge, Contribution, MergedFragment, MergeOrder
 from decodiloco.protocol.commands import merge_settings
-from decodiloco.store.blobs import BlobStore, Part, check_range
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.blobs import BlobReader, Part, check_range
 from decodiloco.store.formats.tensors import PreparedBlob, read_tensors
-from decodiloco.store.keys import VersionManifests, delta_key, global_key, version_blobs
+from decodiloco.store.keys import (
+    VersionManifests,
+    global_key,
+    key_of_offer,
+    version_blobs,
+)
 from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.retrain.history import TrainingHistory, Version
@@ -33,12 +36,13 @@ class RetrainedModel:
     def __init__(
         self,
         opening: Opening,
-        store: OverlayStore,
+        store: BlobReader,
         history: TrainingHistory,
     ) -> None:
         self._rules = history.rules
         self._opening = opening
-        self._store = store
+        self._store = OverlayStore(store)
+        self._offers: dict[int, DeltaOffered] = {}  # by position, with the manifest to merge
         self._remaining_uses = dict(history.version_uses)
         self._versions = list(opening.versions)
         self._merged: dict[int, tuple[int, VersionManifests]] = {}  # newest round and its blobs
@@ -62,18 +66,25 @@ class RetrainedModel:
         for fragment, version in enumerate(self._versions):
             yield from self._arrays[fragment, version].items()
 
-    def merge_order(
-        self, event: FragmentMerged, offers: Mapping[int, tuple[DeltaOffered, Manifest]]
-    ) -> MergeOrder:
-        """The inputs of a recorded merge. Raises Differs if a contribution is not in `offers`."""
+    def add_delta(
+        self,
+        position: int,
+        offer: DeltaOffered,
+        chosen: Manifest,
+        recomputed: PreparedBlob | None = None,
+    ) -> None:
+        """Keeps an offer until its merge; `chosen` is its recomputed or its recorded delta."""
+        offer = self._offers[position] = offer.model_copy(update={"manifest": chosen})
+        if recomputed is not None and recomputed.manifest == chosen:
+            self._store.put(key_of_offer(self._opening.run.name, offer), recomputed.parts)
+
+    def merge_order(self, event: FragmentMerged) -> MergeOrder:
+        """The inputs of a recorded merge. Raises Differs if a contribution was not added."""
         fragment = event.fragment
         for position in event.contributions:
-            if position not in offers:
+            if position not in self._offers:
                 raise Differs(f"version {event.version} includes {position}, which was not offered")
-        chosen = sorted(
-            ((position, *offers[position]) for position in event.contributions),
-            key=lambda entry: entry[1].learner,
-        )
+        chosen = sorted(event.contributions, key=lambda position: self._offers[position].learner)
         last_round, last = self._merged.get(fragment, (None, None))
         initial = self._opening.outer_states[fragment]
         return MergeOrder(
@@ -83,7 +94,7 @@ class RetrainedModel:
             version=event.version,
             tensors=self._opening.layout.tensors_of(fragment),
             quorum=1,
-            contributions=tuple(self._contribution(event, *entry) for entry in chosen),
+            contributions=tuple(self._contribution(event, position) for position in chosen),
             parameters=self._parameters(fragment),
             momentum=(last or initial).momentum,
             residual=(last or initial).residual,
@@ -116,14 +127,13 @@ class RetrainedModel:
         if fragment in self._merged:
             for key, _ in version_blobs(order.run, fragment, previous, *self._merged[fragment]):
                 self._store.forget(key)
+        for each in order.contributions:
+            del self._offers[each.position]
+            self._store.forget(each.key)
         self._versions[fragment] = order.version
         self._merged[fragment] = order.round, chosen
         self._read(fragment)
         self._drop_unused((fragment, previous))
-
-    def key_of_delta(self, offer: DeltaOffered, manifest: Manifest) -> str:
-        run, learner, incarnation = self._opening.run.name, offer.learner, offer.incarnation
-        return delta_key(run, learner, incarnation, offer.fragment, offer.learner_step, manifest)
 
     def _parameters(self, fragment: int) -> Manifest:
         merged = self._merged.get(fragment)
@@ -138,16 +148,15 @@ class RetrainedModel:
         if self._versions[key[0]] != key[1] and self._remaining_uses.get(key, 0) <= 0:
             self._arrays.pop(key, None)
 
-    def _contribution(
-        self, event: FragmentMerged, position: int, offer: DeltaOffered, manifest: Manifest
-    ) -> Contribution:
+    def _contribution(self, event: FragmentMerged, position: int) -> Contribution:
+        offer = self._offers[position]
         return Contribution(
             position=position,
             learner=offer.learner,
             tokens=offer.tokens,
             inner_steps=offer.inner_steps,
-            key=self.key_of_delta(offer, manifest),
-            manifest=manifest,
+            key=key_of_offer(self._opening.run.name, offer),
+            manifest=offer.manifest,
             versions_behind=event.versions_behind(offer),
             cooldown=offer.cooldown,
             low_rate=offer.low_rate,
@@ -162,7 +171,7 @@ def _no_sleep(seconds: float) -> None:
 class OverlayStore:
     """Keeps recomputed blobs in memory. Reads fall through to `base`, which is never modified."""
 
-    def __init__(self, base: BlobStore) -> None:
+    def __init__(self, base: BlobReader) -> None:
         self.url = base.url
         self.base = base
         self._blobs: dict[str, memoryview] = {}
@@ -177,44 +186,13 @@ class OverlayStore:
         check_range(key, start, stop, len(blob))
         return blob[start:stop]
 
-    def size(self, key: str) -> int | None:
-        blob = self._blobs.get(key)
-        return self.base.size(key) if blob is None else len(blob)
-
-    def keys(self, prefix: str) -> list[str]:
-        local = [key for key in self._blobs if key.startswith(prefix)]
-        return sorted({*local, *self.base.keys(prefix)})
-
-    def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
-        return [key for key in self.keys(prefix) if key > prefix + after][:limit]
-
-    def delete(self, key: str) -> None:
-        raise AssertionError(f"retraining must not delete blobs: {key}")
-
     def forget(self, key: str) -> None:
         """Drops a blob from memory, if it is there."""
         self._blobs.pop(key, None)
 
-    @property
-    def bytes(self) -> int:
-        """The total size of the blobs in memory."""
-        return sum(len(blob) for blob in self._blobs.values())
 
-    def close(self) -> None:
-        """Drops all blobs from memory and leaves `base` open."""
-        self._blobs.clear()
-
-
-class EncodedBlob:
-    """A reader that serves one encoded blob under any key."""
-
-    def __init__(self, encoded: PreparedBlob) -> None:
-        self._blob = memoryview(b"".join(encoded.parts))
-
-    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        return self._blob[start:stop]
-
-
-def tensors_of(encoded: PreparedBlob) -> dict[str, npt.NDArray[np.float32]]:
+def tensors_of(encoded: PreparedBlob) -> Arrays:
     """Decodes a blob into float32 tensors."""
-    return read_tensors(EncodedBlob(encoded), "recomputed", encoded.manifest)
+    store = MemoryStore("recomputed")
+    store.put("blob", encoded.parts)
+    return read_tensors(store, "blob", encoded.manifest)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 import numpy as np
 import numpy.typing as npt
@@ -247,17 +247,15 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
     )
     rows = [result.incarnations[position] for position in sorted(result.incarnations)]
     for row in rows:
-        yield _format_row(row.learner, str(row.incarnation), row.steps, row.adoptions, row)
+        yield _format_row(row)
+    steps, adoptions = sum(row.steps for row in rows), sum(row.adoptions for row in rows)
     yield _format_row(
-        "all",
-        str(len(rows)),
-        sum(row.steps for row in rows),
-        sum(row.adoptions for row in rows),
-        IncarnationResult("all", 0, deltas=result.deltas, checkpoints=result.checkpoints),
+        IncarnationResult("all", len(rows), (), steps, adoptions, result.deltas, result.checkpoints)
     )
     yield ""
     if not result.synthetic:
-        yield f"merges     {_format_count(result.merges)}"
+        merges = result.merges
+        yield f"merges     {merges.compared:,} recomputed, {merges.identical:,} identical"
         if result.models.compared:
             yield f"last model {'identical' if result.models.identical else 'DIFFERS'}"
     random_only = sum(row.random_only for row in rows)
@@ -309,29 +307,20 @@ def result_as_json(result: RetrainResult, seconds: float) -> Mapping[str, object
         "checkpoints": _count_json(result.checkpoints),
         "first_difference": None if first is None else _difference_json(first),
         "stored_taken": result.replaced_by_stored,
-        "losses": [
-            {"step": point.step, "tokens": point.tokens, "loss": point.loss}
-            for point in result.losses
-        ],
+        "losses": [asdict(point) for point in result.losses],
         "loss_first": result.losses[0].loss if result.losses else None,
         "loss_last": result.losses[-1].loss if result.losses else None,
         "seconds": round(seconds, 3),
     }
 
 
-def _format_row(
-    name: str, incarnation: str, steps: int, adoptions: int, row: IncarnationResult
-) -> str:
+def _format_row(row: IncarnationResult) -> str:
     deltas, checkpoints = row.deltas, row.checkpoints
     return (
-        f"{name:<12}{incarnation:>12}{steps:>9,}{adoptions:>11,}{deltas.compared:>9,}"
-        f"{deltas.identical:>11,}{deltas.differing:>11,}{checkpoints.compared:>13,}"
-        f"{checkpoints.identical:>11,}"
+        f"{row.learner:<12}{row.incarnation:>12}{row.steps:>9,}{row.adoptions:>11,}"
+        f"{deltas.compared:>9,}{deltas.identical:>11,}{deltas.differing:>11,}"
+        f"{checkpoints.compared:>13,}{checkpoints.identical:>11,}"
     )
-
-
-def _format_count(count: ComparisonCount) -> str:
-    return f"{count.compared:,} recomputed, {count.identical:,} identical"
 
 
 def _format_distances(row: IncarnationResult) -> str:

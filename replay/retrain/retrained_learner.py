@@ -56,8 +56,17 @@ class RunContext:
     workload: Workload
     history: TrainingHistory
     take_version: TakeVersion
-    names: tuple[tuple[str, ...], ...]
     residuals: dict[int, CodedResidual] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Raises AskedWrongly if the run does not train the workload's model."""
+        run, built_in = self.opening.run, trained_tensors(self.workload.model())
+        difference = layout_difference(built_in.layout(run), self.opening.layout)
+        if difference is not None:
+            raise AskedWrongly(
+                f"run {run.name} trains a custom model ({difference}); only runs of the "
+                "built-in trainer can be retrained"
+            )
 
     def take_residual(self, position: int) -> CodedResidual:
         """Consumes one use of an offer's residual, and frees it after the last use."""
@@ -92,24 +101,6 @@ class RecomputedCheckpoint:
 RecomputedBlob = RecomputedDelta | RecomputedCheckpoint
 
 
-def make_context(
-    opening: Opening, workload: Workload, history: TrainingHistory, versions: TakeVersion
-) -> RunContext:
-    """Raises AskedWrongly if the run does not train the workload's model."""
-    built_in = trained_tensors(workload.model())
-    difference = layout_difference(built_in.layout(opening.run), opening.layout)
-    if difference is not None:
-        raise AskedWrongly(
-            f"run {opening.run.name} trains a custom model ({difference}); only runs of the "
-            "built-in trainer can be retrained"
-        )
-    names = tuple(
-        tuple(tensor.name for tensor in opening.layout.tensors_of(fragment))
-        for fragment in range(opening.layout.fragments)
-    )
-    return RunContext(opening, workload, history, versions, names)
-
-
 class RetrainedLearner:
     """The model, optimizer and data cursor of one incarnation."""
 
@@ -124,17 +115,18 @@ class RetrainedLearner:
         self._loop = _resumed_loop(incarnation, context)
         parameters = trained_tensors(self._loop.model).tensors
         self._inner = InnerState([self._loop.optimizer], parameters)
-        self._parameters = {
-            each.name: local_piece(parameters[each.model_name], each)
-            for each in context.opening.layout.tensors
-        }
+        layout = context.opening.layout
+        self._live = [  # the parameters of each fragment
+            {each.name: local_piece(parameters[each.model_name], each) for each in tensors}
+            for tensors in map(layout.tensors_of, range(layout.fragments))
+        ]
         self._anchors = Anchors(run.adoption, DeviceLink(torch.device("cpu")))
         self._batch_sizes = BatchSizes(
             incarnation.tokens_by_step, run.model.context, run.training.batch_sequences
         )
         self._clock = RunClock()
         for fragment, version in enumerate(joined.versions):
-            self._anchors.load(self._live(fragment), fragment, self._version(fragment, version))
+            self._anchors.load(self._live[fragment], fragment, self._version(fragment, version))
             self._clock = self._clock.later(context.history.clock(fragment, version))
         if moments is not None:
             self.load_moments(moments)
@@ -166,7 +158,7 @@ class RetrainedLearner:
         for position, offer in boundary.offers.items():
             if history.is_synthetic and position not in history.merged_at:
                 continue
-            copy = self._anchors.copy(self._live(offer.fragment), offer.fragment, self.step)
+            copy = self._anchors.copy(self._live[offer.fragment], offer.fragment, self.step)
             encoded = self._encode_delta(copy, position, offer)
             yield RecomputedDelta(position, offer, encoded, self._loop.cursor)
         if boundary.is_reset:
@@ -207,7 +199,7 @@ class RetrainedLearner:
         context = self._context
         for adoption in boundary.adoptions:
             fragment, version = adoption.fragment, adoption.version
-            live, merged = self._live(fragment), self._version(fragment, version)
+            live, merged = self._live[fragment], self._version(fragment, version)
             if boundary.is_reset:
                 self._anchors.load(live, fragment, merged)
             else:
@@ -217,12 +209,9 @@ class RetrainedLearner:
         if boundary.is_reset:
             self._inner.reset()
 
-    def _live(self, fragment: int) -> dict[str, torch.Tensor]:
-        return {name: self._parameters[name] for name in self._context.names[fragment]}
-
     def _version(self, fragment: int, version: int) -> HostTensors:
         arrays = dict(self._context.take_version(fragment, version))
-        return self._anchors.stage(arrays, formats_of(self._live(fragment)))
+        return self._anchors.stage(arrays, formats_of(self._live[fragment]))
 
     def _train(self) -> None:
         context = self._context

@@ -1,7 +1,7 @@
 """Retrains a tape's learners, recomputes its merges and compares both with the tape.
 
 Processes records in order, training each learner just far enough for its next event. The caller
-reads the tape and prints the result.
+prints the result.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from decodiloco.config import RunConfig
-from decodiloco.errors import BlobCorrupt
+from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.joining import fingerprint
 from decodiloco.merge.model_digest import model_digest
@@ -22,9 +22,9 @@ from decodiloco.store.formats.tensors import read_raw
 from decodiloco.store.keys import key_of_checkpoint
 from decodiloco.store.run.opening import Opening
 from decodiloco.training.evaluation import load_parameters
-from decodiloco.training.text.corpus import Corpus
+from decodiloco.training.text.corpus import Corpus, read_corpus
 from decodiloco.training.text.shards import Cursor
-from replay.errors import Differs
+from replay.errors import Differs, NotReached
 from replay.progress import ReportProgress, ignore_progress
 from replay.retrain.comparator import TapeComparator
 from replay.retrain.history import (
@@ -34,7 +34,7 @@ from replay.retrain.history import (
     inherited_checkpoints,
     read_history,
 )
-from replay.retrain.merged_model import OverlayStore, RetrainedModel
+from replay.retrain.merged_model import RetrainedModel
 from replay.retrain.result import (
     HeldOutLoss,
     IncarnationResult,
@@ -48,11 +48,14 @@ from replay.retrain.retrained_learner import (
     RecomputedCheckpoint,
     RecomputedDelta,
     RetrainedLearner,
+    RunContext,
     Workload,
-    make_context,
 )
+from replay.state.checked_fold import fold_checked
+from replay.state.rebuild import opening_event, read_opening
 from replay.tape.checkpoints import deleted_checkpoint_error, is_deleted_from
 from replay.tape.horizon import horizon_of
+from replay.tape.source import TapeSource
 from streams.codec import unpack
 from streams.envelope import Envelope
 from streams.errors import AskedWrongly, Unreadable
@@ -67,7 +70,6 @@ from streams.events import (
     RoundOpened,
     RunClosed,
 )
-from streams.manifest import Manifest
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,46 @@ class RetrainScope:
 
 
 WHOLE_TAPE = RetrainScope()
+
+
+def retrain_source(
+    source: TapeSource, data: str | None, scope: RetrainScope, report_progress: ReportProgress
+) -> RetrainResult:
+    """Retrains a tape. `data` overrides the location of the training text."""
+    records = list(source.envelopes())
+    opened = opening_event(records[0] if records else None, source)
+    events = (record.event for record in records)
+    known = sorted({event.learner for event in events if isinstance(event, LearnerJoined)})
+    for name in scope.learners:
+        if name not in known:
+            raise NotReached(
+                f"run {source.run}: no learner {name} on this tape; there are {', '.join(known)}"
+            )
+    horizon = horizon_of(records)
+    if scope.learners and horizon.position:
+        raise horizon.beyond_horizon(
+            source.run, "the stored work of the learners that are not retrained"
+        )
+    store = source.open_store(opened)
+    try:
+        opening = read_opening(store, opened)
+        for _ in fold_checked(records, opening):
+            pass  # reject an invalid tape before training
+        run = opening.run
+        check_reproducible(run)
+        training = run.training if data is None else run.training.model_copy(update={"data": data})
+        try:
+            corpus = read_corpus(training, run.model.context)
+        except ConfigInvalid as error:
+            hint = "" if data is not None else "; pass the run's training text with --data"
+            raise ConfigInvalid(f"{error}{hint}") from None
+        return retrain_tape(records, opening, store, corpus, scope, report_progress)
+    except BlobMissing as error:
+        if not horizon.position:
+            raise
+        raise horizon.beyond_horizon(source.run, f"a required blob ({error})") from error
+    finally:
+        store.close()
 
 
 def retrain_tape(
@@ -124,15 +166,13 @@ def train_under_tape(
 ) -> RetrainResult:
     """`retrain_tape` for any model, without the checks of text and ranks."""
     history = read_history(records, opening, scope.learners)
-    overlay = OverlayStore(store)
-    retraining = _Retraining(history, opening, overlay, workload)
+    retraining = _Retraining(history, opening, store, workload)
     retraining.result.horizon = horizon_of(records)
     threads = torch.get_num_threads()
     try:
         retraining.run(records, scope, report_progress)
     finally:
         torch.set_num_threads(threads)
-        overlay.close()
     return retraining.result
 
 
@@ -192,19 +232,18 @@ class _Retraining:
     """One pass over a tape."""
 
     def __init__(
-        self, history: TrainingHistory, opening: Opening, overlay: OverlayStore, workload: Workload
+        self, history: TrainingHistory, opening: Opening, store: BlobStore, workload: Workload
     ) -> None:
         self.result = RetrainResult(opening.run.name, history.is_synthetic)
         self._history = history
         self._opening = opening
-        self._store = overlay
+        self._store = store
         self._workload = workload
-        self._model = RetrainedModel(opening, overlay, history)
-        self._context = make_context(opening, workload, history, self._model.take_version)
-        self._comparator = TapeComparator(opening, overlay.base, self.result)
+        self._model = RetrainedModel(opening, store, history)
+        self._context = RunContext(opening, workload, history, self._model.take_version)
+        self._comparator = TapeComparator(opening, store, self.result)
         self._evaluated = workload.model()
         self._learners: dict[int, RetrainedLearner] = {}
-        self._deltas: dict[int, tuple[DeltaOffered, Manifest]] = {}
         self._moments: dict[int, RawArrays] = {}
         self._checkpoints = inherited_checkpoints(opening)
         self._cursors: dict[str, Cursor] = {}
@@ -234,7 +273,7 @@ class _Retraining:
                 self._train_to(event.incarnation, event.learner_step)
                 self._drop_if_finished(position, event.incarnation)
             case DeltaOffered() if position in self._history.merged_at:
-                self._deltas[position] = event, event.manifest
+                self._model.add_delta(position, event, event.manifest)
                 self.result.stored_deltas += 1
             case CheckpointStored() | CheckpointWritten():
                 if position in self._history.checkpoint_uses:
@@ -276,10 +315,10 @@ class _Retraining:
         moments = self._moments.get(position)
         if moments is None:
             stored = self._checkpoints[position]
-            if is_deleted_from(self._store.base, self._opening.run, stored):
+            if is_deleted_from(self._store, self._opening.run, stored):
                 raise deleted_checkpoint_error(self._opening.run, stored)
             key = key_of_checkpoint(self._opening.run.name, stored)
-            moments = read_raw(self._store.base, key, stored.manifest)
+            moments = read_raw(self._store, key, stored.manifest)
         self._history.checkpoint_uses[position] -= 1
         if not self._history.checkpoint_uses[position]:
             self._moments.pop(position, None)
@@ -295,12 +334,8 @@ class _Retraining:
                 self._cursors[learner.incarnation.learner] = recomputed.cursor
                 manifest = self._comparator.choose_delta(row, recomputed)
                 if recomputed.position in self._history.merged_at:
-                    self._deltas[recomputed.position] = recomputed.offer, manifest
-                    if manifest == recomputed.encoded.manifest:
-                        self._store.put(
-                            self._model.key_of_delta(recomputed.offer, manifest),
-                            recomputed.encoded.parts,
-                        )
+                    offer, encoded = recomputed.offer, recomputed.encoded
+                    self._model.add_delta(recomputed.position, offer, manifest, encoded)
                 continue
             stored = self._stored_moments(row, recomputed)
             if stored is not None:
@@ -324,10 +359,10 @@ class _Retraining:
         is_identical = recomputed.encoded.manifest == event.manifest
         is_written = recomputed.position in self._history.incarnations[event.incarnation].written
         key = key_of_checkpoint(run.name, event)
-        if is_written and not is_identical and self._store.base.size(key) is None:
+        if is_written and not is_identical and self._store.size(key) is None:
             self.result.checkpoints_on_disks += 1
             return None
-        if is_identical or not is_deleted_from(self._store.base, run, event):
+        if is_identical or not is_deleted_from(self._store, run, event):
             return self._comparator.choose_moments(row, recomputed)
         is_restored = recomputed.position in self._history.checkpoint_uses
         if is_restored and not recomputed.is_fully_reported:
@@ -341,7 +376,7 @@ class _Retraining:
             del self._learners[incarnation]
 
     def _merge(self, position: int, event: FragmentMerged) -> None:
-        order = self._model.merge_order(event, self._deltas)
+        order = self._model.merge_order(event)
         recomputed = self._model.merge(order, position)
         if recomputed.left_out and not self.result.synthetic:
             first = recomputed.left_out[0]
@@ -351,8 +386,6 @@ class _Retraining:
         self.result.merges_made += 1
         chosen = self._comparator.choose_version(position, event, order, recomputed)
         self._model.apply(order, recomputed, chosen)
-        for offer in event.contributions:
-            self._store.forget(self._model.key_of_delta(*self._deltas.pop(offer)))
 
     def _evaluate(self, every_merges: int = 1) -> None:
         """Records the merged model's loss if it is due, at most once per merge."""

@@ -10,7 +10,7 @@ import numpy as np
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.outer_steps.interface import STATE_PREFIX
-from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.store.blobs import BlobStore, Part, read_small
 from decodiloco.store.formats.tensors import RAW, TensorBlob, open_tensors
 from replay.errors import BlobGone, Differs
 from streams.manifest import Manifest
@@ -19,8 +19,6 @@ READ_BYTES = 8 * 1024 * 1024
 COMPARE_BYTES = 1 << 18  # fits the processor's cache
 CHUNK_ELEMENTS = 1 << 20
 SMALL_CODEC = "msgpack"
-
-Part = bytes | memoryview
 
 
 @contextmanager
@@ -52,13 +50,18 @@ def check_tensors(
         blob = open_tensors(store, key, manifest)
         if tensors is not None:
             check_layout(blob, tensors)
-        for name in blob.names:
-            if manifest.codec == RAW:
-                blob.read_raw(name)
-            else:
-                for _ in blob.iter_elements(name, CHUNK_ELEMENTS):
-                    pass
+        read_whole(blob)
     return manifest.bytes
+
+
+def read_whole(blob: TensorBlob) -> None:
+    """Raises BlobCorrupt unless every chunk has its digest."""
+    for name in blob.names:
+        if blob.codec == RAW:
+            blob.read_raw(name)
+        else:
+            for _ in blob.iter_elements(name, CHUNK_ELEMENTS):
+                pass
 
 
 def check_tensor_header(store: BlobStore, key: str, manifest: Manifest, position: int) -> int:
@@ -95,7 +98,7 @@ def check_same_bytes(
     start = 0
     with blob_errors_as_differs(position, key):
         for part in _split(parts):
-            offset = _first_difference(store.read(key, start, start + part.nbytes), part)
+            offset = first_difference(store.read(key, start, start + part.nbytes), part)
             if offset is not None:
                 raise Differs(f"the stored blob differs at byte {start + offset}", position, key)
             start += part.nbytes
@@ -144,7 +147,7 @@ def _split(parts: Sequence[Part]) -> Iterator[memoryview]:
             yield view[start : start + READ_BYTES]
 
 
-def _first_difference(one: Part, other: Part) -> int | None:
+def first_difference(one: Part, other: Part) -> int | None:
     """Offset of the first byte that differs. NumPy compares much faster than memoryview."""
     ours, theirs = (np.frombuffer(each, np.uint8) for each in (one, other))
     for start in range(0, len(ours), COMPARE_BYTES):

@@ -39,27 +39,21 @@ class Moment:
 
     def matches(self, state: RunState) -> bool:
         """Whether the state is at this moment. The first state that matches is the one wanted."""
-        if self.position is not None:
-            return state.position == self.position
-        if self.step is not None:
-            return state.step == self.step
-        if self.fragment is not None:
-            fragments = state.fragments
-            return (
-                self.fragment < len(fragments) and fragments[self.fragment].version == self.version
-            )
-        return False
+        return self._lead_of(state) == 0
 
     def has_passed(self, state: RunState) -> bool:
         """Whether the state is at or after this moment."""
+        return self._lead_of(state) >= 0
+
+    def _lead_of(self, state: RunState) -> int:
+        """Positions, merges or versions by which the state is ahead; negative if it is behind."""
         if self.position is not None:
-            return state.position >= self.position
+            return state.position - self.position
         if self.step is not None:
-            return state.step >= self.step
-        if self.fragment is not None and self.version is not None:
-            versions = state.versions
-            return self.fragment < len(versions) and versions[self.fragment] >= self.version
-        return False
+            return state.step - self.step
+        if self.fragment is None or self.version is None or self.fragment >= len(state.fragments):
+            return -1  # no state reaches the end, or a fragment that the run lacks
+        return state.fragments[self.fragment].version - self.version
 
     def find_in(self, reader: TapeReader, fragments: int) -> int:
         """The position of this moment, or the tape's last position if it is not on the tape.

@@ -1,6 +1,6 @@
 """Rebuilds the merged model and the run's state at any moment from the tape and the store.
 
-`find_nearest_snapshot` finds the newest stored snapshot before a moment, and folds from it. An
+`find_nearest_snapshot` finds the newest stored snapshot before a moment, to fold from it. An
 event names the snapshot by its digest; the state digests of later merges confirm its content.
 """
 
@@ -84,9 +84,6 @@ class FoldStart:
     told = description  # public under this name too, through `state_at(...).begun`
 
 
-FROM_FIRST_EVENT = FoldStart()
-
-
 class StateAt:
     """A run after one position: the syncer's state, and access to the blobs that it names.
 
@@ -98,7 +95,7 @@ class StateAt:
         state: RunState,
         store: BlobStore,
         source: TapeSource,
-        begun: FoldStart = FROM_FIRST_EVENT,
+        begun: FoldStart,
     ) -> None:
         self.begun = begun
         self._state = state
@@ -292,72 +289,58 @@ def rebuild_state(
 
     Unusable snapshots are reported through `note`. Without a usable one, the whole tape is folded.
     """
-    found = None if from_start else _fold_from_snapshot(source, moment, report_progress, note)
-    return found or _fold_from_start(source, moment, report_progress)
-
-
-def _fold_from_snapshot(
-    source: TapeSource, moment: Moment, report_progress: ReportProgress, note: Notify
-) -> StateAt | None:
-    """The state, folded from the newest snapshot before it; None where there is none.
-
-    Continues to the first merge after the moment, whose state digest confirms the state.
-    """
-    with ExitStack() as stack:
-        reader = stack.enter_context(closing(source.open_reader()))
-        first = next(reader.read(0), None)
+    with closing(source.open_reader()) as reader, ExitStack() as on_failure:
+        first = next(reader.read_all() if from_start else reader.read(0), None)
         opened = opening_event(first, source)
-        store = source.open_store(opened)
-        on_failure = stack.enter_context(ExitStack())
-        on_failure.callback(store.close)
+        store = on_failure.enter_context(closing(source.open_store(opened)))
         opening = read_opening(store, opened)
         assert first is not None
         next_state(initial_state(opening), first)  # checks RunOpened, which no snapshot covers
-        upto = moment.find_in(reader, opening.layout.fragments)
-        start = find_nearest_snapshot(reader, store, opening, upto, note)
+        start = None if from_start else find_nearest_snapshot(reader, store, opening, moment, note)
         if start is None:
-            return None
-        if moment.has_passed(start.state):
-            note("the merges on this tape are not in order; folding from the first event")
-            return None
-        fold = SnapshotFold(start, reader)
-        found: RunState | None = None
-        for last in fold.states():
-            report_progress(last.position, 0)
-            if found is None and (moment.matches(last) or last.position == reader.last):
-                found = last
-            is_agreed = found is not None and fold.agreed_at > found.position
-            if is_agreed and last.position >= start.named_at:
-                break
-        assert found is not None
+            found, begun = _fold_from_start(reader, opening, moment, report_progress), FoldStart()
+        else:
+            found, begun = _fold_from_snapshot(reader, start, moment, report_progress)
         _check_reached(source, moment, found)
         on_failure.pop_all()
-        begun = FoldStart(start.state.position, start.named_at, fold.agreed_at)
         return StateAt(found, store, source, begun)
 
 
+def _fold_from_snapshot(
+    reader: TapeReader, start: NearestSnapshot, moment: Moment, report_progress: ReportProgress
+) -> tuple[RunState, FoldStart]:
+    """The state at the moment, or else the last one, folded from a snapshot before it.
+
+    Continues to the first merge after the moment, whose state digest confirms the state. The fold
+    includes the event that names the snapshot, so the chain links the two.
+    """
+    last, agreed_at = start.state, 0
+    found: RunState | None = None
+    for envelope in reader.read(last.position):
+        last = start.next_state(last, envelope)
+        report_progress(last.position, 0)
+        if isinstance(envelope.event, FragmentMerged):
+            agreed_at = envelope.position
+        if found is None and moment.matches(last):
+            found = last
+        is_agreed = found is not None and agreed_at > found.position
+        if is_agreed and last.position >= start.named_at:
+            break
+    return found or last, FoldStart(start.state.position, start.named_at, agreed_at)
+
+
 def _fold_from_start(
-    source: TapeSource, moment: Moment, report_progress: ReportProgress
-) -> StateAt:
-    """The state, folded from the first event; the whole tape is read and checked."""
-    envelopes = source.envelopes()
-    first = next(envelopes, None)
-    opened = opening_event(first, source)
-    store = source.open_store(opened)
-    try:
-        last = initial_state(read_opening(store, opened))
-        found: RunState | None = None
-        assert first is not None
-        for envelope in chain([first], envelopes):
-            last = next_state(last, envelope)
-            report_progress(envelope.position, 0)
-            if found is None and moment.matches(last):
-                found = last
-        _check_reached(source, moment, found or last)
-        return StateAt(found or last, store, source)
-    except BaseException:
-        store.close()
-        raise
+    reader: TapeReader, opening: Opening, moment: Moment, report_progress: ReportProgress
+) -> RunState:
+    """The state at the moment, or else the last one; the whole tape is read and checked."""
+    last = initial_state(opening)
+    found: RunState | None = None
+    for envelope in reader.read_all():
+        last = next_state(last, envelope)
+        report_progress(envelope.position, 0)
+        if found is None and moment.matches(last):
+            found = last
+    return found or last
 
 
 def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
@@ -369,6 +352,17 @@ def _check_reached(source: TapeSource, moment: Moment, found: RunState) -> None:
             f"versions {min(found.versions)} to {max(found.versions)}"
             + (f"; this fork begins at merge {found.opening.step}" if found.opening.parent else "")
         )
+
+
+@contextmanager
+def read_run(source: TapeSource) -> Iterator[tuple[Opening, BlobStore, Iterator[Envelope]]]:
+    """A run's checked opening, its store, and all its records from the first on."""
+    envelopes = source.envelopes()
+    first = next(envelopes, None)
+    opened = opening_event(first, source)
+    assert first is not None
+    with closing(source.open_store(opened)) as store:
+        yield read_opening(store, opened), store, chain([first], envelopes)
 
 
 def opening_event(first: Envelope | None, source: TapeSource) -> RunOpened:
@@ -410,58 +404,34 @@ class NearestSnapshot:
     named_at: int
     key: str
 
-
-@dataclass(slots=True)
-class SnapshotFold:
-    """A fold from a snapshot. `agreed_at`: the newest merge whose state digest matched.
-
-    The fold includes the event that names the snapshot, so the chain links the two.
-    """
-
-    snapshot: NearestSnapshot
-    reader: TapeReader
-    agreed_at: int = 0
-
-    def states(self) -> Iterator[RunState]:
-        """The snapshot's state, and each one after it, to the end of the tape.
-
-        Raises Differs, naming the snapshot, for events that do not follow from it.
-        """
-        state = self.snapshot.state
-        yield state
-        for envelope in self.reader.read(state.position):
-            state = self._next(state, envelope)
-            yield state
-
-    def _next(self, state: RunState, envelope: Envelope) -> RunState:
+    def next_state(self, state: RunState, envelope: Envelope) -> RunState:
+        """Raises Differs, naming the snapshot, for an event that does not follow from it."""
         try:
-            after = next_state(state, envelope)
+            return next_state(state, envelope)
         except (Differs, ChainBroken) as error:
             what = error.what if isinstance(error, Differs) else str(error)
             raise Differs(
                 f"{what}. This was folded from the snapshot of position "
-                f"{self.snapshot.state.position}: `replay verify` shows whether it or the tape is "
+                f"{self.state.position}: `replay verify` shows whether it or the tape is "
                 "wrong, `replay state --from-start` folds without it",
                 envelope.position,
-                self.snapshot.key,
+                self.key,
             ) from error
-        if isinstance(envelope.event, FragmentMerged):
-            self.agreed_at = envelope.position
-        return after
 
 
 def find_nearest_snapshot(
     reader: TapeReader,
     store: BlobStore,
     opening: Opening,
-    upto: int,
+    moment: Moment,
     note: Notify,
 ) -> NearestSnapshot | None:
-    """The newest snapshot that the tape names up to a position, or None.
+    """The newest snapshot that the tape names up to a moment, or None.
 
     An unusable snapshot is reported through `note`, unless retention deleted it, and the previous
     one is tried.
     """
+    upto = moment.find_in(reader, opening.layout.fragments)
     for envelope in islice(reader.read_backwards(SnapshotStored.kind, upto), SNAPSHOTS_TRIED_MAX):
         event = envelope.event
         assert isinstance(event, SnapshotStored)
@@ -471,6 +441,9 @@ def find_nearest_snapshot(
             if newest_horizon(reader).has_blobs_at(envelope.position):
                 note(f"{UNUSABLE}: {error}")
             continue
+        if moment.has_passed(state):
+            note("the merges on this tape are not in order; folding from the first event")
+            return None
         key = snapshot_key(opening.run.name, event.position, event.manifest)
         return NearestSnapshot(state, envelope.position, key)
     return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from decodiloco.connect.run_connection import connect_server
 from replay.tables.events import (
@@ -58,18 +58,11 @@ async def print_live(source: TapeSource, start: str) -> Mapping[str, object]:
         tape = connection.tape(source.run)
         first = await parse_first(tape, start)
         table = LiveTable(first)
-        stop = asyncio.Event()
-        stop_on_signal(stop)
         printing = asyncio.create_task(_print(tape, table))
-        stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait({printing, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        for task in (printing, stopped):
-            if not task.done():
-                task.cancel()
-                with suppress(asyncio.CancelledError):
-                    await task
-            elif task is printing:
-                printing.result()
+        stop_on_signal(lambda: printing.cancelling() or printing.cancel())  # once: it cleans up
+        await asyncio.wait([printing])
+        if not printing.cancelled():
+            printing.result()
     ended = "closed" if table.closed else "stopped"
     return {
         "run": source.run,

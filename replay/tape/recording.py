@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from decodiloco.connect.run_connection import RunAddress, connect_server
+from decodiloco.connect.run_connection import connect_server
 from replay.errors import Differs, NotReached
 from replay.progress import ReportProgress, ignore_progress
 from replay.tape.file import TapeFileHeader
@@ -39,7 +39,6 @@ class Recording:
     """A sealed file with `events` records, of which this call appended `added`."""
 
     run: str
-    path: Path
     events: int
     added: int
     digest: bytes
@@ -50,16 +49,13 @@ async def record_tape(tape: Tape, path: Path, output: RecordOutput) -> Recording
     last = await tape.last()
     if last == 0:
         raise NotReached(f"run {tape.run}: the tape is empty; `decodiloco open` writes its opening")
-    writer = await _open_writer(tape, path, output)
-    try:
+    with closing(await _open_writer(tape, path, output)) as writer:
         start = writer.chain.position
         while writer.chain.position < last:
             batch = await read_existing(tape, writer.chain.position)
             await asyncio.to_thread(writer.append, batch)
             output.progress(writer.chain.position, last)
         return await _seal(writer, start)
-    finally:
-        writer.close()
 
 
 async def record_until_closed(
@@ -172,12 +168,9 @@ async def _has_run_closed(tape: Tape, last: int) -> bool:
 
 
 async def _follow_into(tape: Tape, after: int, arrivals: asyncio.Queue[Envelope]) -> None:
-    follower = tape.follow(after)
-    try:
+    async with aclosing(tape.follow(after)) as follower:
         async for envelope in follower:
             await arrivals.put(envelope)
-    finally:
-        await follower.aclose()
 
 
 async def _next_batch(
@@ -186,6 +179,7 @@ async def _next_batch(
     timeout_seconds: float | None,
 ) -> list[Envelope]:
     """The queued records; empty if a task of `ends` finishes or the timeout expires first."""
+    batch = []
     if arrivals.empty():
         getter = asyncio.create_task(arrivals.get())
         await asyncio.wait(
@@ -196,9 +190,7 @@ async def _next_batch(
             with suppress(asyncio.CancelledError):
                 await getter
             return []
-        batch = [getter.result()]
-    else:
-        batch = []
+        batch.append(getter.result())
     while not arrivals.empty() and len(batch) < QUEUE_MAX:
         batch.append(arrivals.get_nowait())
     return batch
@@ -227,32 +219,23 @@ def _append_durably(writer: TapeFileWriter, batch: list[Envelope]) -> None:
 async def _seal(writer: TapeFileWriter, start: int) -> Recording:
     await asyncio.to_thread(writer.seal)
     chain = writer.chain
-    return Recording(
-        writer.header.run, writer.path, chain.position, chain.position - start, chain.tip
-    )
+    return Recording(writer.header.run, chain.position, chain.position - start, chain.tip)
 
 
-def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
+async def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -> Recording:
     """Records a live run into a tape file; with `follow` until it is closed or a signal arrives.
 
     Raises what `find_live_run` and the server raise; the file then stays unsealed, to be continued.
     """
     source = find_live_run(run)
     assert source.address is not None
-    return asyncio.run(_record(source.address, path, follow, output))
-
-
-async def _record(address: RunAddress, path: Path, follow: bool, output: RecordOutput) -> Recording:
     stop = asyncio.Event()
     if follow:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
-    connection = await connect_server(address, CLIENT)
-    try:
-        tape = connection.tape(address.run)
+    async with await connect_server(source.address, CLIENT) as connection:
+        tape = connection.tape(source.run)
         if follow:
             return await record_until_closed(tape, path, stop, output)
         return await record_tape(tape, path, output)
-    finally:
-        await connection.close()

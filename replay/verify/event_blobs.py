@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -31,7 +31,6 @@ from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.state.blob_checks import (
-    Part,
     blob_errors_as_differs,
     check_same_bytes,
     check_tensor_header,
@@ -42,6 +41,8 @@ from replay.state.blob_checks import (
 from replay.state.checked_fold import FoldedEvent
 from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
+from replay.tape.synthetic_marker import SyntheticMarker
+from streams.envelope import Envelope
 from streams.event_parts import LeftOut
 from streams.events import (
     BuffersStored,
@@ -53,7 +54,6 @@ from streams.events import (
     RunOpened,
     SnapshotStored,
 )
-from streams.manifest import Manifest
 
 UNREADABLE_REASONS = (MISSING, CORRUPT)
 """Deltas left out for these reasons are not read: the tape already says that they are broken."""
@@ -75,21 +75,43 @@ class BlobCheck:
     covers: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class CheckContext:
-    """What the checks of a run share; the maps are by position.
+@dataclass(slots=True)
+class TapeSurvey:
+    """A first pass over the tape, which collects how later events use earlier ones.
 
+    The maps are by position. `snapshots` counts the stored snapshots of each position.
     `read_by`: the merge that reads a merged offer, or the version that an earlier merge created.
     `base_merges`: the merge that created the version from which a merge starts.
     """
 
-    store: BlobStore
-    opening: Opening
-    left_out_reasons: dict[int, str]
+    left_out_reasons: dict[int, str] = field(default_factory=dict)
+    read_by: dict[int, int] = field(default_factory=dict)
+    base_merges: dict[int, int] = field(default_factory=dict)
+    snapshots: dict[int, int] = field(default_factory=dict)
+    marker: SyntheticMarker = field(default_factory=SyntheticMarker)
     horizon: BlobHorizon = NO_HORIZON
-    read_by: Mapping[int, int] = field(default_factory=dict)
-    base_merges: Mapping[int, int] = field(default_factory=dict)
     deleted: DeletedCheckpoints = field(default_factory=DeletedCheckpoints)
+    _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
+
+    def add(self, envelope: Envelope) -> None:
+        self.marker.observe(envelope)
+        self.deleted.observe(envelope)
+        self.horizon = self.horizon.after(envelope)
+        event = envelope.event
+        if isinstance(event, FragmentMerged):
+            self._add_reads(event, envelope.position)
+        if isinstance(event, FragmentMerged | MergeAbandoned):
+            self.left_out_reasons.update((each.position, each.reason) for each in event.left_out)
+        elif isinstance(event, SnapshotStored):
+            self.snapshots[event.position] = self.snapshots.get(event.position, 0) + 1
+
+    def release_state(self, envelope: Envelope, states: dict[int, RunState]) -> None:
+        """Drops a position's entry in `states` after the last SnapshotStored for that position."""
+        if isinstance(envelope.event, SnapshotStored):
+            position = envelope.event.position
+            self.snapshots[position] -= 1
+            if self.snapshots[position] == 0:
+                del states[position]
 
     def is_read_by_merge(self, position: int) -> bool:
         """Whether a recomputed merge reads the whole blobs of this offer or merge."""
@@ -102,6 +124,23 @@ class CheckContext:
         is_kept = base is not None and self.horizon.is_complete_at(base)
         return MergeReads(deltas, base if is_kept else None, self.is_read_by_merge(position))
 
+    def _add_reads(self, event: FragmentMerged, position: int) -> None:
+        self.read_by.update(dict.fromkeys(event.contributions, position))
+        base = self._last_merges.get(event.fragment)
+        if base is not None:
+            self.read_by[base] = position
+            self.base_merges[position] = base
+        self._last_merges[event.fragment] = position
+
+
+@dataclass(frozen=True, slots=True)
+class CheckContext:
+    """What the checks of a run share. The survey of a run that is followed live stays empty."""
+
+    store: BlobStore
+    opening: Opening
+    survey: TapeSurvey
+
 
 def blob_checks(
     folded: FoldedEvent, context: CheckContext, snapshots: Mapping[int, RunState]
@@ -112,8 +151,8 @@ def blob_checks(
     horizon only the blobs that it keeps are checked, and no merge is recomputed.
     """
     event, before = folded.envelope.event, folded.before
-    position, store = folded.envelope.position, context.store
-    if not context.horizon.has_blobs_at(position):
+    position, store, survey = folded.envelope.position, context.store, context.survey
+    if not survey.horizon.has_blobs_at(position):
         return
     match event:
         case RunOpened():
@@ -130,17 +169,17 @@ def blob_checks(
             key = key_of_buffers(before.run, event)
             yield BlobCheck(position, partial(check_tensors, store, key, event.manifest, position))
         case DeltaOffered():
-            if context.left_out_reasons.get(position, "").startswith(UNREADABLE_REASONS):
+            if survey.left_out_reasons.get(position, "").startswith(UNREADABLE_REASONS):
                 return
             delta = (store, key_of_offer(before.run, event), event.manifest, position)
             whole = partial(check_tensors, *delta)
-            if context.is_read_by_merge(position):
+            if survey.is_read_by_merge(position):
                 yield BlobCheck(position, partial(check_tensor_header, *delta), deferred=whole)
             else:
                 yield BlobCheck(position, whole)
         case FragmentMerged():
             whole = partial(_check_version, store, before, event, position)
-            if not context.horizon.is_complete_at(position):
+            if not survey.horizon.is_complete_at(position):
                 yield BlobCheck(position, whole)
                 key, manifest = blobs_named_by(before.run, event)[2]
                 read = partial(read_small_blob, store, key, manifest, position)
@@ -148,7 +187,7 @@ def blob_checks(
                 return
             judged = (*event.contributions, *readable_offers(event.left_out))
             order = merge_order(before, event.round, contributions=judged)
-            reads = context.reads_of(event, position)
+            reads = survey.reads_of(event, position)
             run = partial(check_merge, store, order, event, position, reads)
             deferred = whole if reads.is_read_later else None
             yield BlobCheck(position, run, True, deferred, reads.positions)
@@ -188,7 +227,7 @@ def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: 
     try:
         return sum(check_tensors(store, *each, position) for each in blobs)
     except BlobGone:
-        if not context.deleted.accept(store, run, event, position):
+        if not context.survey.deleted.accept(store, run, event, position):
             raise
         return 0
 
@@ -286,10 +325,14 @@ def check_merge(
     ):
         manifest = getattr(merged, name).manifest
         if manifest != recorded:
+            try:
+                difference = describe_blob_difference(store, key, recorded, parts)
+            except (BlobCorrupt, BlobMissing, Differs) as error:
+                difference = str(error)
             raise Differs(
                 f"recomputed {name}: digest {manifest.digest.hex()[:16]}; the tape has "
                 f"{recorded.digest.hex()[:16]}. The same deltas give other bytes here than on the "
-                f"syncer ({_describe_difference(store, key, recorded, parts)}): compare the builds",
+                f"syncer ({difference}): compare the builds",
                 position,
             )
         if reads.is_read_later and name not in ("report", "patch"):
@@ -370,15 +413,6 @@ def _read_bytes(order: MergeOrder, reads: MergeReads) -> Iterator[int]:
         yield order.parameters.bytes
         yield order.momentum.bytes
         yield order.residual.bytes if order.residual else 0
-
-
-def _describe_difference(
-    store: BlobStore, key: str, manifest: Manifest, parts: Sequence[Part]
-) -> str:
-    try:
-        return describe_blob_difference(store, key, manifest, parts)
-    except (BlobCorrupt, BlobMissing, Differs) as error:
-        return str(error)
 
 
 def _no_sleep(seconds: float) -> None:

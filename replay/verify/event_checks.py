@@ -28,22 +28,15 @@ from replay.invariants import rules
 from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.events import (
-    BuffersStored,
-    CheckpointStored,
-    CheckpointWritten,
-    DeltaOffered,
     EvaluationReported,
     Event,
     EventsGivenUp,
     FragmentMerged,
-    HardshipInjected,
-    LearnerJoined,
     LearnerLeft,
     LearnerLost,
     LearnerMessage,
     MergeAbandoned,
     QuorumChanged,
-    RetentionAsked,
     RoundOpened,
     RunClosed,
     RunClosing,
@@ -204,19 +197,7 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
             | RunClosing(said=0)
         ):
             _check_pending(before, event, envelope)
-        case (
-            LearnerJoined()
-            | LearnerLeft()
-            | DeltaOffered()
-            | CheckpointStored()
-            | CheckpointWritten()
-            | EvaluationReported()
-            | BuffersStored()
-            | HardshipInjected()
-            | RetentionAsked()
-            | SettingsChanged()
-            | RunClosing()
-        ):
+        case _ if isinstance(event, LearnerMessage):
             _check_admitted(before, event, envelope)
         case _:
             pass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Literal
 
 from decodiloco.monitor.status.describe import format_bytes
@@ -53,17 +53,8 @@ class Alarm:
 
     def as_json(self) -> Mapping[str, object]:
         """The object that `--json` and `--alarm` give."""
-        return {
-            "alarm": _one_line(self.what),
-            "run": self.run,
-            "position": self.position,
-            "event": self.event,
-            "round": self.round,
-            "fragment": self.fragment,
-            "key": self.key,
-            "bytes": self.bytes,
-            "seconds_after": self.seconds_after,
-        }
+        fields = asdict(self)
+        return {"alarm": _one_line(fields.pop("what")), **fields}
 
 
 def make_alarm(

@@ -21,6 +21,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from decodiloco.connect.run_connection import check_reader_key, connect_server
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.merge.self_test import self_test
 from decodiloco.process.signals import handled_signals
@@ -33,7 +34,6 @@ from decodiloco.syncer.follower import newest_stored_state
 from replay.errors import BlobGone, NotReached
 from replay.state.checked_fold import FoldedEvent, next_state
 from replay.state.rebuild import opening_event, read_opening
-from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON
 from replay.tape.source import TapeSource
 from replay.times import (
@@ -44,7 +44,7 @@ from replay.times import (
     SHADOW_STORE_SECONDS,
 )
 from replay.verify.check_pool import CheckPool, check_horizon, difference_from
-from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
+from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker
 from replay.verify.live_report import FollowResult, Lag, format_lag, make_alarm
 from streams.envelope import Envelope
@@ -318,8 +318,8 @@ class ShadowSyncer:
         self.state = initial_state(opening) if state is None else state
         self.unchecked_snapshots = 0
         self._first = first
-        self.deleted = DeletedCheckpoints()
-        self._context = CheckContext(store, opening, {}, deleted=self.deleted)
+        self._context = CheckContext(store, opening, TapeSurvey())
+        self.deleted = self._context.survey.deleted
         answer = self_test()
         self._event_checker = (
             EventChecker.from_state(answer, state) if state else EventChecker(answer)
@@ -371,11 +371,27 @@ class ShadowSyncer:
             self._states.clear()
 
 
-async def open_blobs(tape: Tape, source: TapeSource) -> tuple[BlobStore, RunOpened]:
-    """Opens the run's store, using the tape's first record. The caller closes it."""
-    records = await tape.read(0, 1)
-    opened = opening_event(records[0] if records else None, source)
-    return await asyncio.to_thread(source.open_store, opened), opened
+async def verify_live(
+    source: TapeSource, start: str, threads: int, output: FollowOutput
+) -> FollowResult:
+    """Verifies a live run from `--from` on, until its close, a difference or a signal."""
+    assert source.address is not None
+    check_reader_key(source.address.nats, needs_all=True)
+    stop = asyncio.Event()
+    stop_on_signal(stop.set)
+    async with await connect_server(source.address, CLIENT) as connection:
+        tape = connection.tape(source.run)
+        records = await tape.read(0, 1)
+        opened = opening_event(records[0] if records else None, source)
+        store = await asyncio.to_thread(source.open_store, opened)
+        try:
+            first = await parse_first(tape, start)
+            shadow = await start_shadow(tape, store, opened, first, output.note)
+            verifier = LiveVerifier(tape, shadow, threads, output)
+            verifier.stop = stop
+            return await verifier.run()
+        finally:
+            await asyncio.to_thread(store.close)
 
 
 async def parse_first(tape: Tape, start: str) -> int:
@@ -405,8 +421,8 @@ async def start_shadow(
     return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)
 
 
-def stop_on_signal(stop: asyncio.Event) -> None:
-    """Sets `stop` on the first termination signal."""
+def stop_on_signal(stop: Callable[[], object]) -> None:
+    """Calls `stop` on a termination signal."""
     loop = asyncio.get_running_loop()
     for number in handled_signals():
-        loop.add_signal_handler(number, stop.set)
+        loop.add_signal_handler(number, stop)

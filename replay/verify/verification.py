@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass
 from itertools import chain, islice
 from pathlib import Path
 from shlex import quote
@@ -30,18 +30,15 @@ from replay.errors import BlobGone, Differs
 from replay.progress import ReportProgress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening
-from replay.tape.checkpoints import DeletedCheckpoints, describe_deleted
-from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
+from replay.tape.checkpoints import describe_deleted
+from replay.tape.horizon import horizon_of
 from replay.tape.source import TapeSource, find_source
-from replay.tape.synthetic_marker import SyntheticMarker
 from replay.verify.check_pool import CheckPool, Difference, check_horizon, difference_from
-from replay.verify.event_blobs import BlobCheck, CheckContext, blob_checks
+from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker, TokenAccount
 from streams.address import strip_credentials
-from streams.envelope import Envelope
 from streams.errors import AskedWrongly, Corrupt, Failure, Trouble
-from streams.event_parts import LeftOut
-from streams.events import FragmentMerged, MergeAbandoned, RunOpened, SnapshotStored
+from streams.events import FragmentMerged, RunOpened
 from streams.sanitize import sanitize
 
 COLUMNS = ("merged", "left_out", "refused", "superseded", "dropped", "lost", "open")
@@ -75,61 +72,6 @@ class VerificationResult:
         return self.first_difference is None
 
 
-@dataclass(slots=True)
-class TapeSurvey:
-    """A first pass over the tape, which collects how later events use earlier ones.
-
-    `snapshots` counts the stored snapshots of each position. For the other maps see `CheckContext`.
-    """
-
-    events: int = 0
-    merges: int = 0
-    left_out_reasons: dict[int, str] = field(default_factory=dict)
-    read_by: dict[int, int] = field(default_factory=dict)
-    base_merges: dict[int, int] = field(default_factory=dict)
-    snapshots: dict[int, int] = field(default_factory=dict)
-    marker: SyntheticMarker = field(default_factory=SyntheticMarker)
-    horizon: BlobHorizon = NO_HORIZON
-    deleted: DeletedCheckpoints = field(default_factory=DeletedCheckpoints)
-    _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
-
-    def add(self, envelope: Envelope) -> None:
-        self.events = envelope.position
-        self.marker.observe(envelope)
-        self.deleted.observe(envelope)
-        self.horizon = self.horizon.after(envelope)
-        match envelope.event:
-            case FragmentMerged(left_out=left_out):
-                self.merges += 1
-                self._add_reads(envelope.event, envelope.position)
-                self._add_left_out(left_out)
-            case MergeAbandoned(left_out=left_out):
-                self._add_left_out(left_out)
-            case SnapshotStored(position=position):
-                self.snapshots[position] = self.snapshots.get(position, 0) + 1
-            case _:
-                pass
-
-    def release_state(self, envelope: Envelope, states: dict[int, RunState]) -> None:
-        """Drops a position's entry in `states` after the last SnapshotStored for that position."""
-        if isinstance(envelope.event, SnapshotStored):
-            position = envelope.event.position
-            self.snapshots[position] -= 1
-            if self.snapshots[position] == 0:
-                del states[position]
-
-    def _add_reads(self, event: FragmentMerged, position: int) -> None:
-        self.read_by.update(dict.fromkeys(event.contributions, position))
-        base = self._last_merges.get(event.fragment)
-        if base is not None:
-            self.read_by[base] = position
-            self.base_merges[position] = base
-        self._last_merges[event.fragment] = position
-
-    def _add_left_out(self, left_out: tuple[LeftOut, ...]) -> None:
-        self.left_out_reasons.update((each.position, each.reason) for each in left_out)
-
-
 def verify_run(
     source: TapeSource, threads: int, report_progress: ReportProgress
 ) -> VerificationResult:
@@ -146,36 +88,29 @@ def verify_run(
         for envelope in source.envelopes():
             opened = opened or opening_event(envelope, source)
             survey.add(envelope)
-            result.events, result.merges = survey.events, survey.merges
+            result.events = envelope.position
+            result.merges += isinstance(envelope.event, FragmentMerged)
             result.synthetic = survey.marker.is_synthetic
             result.horizon = survey.horizon.position
         opened = opened or opening_event(None, source)
-        store = source.open_store(opened)
+        with closing(source.open_store(opened)) as store:
+            result.store = store.url
+            context = CheckContext(store, read_opening(store, opened), survey)
+            checks = _all_checks(source, context, result, report_progress)
+            _run_checks(source, checks, threads, survey, result)
     except Corrupt as error:
         result.first_difference = difference_from(error)
-        return result
-    result.store = store.url
-    try:
-        opening = read_opening(store, opened)
-        _run_checks(source, store, opening, survey, threads, result, report_progress)
-    except Corrupt as error:
-        result.first_difference = difference_from(error)
-    finally:
-        store.close()
     return result
 
 
 def _run_checks(
     source: TapeSource,
-    store: BlobStore,
-    opening: Opening,
-    survey: TapeSurvey,
+    checks: Iterable[BlobCheck],
     threads: int,
+    survey: TapeSurvey,
     result: VerificationResult,
-    report_progress: ReportProgress,
 ) -> None:
     """Runs all checks and fills in `result`. Raises the difference that is first on the tape."""
-    checks = _all_checks(source, store, opening, survey, result, report_progress)
     with closing(CheckPool(threads)) as pool:
         try:
             for check in checks:
@@ -198,37 +133,26 @@ def _run_checks(
 
 def _all_checks(
     source: TapeSource,
-    store: BlobStore,
-    opening: Opening,
-    survey: TapeSurvey,
+    context: CheckContext,
     result: VerificationResult,
     report_progress: ReportProgress,
 ) -> Iterator[BlobCheck]:
     """Checks every event and yields its blob checks, in the order of the tape."""
-    checker = EventChecker(self_test())
-    context = CheckContext(
-        store,
-        opening,
-        survey.left_out_reasons,
-        survey.horizon,
-        survey.read_by,
-        survey.base_merges,
-        survey.deleted,
-    )
+    checker, survey = EventChecker(self_test()), context.survey
     states: dict[int, RunState] = {}
     last: RunState | None = None
-    records = islice(source.envelopes(), survey.events)  # a live tape may have grown
-    for folded in fold_checked(records, opening, checker.check):
+    records = islice(source.envelopes(), result.events)  # a live tape may have grown
+    for folded in fold_checked(records, context.opening, checker.check):
         last, event = folded.after, folded.envelope.event
         if last.position in survey.snapshots:
             states[last.position] = last
         if not survey.marker.is_synthetic or isinstance(event, RunOpened):
             yield from blob_checks(folded, context, states)
         elif isinstance(event, FragmentMerged):
-            _check_synthetic(store, source.run, last.position, event)
+            _check_synthetic(context.store, source.run, last.position, event)
         survey.release_state(folded.envelope, states)
-        report_progress(last.position, survey.events)
-    assert last is not None and last.position == survey.events
+        report_progress(last.position, result.events)
+    assert last is not None and last.position == result.events
     result.token_accounts = checker.token_accounts(last)
     result.closed = last.closed is not None
 
@@ -252,9 +176,7 @@ def result_as_json(result: VerificationResult) -> Mapping[str, object]:
         **({"synthetic": True} if result.synthetic else {}),
         **({"horizon": result.horizon} if result.horizon else {}),
         **({"checkpoints_deleted": deleted} if deleted else {}),
-        "first_difference": None
-        if difference is None
-        else {"what": difference.what, "position": difference.position, "key": difference.key},
+        "first_difference": None if difference is None else asdict(difference),
     }
 
 

@@ -308,7 +308,7 @@ def test_equal_lines_are_printed_once_and_differing_ones_twice():
 
 
 def test_offers_that_are_settled_are_not_remembered():
-    merges = MergeCollector(RUN)
+    merges = MergeCollector()
     left = (LeftOut(position=5, reason="missing"),)
     events: tuple[Event, ...] = (
         opened(), took_over(), joined("a"), *(offered(name) for name in "abc"),

@@ -6,7 +6,7 @@ import pytest
 
 from decodiloco.merge.self_test import self_test
 from replay.state.checked_fold import fold_checked
-from replay.verify.event_blobs import CheckContext, blob_checks
+from replay.verify.event_blobs import CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker
 from streams.events import FragmentMerged, LearnerLost
 from tests.chaos.poison import BAD, PoisonedRun, result_of
@@ -43,7 +43,8 @@ def test_only_the_bad_learner_is_quarantined_after_three_strikes(run):
 def test_every_merge_is_recomputed_from_the_stored_deltas(run):
     groups = [getattr(envelope.event, "left_out", ()) for envelope in run.tape]
     left_out = {each.position: each.reason for group in groups for each in group}
-    context, checker = CheckContext(run.store, run.opening, left_out), EventChecker(self_test())
+    context = CheckContext(run.store, run.opening, TapeSurvey(left_out))
+    checker = EventChecker(self_test())
     merges = 0
     for folded in fold_checked(run.tape, run.opening, checker.check):
         for check in blob_checks(folded, context, {}):
