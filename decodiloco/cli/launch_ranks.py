@@ -23,6 +23,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # implicit
 from decodiloco import cli
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
 from decodiloco.launch.placement import die_with_parent, stay_on_loopback
+from decodiloco.launch.supervisor import how_it_ended
 from decodiloco.process.signals import handled_signals
 
 LOOPBACK = "127.0.0.1"
@@ -103,7 +104,7 @@ def _wait_for(ranks: Sequence[BaseProcess]) -> int:
     for rank in (*killed, first, *ranks):
         code = rank.exitcode
         if code is None or code < 0:
-            how = f"was ended by {signal.Signals(-code).name}" if code else "did not end in time"
+            how = how_it_ended(code) if code else "did not end in time"
             print(f"decodiloco: rank {rank.name} {how}", file=sys.stderr)
             return 3
         if code:

@@ -139,6 +139,11 @@ class ModelConfig(ConfigTable):
         source: str | None = getattr(self, "from")
         return source
 
+    @property
+    def is_pretrained(self) -> bool:
+        """Whether the built-in trainer fine-tunes a model."""
+        return bool(self.source) and self.weights == "pretrained"
+
     @model_validator(mode="after")
     def _check_source(self) -> ModelConfig:
         given = self.model_fields_set  # an opening has all keys

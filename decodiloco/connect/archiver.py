@@ -26,7 +26,7 @@ from decodiloco.connect.tape_check import compare_with_store
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.process.logs import get_logger
-from decodiloco.process.signals import handled_signals
+from decodiloco.process.signals import stop_on_signal
 from decodiloco.store.blobs import BlobStore
 from streams.chain import Chain, altered_error, truncated_error
 from streams.envelope import Envelope
@@ -208,8 +208,7 @@ async def run_archive(address: RunAddress, age_seconds: float, once: bool) -> Ar
     from streams.nats.provision import has_mirror  # the client loads only where it is used
 
     stop = asyncio.Event()
-    for number in handled_signals():
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    stop_on_signal(stop.set)
     async with connect_run(address, "archive") as connection:
         is_mirror = await has_mirror(connection.connection, address.run)
         return await archive(connection.tape, connection.store, stop, age_seconds, once, is_mirror)

@@ -21,6 +21,13 @@ def handled_signals() -> list[signal.Signals]:
     return [number for number in STOP_SIGNALS if number != signal.SIGHUP or not ignored]
 
 
+def stop_on_signal(stop: Callable[[], object]) -> None:
+    """Calls `stop` on a termination signal."""
+    loop = asyncio.get_running_loop()
+    for number in handled_signals():
+        loop.add_signal_handler(number, stop)
+
+
 def handle_sigterm(handler: Callable[[], None]) -> bool:
     """Unless the program has a handler, or this is not the main thread. Returns whether it did."""
 
@@ -84,8 +91,7 @@ def run_until_stopped(
                     with suppress(OSError):  # it may print to a closed terminal
                         on_stop()
 
-        for number in handled_signals():
-            asyncio.get_running_loop().add_signal_handler(number, stop)
+        stop_on_signal(stop)
         try:
             await task
         except asyncio.CancelledError:

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 
 from decodiloco.connect.run_connection import connect_server
+from decodiloco.process.signals import stop_on_signal
 from replay.tables.events import (
     ColumnWidths,
     TableBuilder,
@@ -16,7 +17,7 @@ from replay.tables.events import (
 )
 from replay.tape.source import TapeSource
 from replay.times import QUIET_SECONDS
-from replay.verify.live_verifier import CLIENT, parse_first, stop_on_signal
+from replay.verify.live_verifier import CLIENT, parse_first
 from streams.envelope import Envelope
 from streams.events import LearnerJoined, RunClosed
 from streams.tape import BATCH_MAX, Tape

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from collections.abc import Callable
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from decodiloco.connect.run_connection import connect_server
+from decodiloco.process.signals import stop_on_signal
 from replay.errors import Differs, NotReached
 from replay.progress import ReportProgress, ignore_progress
 from replay.tape.file import TapeFileHeader
@@ -231,9 +231,7 @@ async def record_run(run: str, path: Path, follow: bool, output: RecordOutput) -
     assert source.address is not None
     stop = asyncio.Event()
     if follow:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, stop.set)
+        stop_on_signal(stop.set)
     async with await connect_server(source.address, CLIENT) as connection:
         tape = connection.tape(source.run)
         if follow:

@@ -6,8 +6,7 @@ Reading pauses while checks are behind, which bounds memory.
 that they need. The caller supplies the records and runs the checks. Memory is bounded for any
 length of run.
 
-`start_shadow` starts a follower at the opening or at a snapshot, and `stop_on_signal` stops it on a
-signal.
+`start_shadow` starts a follower at the opening or at a snapshot.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from functools import partial
 from decodiloco.connect.run_connection import check_reader_key, connect_server
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.merge.self_test import self_test
-from decodiloco.process.signals import handled_signals
+from decodiloco.process.signals import stop_on_signal
 from decodiloco.protocol.commands import StoreSnapshot, pending_commands
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
@@ -419,10 +418,3 @@ async def start_shadow(
             f"blobs are checked from position {first} on"
         )
     return await asyncio.to_thread(ShadowSyncer, store, opening, state, first)
-
-
-def stop_on_signal(stop: Callable[[], object]) -> None:
-    """Calls `stop` on a termination signal."""
-    loop = asyncio.get_running_loop()
-    for number in handled_signals():
-        loop.add_signal_handler(number, stop)

@@ -90,7 +90,8 @@ async def test_a_long_tape_is_recorded_while_it_grows(ports, tmp_path):
 
 
 @pytest.mark.long
-def test_a_killed_recorder_loses_only_its_tail_and_resumes(nats_server, tmp_path):
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGHUP])
+def test_a_killed_recorder_loses_only_its_tail_and_resumes(nats_server, tmp_path, stop):
     run, path = new_run(), tmp_path / "run.tape"
     tape = list(tape_of(one_of_each(), run))
     unclosed = tape[:-2]
@@ -102,7 +103,7 @@ def test_a_killed_recorder_loses_only_its_tail_and_resumes(nats_server, tmp_path
     write_tape(nats_server.url, run, unclosed[8:])
     with recorder(nats_server.url, run, path) as process:
         wait_for(path, len(unclosed))
-        process.send_signal(signal.SIGTERM)
+        process.send_signal(stop)
         stdout, stderr = process.communicate(timeout=LIMIT_SECONDS)
 
     assert process.returncode == 0, stderr

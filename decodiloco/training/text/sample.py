@@ -390,8 +390,7 @@ def fitted_defaults(
             f"run.model.context is {context}, but {run.model.source} has {positions} positions; "
             "set it lower or leave it out"
         )
-    is_pretrained = run.model.weights == "pretrained"
-    small_rate, large_rate = (5e-5, 2e-5) if is_pretrained else (6e-4, 3e-4)
+    small_rate, large_rate = (5e-5, 2e-5) if run.model.is_pretrained else (6e-4, 3e-4)
     evaluated = min(32768, EVALUATION_PARAMETER_TOKENS * (1 if is_cpu else 4) // parameters)
     values: dict[str, Any] = {
         "model.context": context,
