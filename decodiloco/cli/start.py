@@ -86,22 +86,13 @@ def demo(
     Run the command again to continue an interrupted run or to see the summary of a finished one.
     """
     from decodiloco.launch.demo import DemoOptions, demo
+    from decodiloco.launch.plan import ClusterSize
 
     overrides = [*([] if model is None else [f"model.from={model}"]), *(settings or ())]
-    options = DemoOptions(
-        folder,
-        learners,
-        either_spelling({"--merges": merges, "--steps": steps}) or DEMO_MERGES,
-        tuple(kill or ()),
-        data,
-        store,
-        store_endpoint,
-        nats,
-        overrides,
-        page,
-        page_port,
-    )
-    raise typer.Exit(demo(options, as_json))
+    merges = either_spelling({"--merges": merges, "--steps": steps}) or DEMO_MERGES
+    options = DemoOptions(folder, learners, merges, data, store, store_endpoint, nats, overrides)
+    size = ClusterSize(learners, syncers=2, page=page, page_port=page_port)
+    raise typer.Exit(demo(options, size, kill or (), as_json))
 
 
 def up(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from pathlib import Path
 from shlex import quote
 from typing import Any
@@ -30,15 +31,7 @@ from decodiloco.launch.folder import (
 )
 from decodiloco.launch.logs import LogReader, keep_noting, warnings_in
 from decodiloco.launch.placement import place_learners, with_batch
-from decodiloco.launch.plan import (
-    ProcessSpec,
-    evaluator_process,
-    learner_processes,
-    opener_process,
-    spot_processes,
-    tokenizer_process,
-    with_devices,
-)
+from decodiloco.launch.plan import ProcessSpec, learner_processes, role_process, spot_processes
 from decodiloco.launch.progress import RunProgress
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.text.files import ON_HUB, split_choice
@@ -69,7 +62,7 @@ class BuiltInTrainer:
         self.config = _prepare_folder(folder, requested, size.ranks, bool(devices), note)
         planned = learner_processes(str(folder), size.learners, size.ranks)
         planned += spot_processes(str(folder), size.learners_max - size.learners, size.ranks)
-        placed = with_devices(planned, devices)
+        placed = [*map(_on_device, planned, devices)] or planned  # unchanged without devices
         self.learners: Sequence[ProcessSpec] = placed[: size.learners]
         self._spot_learners = placed[size.learners :]
         self._machine = machine
@@ -78,7 +71,7 @@ class BuiltInTrainer:
         folder, supervisor = self._machine.folder, self._machine.supervisor
         if source := self.config.run.model.source:
             self._machine.display.note(f"loading {source}; see {folder}/logs/open.log")
-        opener = opener_process(str(folder))
+        opener = role_process(str(folder), "open")
         log = LogReader(supervisor.log_path(opener))
         await supervisor.run_once(opener)
         for warning in warnings_in(log.new_lines(has_ended=True)):
@@ -86,12 +79,12 @@ class BuiltInTrainer:
 
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
         machine, folder = self._machine, str(self._machine.folder)
-        has_guests = machine.size.listen and progress.state.closed is None
-        processes = [
-            *(each for each in self.learners if not progress.has_finished(each.id)),
-            evaluator_process(folder),  # started late, it would miss a short run's last merge
-            *([tokenizer_process(folder)] if has_guests else ()),
-        ]
+        processes = [each for each in self.learners if not progress.has_finished(each.id)]
+        # Started late, it would miss a short run's last merge.
+        processes.append(role_process(folder, "evaluator"))
+        if machine.size.listen and progress.state.closed is None:
+            # It stores the next blocks of text, for machines that lack it.
+            processes.append(role_process(folder, "tokenize", "--follow"))
         logs = [*map(machine.supervisor.log_path, processes)]
         async with asyncio.TaskGroup() as group:
             group.create_task(keep_noting(logs, machine.display.note))
@@ -150,32 +143,28 @@ async def run_spot_learners(
     `begun_seconds` is second 0 of the trace on the event loop's clock.
     """
     assert len(processes) == availability.learners_max
-    async with asyncio.TaskGroup() as group:
-        for slot, process in enumerate(processes):
-            group.create_task(
-                _run_slot(process, availability.presence(slot), start, stop, begun_seconds)
-            )
-
-
-async def _run_slot(
-    process: ProcessSpec,
-    periods: Iterator[tuple[float, float]],
-    start: ProcessAction,
-    stop: ProcessAction,
-    begun_seconds: float,
-) -> None:
-    """Run one slot. Skips a period that ends before the previous process has exited."""
     clock = asyncio.get_running_loop().time
-    for begin, end in periods:
-        await asyncio.sleep(begun_seconds + begin - clock())
-        left_seconds = begun_seconds + end - clock()
-        if left_seconds <= 0:
-            continue
-        async with asyncio.TaskGroup() as group:
-            group.create_task(start(process))
-            if not math.isinf(end):
-                await asyncio.sleep(left_seconds)
-                await stop(process)
+
+    async def run_slot(slot: int) -> None:
+        """Skips a period that ends before the previous process has exited."""
+        for begin, end in availability.presence(slot):
+            await asyncio.sleep(begun_seconds + begin - clock())
+            left_seconds = begun_seconds + end - clock()
+            if left_seconds <= 0:
+                continue
+            async with asyncio.TaskGroup() as visit:
+                visit.create_task(start(processes[slot]))
+                if not math.isinf(end):
+                    await asyncio.sleep(left_seconds)
+                    await stop(processes[slot])
+
+    async with asyncio.TaskGroup() as group:
+        for slot in range(len(processes)):
+            group.create_task(run_slot(slot))
+
+
+def _on_device(learner: ProcessSpec, device: str) -> ProcessSpec:
+    return replace(learner, arguments=(*learner.arguments, f"--set=here.device={device}"))
 
 
 def _prepare_folder(

@@ -24,7 +24,7 @@ from decodiloco.connect.tape_check import last_position
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
-from decodiloco.launch.folder import delete_config, existing_config
+from decodiloco.launch.folder import existing_config
 from decodiloco.launch.invitations import provision_guests
 from decodiloco.launch.kills import Kill, KillInjector, pending_kills
 from decodiloco.launch.logs import keep_rotating
@@ -172,8 +172,8 @@ class Cluster:
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(backends.tape)
         except Trouble:
-            if self._is_new_folder:
-                delete_config(self._machine.folder)
+            if self._is_new_folder:  # so that it can be reused
+                (self._machine.folder / "run.toml").unlink(missing_ok=True)
             raise
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)

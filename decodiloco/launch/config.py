@@ -80,7 +80,7 @@ def to_toml(tables: Mapping[str, Any]) -> str:
 
 def explicit_settings(config: Config) -> dict[str, Any]:
     """The settings that were given explicitly, without defaults."""
-    return _without_none(config.model_dump(mode="json", exclude_unset=True))
+    return config.model_dump(mode="json", exclude_unset=True, exclude_none=True)
 
 
 def _lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
@@ -109,11 +109,3 @@ def _escape(char: str) -> str:
     if char in '"\\':
         return "\\" + char
     return char if char.isprintable() else f"\\U{ord(char):08x}"
-
-
-def _without_none(table: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        key: _without_none(value) if isinstance(value, Mapping) else value
-        for key, value in table.items()
-        if value is not None
-    }

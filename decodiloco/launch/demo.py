@@ -21,27 +21,23 @@ from streams.errors import ServerUnreachable
 
 LEARNERS = 3
 STEPS = 150  # about 400 inner steps per learner, 240 for one that is killed
-SYNCERS = 2
 
 
 @dataclass(frozen=True, slots=True)
 class DemoOptions:
-    """The options of `decodiloco demo`."""
+    """The options of `decodiloco demo` that decide its config."""
 
     folder: Path
     learners: int = LEARNERS
     steps: int = STEPS
-    kills: Sequence[str] = ()
     data: str | None = None
     store: str | None = None
     store_endpoint: str | None = None
     nats: str | None = None
     overrides: Sequence[str] = ()
-    page: bool = True
-    page_port: int | None = None
 
 
-def demo(options: DemoOptions, as_json: bool) -> int:
+def demo(options: DemoOptions, size: ClusterSize, kill: Sequence[str], as_json: bool) -> int:
     """Run a demo to its end, or print the summary of a finished one. Returns an exit code."""
     config = demo_config(options)
     check_backends(config)
@@ -51,11 +47,8 @@ def demo(options: DemoOptions, as_json: bool) -> int:
             "--nats to use an embedded server"
         )
     with lock_folder(options.folder):
-        ids = (*learner_ids(options.learners), *syncer_ids(SYNCERS))
-        kills = plan_kills(options.kills, config.run.end.steps or options.steps, ids)
-        size = ClusterSize(
-            options.learners, SYNCERS, page=options.page, page_port=options.page_port
-        )
+        ids = (*learner_ids(options.learners), *syncer_ids(size.syncers))
+        kills = plan_kills(kill, config.run.end.steps or options.steps, ids)
         return run_cluster(options.folder, config, size, as_json, kills=kills)
 
 

@@ -89,10 +89,10 @@ def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
     """
     try:
         (folder / "logs").mkdir(parents=True, exist_ok=True)
-        lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o644)
+        lock = (folder / "lock").open("a")
     except OSError as error:
         raise Trouble(f"folder {folder}: {error.strerror}; choose another one with --dir") from None
-    try:
+    with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -102,8 +102,6 @@ def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
                 "another folder with --dir"
             ) from None
         yield
-    finally:
-        os.close(lock)
 
 
 @contextmanager
@@ -228,11 +226,6 @@ def write_config(folder: Path, tables: Mapping[str, Any]) -> Config:
     return load_config(folder / "run.toml")
 
 
-def delete_config(folder: Path) -> None:
-    """Delete the config of a run that failed to open, so that the folder can be reused."""
-    (folder / "run.toml").unlink(missing_ok=True)
-
-
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Store a finished run's summary. Parts of it come from heartbeats and are not on the tape."""
     write_file(folder / "summary.json", to_json(summary, indent=2) + "\n")
@@ -271,7 +264,11 @@ def folder_bytes(folder: Path) -> int:
 
 def is_reachable(nats_url: str) -> bool:
     """Whether anything listens at a server's address, or at one of several."""
-    return any(_accepts_connections(url) for url in nats_url.split(","))
+    for parts in map(urlsplit, nats_url.split(",")):
+        address = parts.hostname or "", 4222 if parts.port is None else parts.port
+        with suppress(OSError), socket.create_connection(address, PORT_CHECK_SECONDS):
+            return True
+    return False
 
 
 def needs_embedded_server(nats_url: str) -> bool:
@@ -302,16 +299,6 @@ def embedded_port(folder: Path, nats_url: str) -> int | None:
         )
     (folder / "nats" / "port").unlink(missing_ok=True)
     return 0
-
-
-def _accepts_connections(nats_url: str) -> bool:
-    parts = urlsplit(nats_url)
-    address = (parts.hostname or "", 4222 if parts.port is None else parts.port)
-    try:
-        with socket.create_connection(address, PORT_CHECK_SECONDS):
-            return True
-    except OSError:
-        return False
 
 
 def write_file(path: Path, text: str) -> None:

@@ -17,7 +17,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
 from decodiloco.gateway.access import FOLDER, OPERATOR, AccessFolder, write_secret
 from decodiloco.gateway.address import is_loopback
-from decodiloco.launch.folder import command_suffix, existing_config, existing_summary
+from decodiloco.launch.folder import command_suffix, existing_config
 from decodiloco.store.backends.open_store import configured_endpoint
 from decodiloco.store.run.policies import policy_of
 from streams.access.invitation import Invitation, read_invitation
@@ -50,7 +50,7 @@ def invite(
     identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
     if _LOCAL_IDS.fullmatch(name):
         raise AskedWrongly(f"`up` names its own processes like {name!r}; choose a name like home")
-    if existing_summary(folder) is not None:
+    if (folder / "summary.json").exists():
         raise AskedWrongly(f"run {run.name} has ended; to share it, copy {folder} without access/")
     if not access.address:
         raise AskedWrongly(
@@ -122,15 +122,11 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
 
 async def provision_guests(config: Config, access: AccessFolder) -> None:
     """Creates the consumers of all invited learners. Raises StreamMissing before the opening."""
-    connection = await connect(
-        add_key_files(config.here.nats, str(access.operator_key), None), "up"
-    )
-    try:
+    url = add_key_files(config.here.nats, str(access.operator_key), None)
+    async with await connect(url, "up") as connection:
         await connection.tape(config.run.name).last()
         for key in access.guests():
             await provision_consumers(connection, key.identity)
-    finally:
-        await connection.close()
 
 
 async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) -> bool:
@@ -143,14 +139,11 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
     while reload_server(folder / "nats"):
         await asyncio.sleep(RELOAD_POLL_SECONDS)
         try:
-            connection = await connect(add_key_files(url, key_path, None), "invite")
-            try:
+            async with await connect(add_key_files(url, key_path, None), "invite") as connection:
                 if is_valid:
                     await connection.tape(config.run.name).last()
                     await provision_guests(config, AccessFolder(folder))
                     return True
-            finally:
-                await connection.close()
         except StreamMissing:  # `up` creates the consumers after the opening
             return True
         except (PermissionDenied, ServerUnreachable) as error:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import re
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -69,15 +71,9 @@ def pending_kills(
     kills: Sequence[Kill], injected: Sequence[HardshipInjected], syncers: Sequence[str]
 ) -> tuple[Kill, ...]:
     """The kills that the tape does not have yet; `seed` of a recorded one is its planned step."""
-    done = [(fault.target, fault.seed) for fault in injected]
-    return tuple(
-        kill
-        for kill in kills
-        if not any(
-            step == kill.step and _matches_target(kill.target, target, syncers)
-            for target, step in done
-        )
-    )
+    done = {Kill(fault.target, fault.seed) for fault in injected}
+    done |= {Kill("syncer" if each.target in syncers else "learner", each.step) for each in done}
+    return tuple(kill for kill in kills if kill not in done)
 
 
 def find_target(kill: Kill, learners: Sequence[str], leader: str | None) -> str | None:
@@ -159,21 +155,9 @@ def process_name(id_: str) -> str:
     return id_ if id_ in syncer_ids(16) else f"learner-{id_}"
 
 
-async def _wait_until(condition: Callable[[], bool], seconds_max: float | None = None) -> bool:
+async def _wait_until(condition: Callable[[], bool], seconds_max: float = math.inf) -> bool:
     """Wait for a condition; False if it does not hold in time."""
-    try:
-        async with asyncio.timeout(seconds_max):
-            while True:
-                if condition():
-                    return True
-                await asyncio.sleep(KILL_POLL_SECONDS)
-    except TimeoutError:
-        return condition()
-
-
-def _matches_target(wanted: str, target: str, syncers: Sequence[str]) -> bool:
-    if wanted == "syncer":
-        return target in syncers
-    if wanted == "learner":
-        return target not in syncers
-    return wanted == target
+    deadline_seconds = time.monotonic() + seconds_max
+    while not condition() and time.monotonic() < deadline_seconds:  # noqa: ASYNC110 (of processes)
+        await asyncio.sleep(KILL_POLL_SECONDS)
+    return condition()

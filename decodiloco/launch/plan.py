@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import string
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
@@ -29,6 +28,15 @@ class ClusterSize:
     page_port: int | None = None
     listen: ListenAddress | None = None
     has_idle_standby: bool = True  # otherwise a standby starts when the leader has fallen silent
+
+    def __post_init__(self) -> None:
+        """Raises ConfigInvalid for a number that one machine does not run."""
+        if self.learners or not self.listen:
+            learner_ids(self.learners_max)
+        syncer_ids(self.syncers)
+        merger_ids(self.mergers)
+        if not 1 <= (ranks := self.ranks) <= RANKS_MAX:
+            raise ConfigInvalid(f"--ranks {ranks}: a learner on one machine has 1 to {RANKS_MAX}")
 
     @property
     def learners_max(self) -> int:
@@ -80,32 +88,21 @@ def merger_ids(count: int) -> tuple[str, ...]:
     return tuple(f"m{number}" for number in range(1, count + 1))
 
 
+def role_process(folder: str, command: str, *options: str, id_: str = "") -> ProcessSpec:
+    """`decodiloco COMMAND` on the folder's run. Without an id, it is the only one of its kind."""
+    name = f"{command}-{id_.removeprefix(f'{command}-')}" if id_ else command
+    arguments = command, f"{folder}/run.toml", *(("--id", id_) if id_ else ()), *options
+    return ProcessSpec(name, id_ or command, "decodiloco.cli", arguments)
+
+
 def syncer_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
     """They wait for the run without a limit: a script may load for hours before it creates it."""
-    syncers = (_command_process("syncer", folder, id_, id_) for id_ in syncer_ids(count))
-    return tuple(replace(x, arguments=(*x.arguments, "--wait-for-open=inf")) for x in syncers)
+    ids = syncer_ids(count)
+    return tuple(role_process(folder, "syncer", "--wait-for-open=inf", id_=id_) for id_ in ids)
 
 
 def merger_processes(folder: str, count: int) -> tuple[ProcessSpec, ...]:
-    return tuple(
-        _command_process("merger", folder, f"merger-{id_}", id_) for id_ in merger_ids(count)
-    )
-
-
-def check_ranks(count: int) -> None:
-    if not 1 <= count <= RANKS_MAX:
-        raise ConfigInvalid(f"--ranks {count}: a learner on one machine has 1 to {RANKS_MAX}")
-
-
-def with_devices(
-    learners: Sequence[ProcessSpec], devices: Sequence[str]
-) -> tuple[ProcessSpec, ...]:
-    """Each learner with its own `here.device`; unchanged if there are no devices."""
-    placed = (
-        replace(each, arguments=(*each.arguments, f"--set=here.device={device}"))
-        for each, device in zip(learners, devices, strict=False)
-    )
-    return tuple(placed if devices else learners)
+    return tuple(role_process(folder, "merger", id_=id_) for id_ in merger_ids(count))
 
 
 def learner_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
@@ -119,41 +116,8 @@ def spot_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec
     return tuple(_learner_process(folder, f"spot-{n}", ranks) for n in range(1, count + 1))
 
 
-def evaluator_process(folder: str) -> ProcessSpec:
-    return _command_process("evaluator", folder, "evaluator", "evaluator")
-
-
-def page_process(folder: str) -> ProcessSpec:
-    """`replay watch`: serve the dashboard on the listening socket that is its standard input."""
-    arguments = ("watch", folder, "--socket-on-stdin")
-    return ProcessSpec("page", "page", "replay.cli", arguments, is_background=True)
-
-
-def gateway_process(folder: str, address: ListenAddress) -> ProcessSpec:
-    """Serves invited machines at this address."""
-    return ProcessSpec(
-        "gateway", "gateway", "decodiloco.gateway", (folder, str(address), address.bind)
-    )
-
-
-def tokenizer_process(folder: str) -> ProcessSpec:
-    """`decodiloco tokenize`: store the next blocks of text, for machines that lack it."""
-    return ProcessSpec("tokenize", "tokenize", "decodiloco.cli", ("tokenize", folder, "--follow"))
-
-
-def opener_process(folder: str) -> ProcessSpec:
-    return ProcessSpec("open", "open", "decodiloco.cli", ("open", f"{folder}/run.toml"))
-
-
 def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:
-    one = _command_process("learner", folder, f"learner-{id_}", id_)
+    one = role_process(folder, "learner", id_=id_)
     if ranks == 1:
         return one
     return ProcessSpec(one.name, id_, "decodiloco.cli.launch_ranks", (str(ranks), *one.arguments))
-
-
-def _command_process(command: str, folder: str, name: str, id_: str) -> ProcessSpec:
-    arguments: tuple[str, ...] = (command, f"{folder}/run.toml")
-    if command != "evaluator":
-        arguments = (*arguments, "--id", id_)
-    return ProcessSpec(name, id_, "decodiloco.cli", arguments)

@@ -17,7 +17,7 @@ from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.config import explicit_settings
 from decodiloco.launch.display import Display
 from decodiloco.launch.folder import embedded_port, start_server, write_config
-from decodiloco.launch.plan import gateway_process, page_process
+from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.command_line import PAGE_PORT
 from streams.address import redacted_address
@@ -92,7 +92,8 @@ async def running_gateway(
     inside = "" if listen.bind_port == listen.port else f", forwarded to {listen.bind_port} here"
     note(f"listening at {listen}: open TCP port {listen.port}{inside}; no other")
     note(f"add a machine with: decodiloco invite NAME {quote(str(folder))}")
-    spec = gateway_process(str(folder), listen)
+    arguments = str(folder), str(listen), listen.bind
+    spec = ProcessSpec("gateway", "gateway", "decodiloco.gateway", arguments)
     async with asyncio.TaskGroup() as group:
         group.create_task(supervisor.keep_running(spec))
         try:
@@ -110,7 +111,8 @@ async def running_page(
     Most runs are never looked at. The address outlives a restart of the process, and nothing that
     happens to the dashboard affects the run.
     """
-    spec = page_process(str(folder))
+    arguments = "watch", str(folder), "--socket-on-stdin"  # it serves on the listening socket
+    spec = ProcessSpec("page", "page", "replay.cli", arguments, is_background=True)
 
     async def serve() -> None:
         try:

@@ -133,10 +133,10 @@ class Supervisor:
         for name, process in zip(names, processes, strict=True):
             _signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
         for timeout_seconds in (seconds, SIGKILL_SECONDS):
-            if not await _wait_all(processes, timeout_seconds):
-                for process in processes:
-                    if process.returncode is None:
-                        _signal_group(process.pid, signal.SIGKILL)
+            await _wait_all(processes, timeout_seconds)
+            for process in processes:
+                if process.returncode is None:
+                    _signal_group(process.pid, signal.SIGKILL)
         self._write_pid_file()
 
     def delete_pid_file(self) -> None:
@@ -189,10 +189,8 @@ class Supervisor:
         pids = {name: pid for name in self._running if (pid := self.pid(name)) is not None}
         entries = []
         for name, pid in {**self._external_pids, **pids}.items():
-            try:
+            with suppress(psutil.NoSuchProcess):
                 entries.append([name, pid, psutil.Process(pid).create_time()])
-            except psutil.NoSuchProcess:
-                continue
         with suppress(OSError):  # on a full disk the previous pid file stays
             write_atomically(self._pid_file, json.dumps(entries) + "\n", is_durable=False)
 
@@ -227,12 +225,10 @@ def stop_leftover_processes(folder: Path) -> list[str]:
         return []
     left: dict[str, psutil.Process] = {}
     for name, pid, created_seconds in _read_pid_file(pid_file):
-        try:
+        with suppress(psutil.NoSuchProcess):
             process = psutil.Process(pid)
             if process.create_time() == created_seconds:
                 left[name] = process
-        except psutil.NoSuchProcess:
-            continue
     receivers = ("syncer", "merger", "recorder", "archive", "gateway", "nats-server")
     senders = [left[name] for name in left if not name.startswith(receivers)]
     _stop_processes(senders)
@@ -264,18 +260,11 @@ def _stop_processes(processes: Sequence[psutil.Process]) -> None:
     psutil.wait_procs(alive, timeout=SIGKILL_SECONDS)
 
 
-async def _wait_all(processes: Sequence[asyncio.subprocess.Process], limit: float) -> bool:
-    if not processes:
-        return True
-    waits = [asyncio.ensure_future(process.wait()) for process in processes]
-    _, pending = await asyncio.wait(waits, timeout=limit)
-    for wait in pending:
-        wait.cancel()
-    return not pending
+async def _wait_all(processes: Sequence[asyncio.subprocess.Process], seconds: float) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(*(each.wait() for each in processes)), seconds)
 
 
 def _signal_group(pid: int, number: signal.Signals) -> None:
-    try:
+    with suppress(ProcessLookupError):  # it ended in between
         os.killpg(pid, number)
-    except ProcessLookupError:
-        return  # it ended in between

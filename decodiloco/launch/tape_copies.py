@@ -17,7 +17,6 @@ from decodiloco.connect.archiver import archive
 from decodiloco.connect.backends import Backends
 from decodiloco.launch.supervisor import Restarts
 from streams.errors import Trouble
-from streams.nats.connection import Connection
 from streams.nats.provision import has_mirror
 
 
@@ -72,8 +71,6 @@ class TapeCopies:
 
     async def _archive(self, once: bool = False) -> None:
         tape, store = self._backends.tape, self._backends.store
-        (connection,) = self._backends.connections
-        assert isinstance(connection, Connection)
-        is_mirror = await has_mirror(connection, tape.run)
+        is_mirror = await has_mirror(self._backends.connections[0], tape.run)
         # One look for each segment: looks in between would cost more than storing it.
         await archive(tape, store, self._stop, 0, once, is_mirror, poll_seconds=ARCHIVE_AGE_SECONDS)

@@ -31,7 +31,7 @@ from decodiloco.launch.folder import (
 )
 from decodiloco.launch.kills import Kill
 from decodiloco.launch.logs import append_entry
-from decodiloco.launch.plan import ClusterSize, check_ranks, learner_ids, merger_ids, syncer_ids
+from decodiloco.launch.plan import ClusterSize
 from decodiloco.launch.summary import fork_command, print_summary, summarize
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.launch.user_script import UserScript
@@ -57,11 +57,6 @@ def up(
     if size.listen or AccessFolder(folder).exists():
         config = hosted_config(config, folder)
     check_backends(config)
-    if size.learners or not size.listen:
-        learner_ids(size.learners_max)
-    syncer_ids(size.syncers)
-    merger_ids(size.mergers)
-    check_ranks(size.ranks)
     with lock_folder(folder):
         return run_cluster(folder, config, size, as_json, command)
 

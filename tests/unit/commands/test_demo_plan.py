@@ -23,12 +23,11 @@ from decodiloco.launch.folder import (
 )
 from decodiloco.launch.kills import Kill, find_target, pending_kills, plan_kills
 from decodiloco.launch.plan import (
-    evaluator_process,
     learner_ids,
     learner_processes,
     merger_ids,
     merger_processes,
-    page_process,
+    role_process,
     syncer_ids,
     syncer_processes,
 )
@@ -100,14 +99,14 @@ def test_the_number_of_mergers_is_bounded():
 
 def test_every_role_runs_a_command_on_the_run_folder():
     roles = [*syncer_processes("r", 1), *merger_processes("r", 1), *learner_processes("r", 1)]
-    roles.append(evaluator_process("r"))
-    roles += [page_process("r")]
+    roles.append(role_process("r", "evaluator"))
+    roles += [role_process("r", "tokenize", "--follow")]
     assert [(role.name, role.module, " ".join(role.arguments)) for role in roles] == [
         ("syncer-1", "decodiloco.cli", "syncer r/run.toml --id syncer-1 --wait-for-open=inf"),
         ("merger-m1", "decodiloco.cli", "merger r/run.toml --id m1"),
         ("learner-a", "decodiloco.cli", "learner r/run.toml --id a"),
         ("evaluator", "decodiloco.cli", "evaluator r/run.toml"),
-        ("page", "replay.cli", "watch r --socket-on-stdin"),
+        ("tokenize", "decodiloco.cli", "tokenize r/run.toml --follow"),
     ]
 
 
