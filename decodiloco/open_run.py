@@ -19,7 +19,7 @@ from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_preset
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS
-from decodiloco.connect.backends import Backends, disk_folder
+from decodiloco.connect.backends import Backends, disk_folder, opened_store
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.exact import Floats
@@ -42,7 +42,7 @@ from decodiloco.merge.outer_steps.registry import check_outer, with_chosen_outer
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.threads import run_blocking
 from decodiloco.protocol.state import RULES_VERSION
-from decodiloco.store.backends.open_store import open_store, url_to_record
+from decodiloco.store.backends.open_store import url_to_record
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.codecs import LOSSLESS, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
@@ -146,15 +146,12 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
     from streams.nats.connection import connect  # the NATS client loads only where it is used
     from streams.nats.provision import provision
 
-    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
-    connection = await connect(config.here.nats_endpoint, "opener")
-    try:
-        run = config.run
+    run, url = config.run, config.here.nats_endpoint
+    storing = opened_store(config.here.store, config.here.store_endpoint)
+    async with storing as store, await connect(url, "opener") as connection:
         tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
         if connection.identity is not None and connection.identity.role == "learner":
-            await wait_until_open(
-                RunAddress(config.here.nats_endpoint, run.name), "learner", OPEN_WAIT_SECONDS
-            )
+            await wait_until_open(RunAddress(url, run.name), "learner", OPEN_WAIT_SECONDS)
             raise _exists_error(config)  # its key cannot open a run, so another machine has
         backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
         await check_tape(backends, may_read_archive=True)
@@ -172,9 +169,6 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
         await provision(connection, run.name, run.regions, opening.run.tape_replicas)
         await _append_first_event(config, opening, tape, store, REAL_HOST)
         return True
-    finally:
-        await connection.close()
-        await asyncio.to_thread(store.close)
 
 
 async def append_opening(

@@ -11,7 +11,7 @@ from typing import Any
 
 from typer.core import TyperGroup
 
-from decodiloco.cli import data, init, invite, maintain, observe, roles, start
+from decodiloco.cli import init, invite, maintain, observe, roles, start
 from decodiloco.cli.options import TakesCommand
 from decodiloco.process.command_line import examples, new_program, run_program
 
@@ -66,7 +66,7 @@ _add(
     "config --schema",
 )  # fmt: skip
 _add(
-    "Start", "data", data.show_data, "Show the files, tokens and a sample of the data.",
+    "Start", "data", init.show_data, "Show the files, tokens and a sample of the data.",
     "data",
     "data run.toml --set training.data=chats.jsonl --all",
 )  # fmt: skip

@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from decodiloco.config.overrides import apply_override
+from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import flatten, with_values
 from decodiloco.config.settings import INNER_STEPS_MAX, AdaptConfig, RunConfig
 from decodiloco.config.table import STORED_KEYS

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from decodiloco.config.overrides import apply_override
+from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import OUTER_KEYS, flatten
 from decodiloco.config.settings import Config, HereConfig, RunConfig
 from decodiloco.config.table import STORED_KEYS

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import TypeVar
 
 from decodiloco.config.times import close_seconds
@@ -53,14 +53,12 @@ async def send_and_wait(
     """
     await connection.inbox.send(message)
     seconds = close_seconds(connection.opening.run.times)
-    try:
+    with suppress(TimeoutError):
         async with asyncio.timeout(seconds), aclosing(connection.tape.follow(after)) as envelopes:
             async for envelope in envelopes:
                 line = describe(envelope.event, envelope.position)
                 if line is not None:
                     return line
-    except TimeoutError:
-        pass
     raise Trouble(
         f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; "
         "it stays in the inbox and takes effect when you start a syncer"

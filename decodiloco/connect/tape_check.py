@@ -55,8 +55,11 @@ async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
     does a region's mirror, which may lag for any time: the syncers check the tape itself.
     Returns the last position that was compared, or 0.
     """
-    if await _is_mirror(backends):
-        return 0
+    if backends.connections:
+        from streams.nats.provision import has_mirror  # the client loads only where it is used
+
+        if await has_mirror(backends.connections[0], backends.tape.run):
+            return 0
     return await compare_with_store(backends.tape, backends.store, may_read_archive)
 
 
@@ -108,14 +111,6 @@ async def _end_behind(tape: Tape, evidence: Evidence) -> TapeEnd | None:
         if not evidence.is_beyond(end):
             return None
     return end
-
-
-async def _is_mirror(backends: Backends) -> bool:
-    if not backends.connections:
-        return False
-    from streams.nats.provision import has_mirror  # the client loads only where it is used
-
-    return await has_mirror(backends.connections[0], backends.tape.run)
 
 
 def _behind_error(store: BlobStore, run: str, end: TapeEnd, evidence: Evidence) -> TapeBehind:

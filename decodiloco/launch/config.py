@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config, parse_config
-from decodiloco.config.overrides import apply_override
+from decodiloco.config.loading import apply_override
 from streams.errors import AskedWrongly
 
 EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one

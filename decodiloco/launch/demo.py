@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.config import Config, parse_config
-from decodiloco.config.overrides import apply_override
+from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import flatten
 from decodiloco.connect.backends import check_backends
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store

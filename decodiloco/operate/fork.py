@@ -24,7 +24,7 @@ from decodiloco.config.changes import (
     with_checked_values,
     with_chosen_limits,
 )
-from decodiloco.config.overrides import apply_override
+from decodiloco.config.loading import apply_override
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS
 from decodiloco.config.resolving import flatten, with_values
 from decodiloco.connect.backends import disk_folder

@@ -153,10 +153,6 @@ def _check_round(state: RunState, learner: Learner, message: DeltaOffered) -> st
     return None
 
 
-def _check_adoptions(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    return adoption_error(state, learner, message)
-
-
 def _check_held_back(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
     """Adoptions that are held back do not change the state, but must be possible."""
     for adoption in message.held:
@@ -275,7 +271,7 @@ GATES: tuple[Gate, ...] = (
     _check_durations,
     _check_status,
     _check_round,
-    _check_adoptions,
+    adoption_error,
     _check_held_back,
     _check_residuals,
     _check_base,

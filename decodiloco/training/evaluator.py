@@ -29,6 +29,7 @@ from decodiloco.health.waits import Waits, retry_unreachable
 from decodiloco.learner.joining import read_opening
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
+from decodiloco.process.threads import ChangeNotifier
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import global_key
 from decodiloco.training.evaluation import load_parameters, mean_loss
@@ -39,8 +40,6 @@ from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunC
 from streams.heartbeats import Heartbeat
 from streams.manifest import Manifest
 from streams.subjects import check_name
-
-Result = TypeVar("Result")
 
 Value = TypeVar("Value")
 
@@ -57,7 +56,7 @@ class Evaluator:
         self._message_number = 0
         self._position = 0
         self._caught_up_at = 0
-        self._new_record = asyncio.Event()
+        self._new_record = ChangeNotifier()
         self._waits = Waits("evaluator")
         self._log = get_logger("evaluator").bind(run=config.run.name)
 
@@ -116,22 +115,29 @@ class Evaluator:
                 )
             schedule.fold(envelope)
             self._position = envelope.position
-            self._new_record.set()
+            self._new_record.notify()
 
     def _heartbeat(self) -> Heartbeat:
         values = {"position": self._position, **self._waits.heartbeat_values()}
         return Heartbeat("evaluator", self._name, values)
 
     async def _evaluate(self, schedule: EvaluationSchedule) -> None:
+        """Ends by waiting for a syncer to put the last evaluation on the tape."""
+
+        def due() -> MergedModel | None:
+            return schedule.next_to_evaluate(self._position >= self._caught_up_at)
+
         while not schedule.is_finished:
-            self._new_record.clear()
-            model = schedule.next_to_evaluate(self._position >= self._caught_up_at)
-            if model is not None:
+            await self._new_record.wait(lambda: bool(due()) or schedule.is_all_evaluated)
+            seconds = EVALUATION_RECORDED_SECONDS_MAX
+            if (model := due()) and not schedule.is_finished:
                 await self._report(model, schedule)
-            elif schedule.is_all_evaluated:
-                await self._wait_recorded(schedule)
-            else:
-                await self._new_record.wait()
+            elif not await self._new_record.wait(lambda: schedule.is_finished, seconds):
+                raise Trouble(
+                    f"run {self._config.run.name}: the last evaluation (merge "
+                    f"{schedule.newest.step}) was not admitted within {seconds:.0f} s; is a syncer "
+                    "running?"
+                )
 
     async def _report(self, model: MergedModel, schedule: EvaluationSchedule) -> None:
         """Evaluates a model and sends its loss; the syncer ignores a duplicate message.
@@ -141,7 +147,8 @@ class Evaluator:
         try:
             loss = await self._retry(lambda: asyncio.to_thread(self._loss, model))
         except BlobMissing:
-            await self._catch_up()
+            last = await self._retry(self._backends.tape.last)
+            await self._new_record.wait(lambda: self._position >= last)  # all records are folded
             if model.step in (0, schedule.newest.step):
                 raise
             return
@@ -161,14 +168,7 @@ class Evaluator:
         schedule.reported.add(model.step)
         self._log.info("evaluated", step=model.step, tokens=model.tokens, loss=round(loss, 4))
 
-    async def _catch_up(self) -> None:
-        """Waits until all current records are folded."""
-        last = await self._retry(self._backends.tape.last)
-        while self._position < last:
-            self._new_record.clear()
-            await self._new_record.wait()
-
-    async def _retry(self, attempt: Callable[[], Awaitable[Result]]) -> Result:
+    async def _retry(self, attempt: Callable[[], Awaitable[Value]]) -> Value:
         """Retries on Trouble for `orphan_seconds_max`, like a learner."""
         timeout_seconds = self._config.run.times.orphan_seconds_max
         deadline = asyncio.get_running_loop().time() + timeout_seconds
@@ -193,20 +193,6 @@ class Evaluator:
             arrays.update(read_tensors(self._backends.store, key, manifest))
         load_parameters(self._task.model, self._layout.join(arrays.items()))
         return mean_loss(self._task.model, self._task.windows, self._task.sequences)
-
-    async def _wait_recorded(self, schedule: EvaluationSchedule) -> None:
-        """Waits for a syncer to put the last evaluation on the tape."""
-        try:
-            async with asyncio.timeout(EVALUATION_RECORDED_SECONDS_MAX):
-                while not schedule.is_finished:
-                    self._new_record.clear()
-                    await self._new_record.wait()
-        except TimeoutError:
-            raise Trouble(
-                f"run {self._config.run.name}: the last evaluation (merge {schedule.newest.step}) "
-                f"was not admitted within {EVALUATION_RECORDED_SECONDS_MAX:.0f} s; is a syncer "
-                "running?"
-            ) from None
 
 
 def run_evaluator(

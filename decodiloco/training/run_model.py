@@ -7,7 +7,6 @@ read.
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
@@ -97,8 +96,6 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
 
     Raises StreamMissing after `wait_seconds`, and ConfigDiffers if the run has other settings.
     """
-    if math.isnan(wait_seconds):
-        raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
     if config.run.model.source:  # cached tokens may make the text unnecessary
         check_installed()
     elif config.here.text == "files":

@@ -11,15 +11,12 @@ from decodiloco.process.command_line import (
     run_program,
 )
 from replay.cli.diff import diff
-from replay.cli.export import export
-from replay.cli.fork import fork
+from replay.cli.export import export, fork
 from replay.cli.goodput import goodput
 from replay.cli.page import report, watch
-from replay.cli.read import record, show, state
-from replay.cli.retrain import retrain
+from replay.cli.read import record, show, state, table, trace
 from replay.cli.simulate import simulate
-from replay.cli.tables import table, trace
-from replay.cli.verify import follow, verify
+from replay.cli.verify import follow, retrain, verify
 
 app = new_program(
     "replay",

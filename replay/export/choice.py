@@ -26,7 +26,6 @@ from decodiloco.training.export.model import (
     encode_json,
 )
 from replay.errors import BeyondHorizon, NotExportable, NotReached
-from replay.export.script_model import state_dict_of
 from replay.progress import Notify
 from replay.state.rebuild import StateAt, read_run
 from replay.state.weights_file import save_weights
@@ -202,3 +201,15 @@ def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
         f"run {run}: merge {best.step} has the lowest held-out loss, {best.loss:.4f}, but "
         f"retention deleted its state. {advice}"
     )
+
+
+def state_dict_of(state: StateAt, note: Notify) -> ExportedModel:
+    """For a model whose class only the script has: trained tensors, and learners' statistics."""
+    untrained, name = state.opening.untrained, state.opening.model_name
+    if untrained:
+        note(
+            f"frozen parameters and constant buffers are not part of a run: {len(untrained)}, such "
+            f"as {untrained[0].name}; build the model as your script does, and load with "
+            "strict=False"
+        )
+    return ExportedModel(name, {}, {}, [*state.lazy_parameters(), *state.lazy_statistics(note)])

@@ -14,7 +14,6 @@ from decodiloco.training.export.transformers_model import Trained, transformers_
 from decodiloco.training.lora import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable
-from replay.export.script_model import statistics_of
 from replay.progress import Notify
 from replay.state.rebuild import StateAt
 
@@ -29,7 +28,7 @@ def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> E
     ):
         return _adapter(state, named, trained, note, merged)
     if state.opening.run.is_scripted:
-        statistics = statistics_of(state, note)
+        statistics = state.lazy_statistics(note)
         names += [(each.name,) for each in statistics]
         trained = Trained([*trained.tensors, *statistics], names)
     if config := state.opening.model_config:  # that of `--like` may be for another head

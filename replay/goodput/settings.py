@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, ValidationError
 
 from decodiloco.config import ConfigTable
-from decodiloco.config.overrides import parse_value
+from decodiloco.config.loading import parse_value
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.formats.codecs import Codec, encoded_bytes
 

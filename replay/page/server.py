@@ -22,6 +22,7 @@ from ipaddress import ip_address
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from decodiloco.gateway.address import is_loopback
 from decodiloco.process.command_line import PAGE_PORT
 from replay.page.bundle import render_page
 from replay.page.moments import Plain
@@ -212,10 +213,3 @@ def listen(host: str, port: int | None, with_token: bool) -> Listener:
 def token_for(host: str, is_asked: bool) -> str | None:
     """A page that other machines can reach always has a token."""
     return secrets.token_urlsafe(18) if is_asked or not is_loopback(host) else None
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -205,6 +205,18 @@ class StateAt:
         key = key_of_buffers(self.run, nearest)
         return nearest.step, read_tensors(self._store, key, nearest.manifest)
 
+    def lazy_statistics(self, note: Notify) -> list[LazyTensor]:
+        """The running statistics as a state dict has them."""
+        step, arrays = self.running_statistics()
+        if step != self.step:
+            note(f"the running statistics are those of merge {step}, the nearest that has any")
+        tensors = []
+        for name, flat in arrays.items():
+            is_count = name.endswith("num_batches_tracked")
+            array = flat.astype("int64").reshape(()) if is_count else flat
+            tensors.append(LazyTensor(name, array.shape, partial(list, [array]), str(array.dtype)))
+        return tensors
+
     def save(self, path: Path) -> None:
         """Writes the parameters to a safetensors file, atomically; a tied one under each name."""
         save_weights(path, self.lazy_parameters(), self.origin)

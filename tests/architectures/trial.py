@@ -10,7 +10,7 @@ from decodiloco.config.resolving import with_values
 from decodiloco.fragments.untrained import adapter_config, add_shards, untrained_shards
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.evaluation import load_parameters
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import build_model
 from decodiloco.training.trainer import train_on_batch

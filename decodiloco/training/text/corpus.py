@@ -163,7 +163,10 @@ def _check_enough(training: TrainingConfig, context: int, kept: int, held: int) 
 def _stdlib() -> Iterator[tuple[str, bytes]]:
     root = Path(sysconfig.get_path("stdlib"))
     for path in sorted(_sources_below(root)):
-        yield path, _read_local(root / path)
+        try:
+            yield path, (root / path).read_bytes()
+        except OSError as error:
+            raise Trouble(f"training text {root / path}: {error.strerror or error}") from None
 
 
 def _sources_below(root: Path) -> Iterator[str]:
@@ -171,13 +174,6 @@ def _sources_below(root: Path) -> Iterator[str]:
         below[:] = [name for name in below if name not in SKIPPED_FOLDERS]
         here = Path(folder).relative_to(root)
         yield from ((here / name).as_posix() for name in names if name.endswith(".py"))
-
-
-def _read_local(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise Trouble(f"training text {path}: {error.strerror or error}") from None
 
 
 def split_by_passage(documents: Iterable[Document], share: float, context: int) -> Split:

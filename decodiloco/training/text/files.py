@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import cache
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -207,11 +207,7 @@ def _has_wildcard(part: str) -> bool:
 
 def fixed_part(pattern: str) -> str:
     """The folders of a glob before its first wildcard: they differ from machine to machine."""
-    parts = pattern.split("/")
-    for index, part in enumerate(parts):
-        if _has_wildcard(part):
-            return "/".join(parts[:index])
-    return "/".join(parts[:-1])
+    return "/".join(takewhile(lambda part: not _has_wildcard(part), pattern.split("/")[:-1]))
 
 
 class RemoteFile(io.RawIOBase):

@@ -74,6 +74,7 @@ class Batches:
         self, windows: Tokens, shard: int, sequences: int, start: int = 0, text_id: str = ""
     ) -> None:
         assert len(windows) >= sequences, "read_corpus checks that every shard fills a batch"
+        self.batches_per_pass = len(windows) // sequences
         self._windows = windows
         self._shard = shard
         self._sequences = sequences
@@ -82,11 +83,6 @@ class Batches:
         self._pass = 0
         self._batch = 0
         self._order = window_order(shard, 0, len(windows))
-
-    @property
-    def batches_per_pass(self) -> int:
-        """Batches in one pass."""
-        return len(self._windows) // self._sequences
 
     @property
     def cursor(self) -> Cursor:

@@ -12,7 +12,7 @@ from rich.progress import track
 from decodiloco.config import Config
 from decodiloco.config.training import ColumnsConfig
 from decodiloco.training.hf_model import CONFIG_FILE, parse_model_config
-from decodiloco.training.hf_opening import find_source
+from decodiloco.training.opening import find_source
 from decodiloco.training.text.audit import LOSSES, FieldAudit
 from decodiloco.training.text.corpus import STDLIB, read_corpus
 from decodiloco.training.text.data_set import find_data_set

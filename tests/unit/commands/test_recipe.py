@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from decodiloco.config import parse_config
+from decodiloco.config.loading import apply_override
 from decodiloco.config.origins import list_settings
-from decodiloco.config.overrides import apply_override
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import flatten, resolve_config
 from decodiloco.errors import ConfigDiffers

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from tests.support.exported_runs import TOKENS, opened_tape, perturb, saved_language_model
 from tests.support.quantized import quantized_adapter
 from tests.support.tiny_hf import config_of, write_model

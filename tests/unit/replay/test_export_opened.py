@@ -8,7 +8,7 @@ import torch
 from decodiloco.errors import NotExportable
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.run.model_files import store_model_files
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from tests.support.exported_runs import opened_tape
 from tests.support.tiny_hf import config_of, write_model
 

@@ -11,7 +11,7 @@ from pyarrow import parquet
 
 from decodiloco.monitor.track.points import PointFold
 from replay import open_tape
-from replay.cli.tables import TableName
+from replay.cli.read import TableName
 from replay.tables.rows import incarnation_rows, merge_rows
 from replay.tables.trace import trace_entries
 from streams.events import FragmentMerged

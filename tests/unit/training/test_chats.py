@@ -18,7 +18,7 @@ from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.training.batches import TokenBatches
 from decodiloco.training.evaluation import keeps_records_apart, mean_loss
 from decodiloco.training.gpt import build_gpt
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.text.audit import LOSSES

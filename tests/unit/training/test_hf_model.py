@@ -8,7 +8,7 @@ import torch
 
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.training.evaluation import load_parameters, mean_loss
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.text.encoding import ID_BITS

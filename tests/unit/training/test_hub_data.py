@@ -194,7 +194,7 @@ def test_a_data_set_with_a_script_is_divided_by_names(choices):
 def READ_ALL(folder, data):
     """What `data`, the opening and a whole pass read. Returns the tokens, counted and estimated."""
     from decodiloco.config import parse_config
-    from decodiloco.training.hf_opening import prepare_opening
+    from decodiloco.training.opening import prepare_opening
     from decodiloco.training.text.blocks import fill_cache
     from decodiloco.training.text.survey import survey_data
 

@@ -19,7 +19,7 @@ from decodiloco.launch.config import explicit_settings, local_config, to_toml
 from decodiloco.open_run import store_opening
 from decodiloco.operate.run_outline import estimate_outline
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import build_model
 from streams.errors import AskedWrongly

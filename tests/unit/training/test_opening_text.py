@@ -14,7 +14,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.training.batches import TokenBatches
 from decodiloco.training.evaluation import mean_loss
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import evaluation_task
 from decodiloco.training.text.blocks import TokenBlocks, fill_cache

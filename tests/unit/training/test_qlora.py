@@ -9,7 +9,7 @@ import torch
 
 from decodiloco.errors import ConfigInvalid, LayoutDiffers
 from decodiloco.training import hf_model
-from decodiloco.training.hf_opening import prepare_opening
+from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import build_model
 from streams.errors import AskedWrongly
