@@ -131,10 +131,11 @@ class Cluster:
         folder, size = self._machine.folder, self._machine.size
         if self._is_new_folder:  # it loads while the run is created
             self._start(self._keep_syncer(self._syncers[0]))
-        progress = self.progress = await self._open(backends)
+        progress, earlier_end = await self._open(backends)
+        self.progress = progress
         if size.listen is not None:
             await provision_guests(self._config, AccessFolder(folder))
-        await self._catch_up(backends, progress)
+        await self._catch_up(backends.tape, progress, earlier_end)
         self._copies = TapeCopies(backends, folder, self._note)
         if self._workload.is_finished(progress):
             return
@@ -165,10 +166,13 @@ class Cluster:
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(self._group.create_task(work))
 
-    async def _open(self, backends: Backends) -> RunProgress:
-        """Create the run unless it exists. A new folder does not keep the config of a failure."""
+    async def _open(self, backends: Backends) -> tuple[RunProgress, int]:
+        """Create the run unless it exists. A new folder does not keep the config of a failure.
+
+        Also returns where earlier starts ended: in a new run, our processes may have written since.
+        """
         try:
-            if not await last_position(backends.tape):
+            if not (earlier_end := await last_position(backends.tape)):
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(backends.tape)
         except Trouble:
@@ -184,12 +188,12 @@ class Cluster:
                 f"the run has {run.fragments} fragments, the outer step {run.outer.method}, "
                 f"outer lr {run.outer.lr} and momentum {run.outer.momentum}"
             )
-        return RunProgress(opening)
+        return RunProgress(opening), max(1, earlier_end)
 
-    async def _catch_up(self, backends: Backends, progress: RunProgress) -> None:
+    async def _catch_up(self, tape: Tape, progress: RunProgress, earlier_end: int) -> None:
         """Apply the events of earlier starts."""
         now = asyncio.get_running_loop().time()
-        async for envelope in read_events(backends.tape, await backends.tape.last()):
+        async for envelope in read_events(tape, earlier_end):
             self._apply(progress, envelope, now)
         state = progress.state
         if state.learners:

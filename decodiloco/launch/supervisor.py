@@ -115,10 +115,11 @@ class Supervisor:
             os.kill(pid, signal.SIGKILL)
         return pid
 
-    async def wait_ended(self, names: Sequence[str]) -> None:
+    async def wait_ended(self, names: list[str], seconds: float = LEARNER_EXIT_SECONDS_MAX) -> None:
         """Give these processes some time to exit by themselves."""
-        running = [self._running[name] for name in names if self.pid(name)]
-        await _wait_all(running, LEARNER_EXIT_SECONDS_MAX)
+        running = (self._running[name].wait() for name in names if self.pid(name))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*running), seconds)
 
     async def stop(
         self,
@@ -133,7 +134,7 @@ class Supervisor:
         for name, process in zip(names, processes, strict=True):
             _signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
         for timeout_seconds in (seconds, SIGKILL_SECONDS):
-            await _wait_all(processes, timeout_seconds)
+            await self.wait_ended(names, timeout_seconds)
             for process in processes:
                 if process.returncode is None:
                     _signal_group(process.pid, signal.SIGKILL)
@@ -258,11 +259,6 @@ def _stop_processes(processes: Sequence[psutil.Process]) -> None:
         with suppress(psutil.NoSuchProcess):
             process.kill()
     psutil.wait_procs(alive, timeout=SIGKILL_SECONDS)
-
-
-async def _wait_all(processes: Sequence[asyncio.subprocess.Process], seconds: float) -> None:
-    with suppress(TimeoutError):
-        await asyncio.wait_for(asyncio.gather(*(each.wait() for each in processes)), seconds)
 
 
 def _signal_group(pid: int, number: signal.Signals) -> None:

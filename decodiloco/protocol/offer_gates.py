@@ -37,7 +37,7 @@ def refusal_reason(state: RunState, learner: Learner, message: DeltaOffered) -> 
     return None
 
 
-def adoption_error(
+def _check_adoptions(
     state: RunState, learner: Learner, message: DeltaOffered | LearnerLeft
 ) -> str | None:
     """Why the adoptions are invalid: unknown fragments, or decreasing versions or counters."""
@@ -74,7 +74,7 @@ def leave_error(state: RunState, learner: Learner, message: LearnerLeft) -> str 
         return f"counters: {error}"
     if message.reason == "finished" and state.closed is None:
         return "finished, but the run is not closed"
-    return adoption_error(state, learner, message)
+    return _check_adoptions(state, learner, message)
 
 
 def _counter_points(message: DeltaOffered | LearnerLeft) -> list[CounterPoint]:
@@ -271,7 +271,7 @@ GATES: tuple[Gate, ...] = (
     _check_durations,
     _check_status,
     _check_round,
-    adoption_error,
+    _check_adoptions,
     _check_held_back,
     _check_residuals,
     _check_base,

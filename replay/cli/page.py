@@ -76,7 +76,15 @@ def watch(
     if output is not None:
         server = {"--port": port, "--host": host != LOOPBACK, "--token": token}
         refuse_options("not with -o, which starts no server", server)
-        report(output, place, others, at, store, store_endpoint, as_json)
+        report(
+            place,
+            others,
+            output=output,
+            at=at,
+            store=store,
+            store_endpoint=store_endpoint,
+            as_json=as_json,
+        )
         return
     from replay.page.indexed_run import shell_arguments
     from replay.page.server import Listener, listen
@@ -92,9 +100,10 @@ def watch(
 
 
 def report(
-    output: Annotated[Path, typer.Option("-o", "--output", help="The HTML file.")],
     place: TapeArgument = DEFAULT_RUN,
     others: OtherRuns = None,
+    *,
+    output: Annotated[Path, typer.Option("-o", "--output", help="The HTML file.")],
     at: Positions = None,
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,

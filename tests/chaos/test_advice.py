@@ -109,7 +109,8 @@ def assert_serves_page(line):
 @pytest.mark.advice("decodiloco init", "decodiloco init --help", "decodiloco data")
 @pytest.mark.advice("decodiloco config", "decodiloco config --schema", "decodiloco up")
 @pytest.mark.advice("decodiloco fork --name --set", "decodiloco up --learners")
-@pytest.mark.advice("replay watch", "replay verify", "replay show", "replay state --merge -o")
+@pytest.mark.advice("decodiloco watch", "decodiloco verify")
+@pytest.mark.advice("replay show", "replay state --merge -o")
 def test_the_advice_leads_from_an_empty_folder_to_a_longer_run():
     started = run(advice(run("decodiloco config", 2), "init"))
     comments = Path("run.toml").read_text()

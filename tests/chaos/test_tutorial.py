@@ -31,7 +31,7 @@ ON_THE_DEMO = {
     r"--from \d+ --to \d+": "--from 20 --to 40",
 }
 # These need a live run, or take as long as the demo.
-SKIPPED = re.compile(r"decodiloco (status|track|up)|--follow|replay watch \S+$|replay retrain")
+SKIPPED = re.compile(r"decodiloco (status|track|up)|--follow| watch \S+$|replay retrain")
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,10 @@ def masked(line: str) -> str:
 @pytest.mark.parametrize("page", [FIRST_RUN, *(f"docs/how-to/{name}.md" for name in GUIDES)])
 def test_the_commands_of_a_guide_succeed_on_a_finished_demo(page, finished_demo, tmp_path):
     shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
+    config = tmp_path / "runs/demo/run.toml"  # it names the store of the original
+    config.write_text(config.read_text().replace(str(finished_demo), str(config.parent)))
     lines = [typed.line for typed in commands_in(page) if typed.is_complete]
+    lines.sort(key=lambda line: "--shrink" in line)  # it deletes what the others read
     for placeholder, value in ON_THE_DEMO.items():
         lines = [re.sub(placeholder, value, line) for line in lines]
     lines = [line for line in dict.fromkeys(lines) if not SKIPPED.search(line)]

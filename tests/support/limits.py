@@ -284,7 +284,7 @@ LIMITS: tuple[Limit, ...] = (
     Limit("mergers of `demo` and `up`", plan.MERGERS_MAX, "", "MERGERS_MAX", "one machine",
           plan.merger_ids),
     Limit("`--ranks` on one machine", plan.RANKS_MAX, "", "plan.RANKS_MAX", "one machine",
-          plan.check_ranks),
+          lambda ranks: plan.ClusterSize(1, 1, ranks=ranks)),
 )  # fmt: skip
 
 OTHER_LIMITS = f"""

@@ -217,7 +217,7 @@ def test_a_demo_with_an_unreachable_server_creates_no_folder(error_of, url):
         (("--kill", "learner"), "write it as learner@40"),
         (("--kill", "learner@9999"), "the run ends at merge 150; use an earlier one"),
         (("--kill", "z@4"), "z@4: no such target"),
-        (("--learners", "0"), "run.learners_min: 0 should be greater than or equal to 1"),
+        (("--learners", "0"), "0 learners: one machine runs 1 to 200"),
         (("--learners", "201"), "one machine runs 1 to 200"),
     ],
 )
