@@ -37,7 +37,7 @@ def refusal_reason(state: RunState, learner: Learner, message: DeltaOffered) -> 
     return None
 
 
-def _check_adoptions(
+def adoption_error(
     state: RunState, learner: Learner, message: DeltaOffered | LearnerLeft
 ) -> str | None:
     """Why the adoptions are invalid: unknown fragments, or decreasing versions or counters."""
@@ -74,7 +74,7 @@ def leave_error(state: RunState, learner: Learner, message: LearnerLeft) -> str 
         return f"counters: {error}"
     if message.reason == "finished" and state.closed is None:
         return "finished, but the run is not closed"
-    return _check_adoptions(state, learner, message)
+    return adoption_error(state, learner, message)
 
 
 def _counter_points(message: DeltaOffered | LearnerLeft) -> list[CounterPoint]:
@@ -151,6 +151,10 @@ def _check_round(state: RunState, learner: Learner, message: DeltaOffered) -> st
     if message.fragment != fragment_of_round(message.round, fragments):
         return f"fragment {message.fragment} is not that of round {message.round}"
     return None
+
+
+def _check_adoptions(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    return adoption_error(state, learner, message)
 
 
 def _check_held_back(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
