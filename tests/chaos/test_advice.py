@@ -110,7 +110,7 @@ def assert_serves_page(line):
 @pytest.mark.advice("decodiloco config", "decodiloco config --schema", "decodiloco up")
 @pytest.mark.advice("decodiloco fork --name --set", "decodiloco up --learners")
 @pytest.mark.advice("decodiloco watch", "decodiloco verify")
-@pytest.mark.advice("replay show", "replay state --merge -o")
+@pytest.mark.advice("replay watch", "replay verify", "replay show", "replay state --merge -o")
 def test_the_advice_leads_from_an_empty_folder_to_a_longer_run():
     started = run(advice(run("decodiloco config", 2), "init"))
     comments = Path("run.toml").read_text()
@@ -122,8 +122,9 @@ def test_the_advice_leads_from_an_empty_folder_to_a_longer_run():
 
     summary = run(f"{advice(started, 'up')} {SMALL}")
 
-    assert_serves_page(advice(summary, "watch"))
-    assert "agreed" in run(advice(summary, "verify"))
+    for program in ("decodiloco", "replay"):  # other messages advise the second
+        assert_serves_page(advice(summary, "watch").replace("decodiloco", program))
+        assert "agreed" in run(advice(summary, "verify").replace("decodiloco", program))
     assert "closed" in run(advice(summary, "show"))
     run(state := advice(summary, "state"))
     assert_is_model(state.split()[-1])
