@@ -198,7 +198,8 @@ class Cluster:
         state = progress.state
         if state.learners:
             text = f"continuing run {state.run} at merge {state.step}"
-            self._machine.display.detail(f"{text} (position {state.position})", text)
+            for_author = f"{text}; for a new run, use another --dir"
+            self._machine.display.detail(f"{text} (position {state.position})", for_author)
         progress.restart(each.id for each in self._workload.learners)
 
     def _note_missing_learners(self, progress: RunProgress) -> None:

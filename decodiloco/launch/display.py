@@ -107,7 +107,7 @@ class Display:
     ) -> None:
         self._is_for_script = is_for_script
         self._line_seconds = SCRIPT_BAR_SECONDS if is_for_script else PROGRESS_LOG_SECONDS
-        self._is_prompting = False  # the script waits for input, so no progress line interrupts
+        self.is_prompting = False  # the script waits for input, so no progress line interrupts
         self.page_url = ""
         self._console = PipeSafeConsole(file=stream, highlight=False)
         self._clock = clock
@@ -156,17 +156,19 @@ class Display:
             events = list(self._events)[-max(EVENTS_SHOWN_MIN, rows_left) :]
             with suppress(OSError):
                 self._live.update(render_screen(report, events, self.page_url), refresh=True)
-        elif now - self._printed_seconds >= self._line_seconds and not self._is_prompting:
+        elif now - self._printed_seconds >= self._line_seconds and not self.is_prompting:
             self._printed_seconds, report = now, progress.report(now)
             if self._is_for_script:
                 is_reward = bool(progress.state.config.evaluates_reward)
-                self.note(status_line(report, _first_problem(report), is_reward))
+                # If one learner is enough, the line already says why none is there.
+                problem = _first_problem(report, "no_quorum" if report["quorum"] == 1 else "")
+                self.note(status_line(report, problem, is_reward))
             else:
                 self.note(progress_line(report))
 
     def print(self, line: str, is_prompt: bool = False) -> None:
         """On a terminal, the cursor stays behind a prompt."""
-        self._is_prompting = is_prompt
+        self.is_prompting = is_prompt
         end = "" if is_prompt and self._console.is_terminal else "\n"
         with suppress(OSError):
             self._console.print(line, soft_wrap=True, markup=False, emoji=False, end=end)
@@ -189,8 +191,8 @@ def _problem_text(report: StatusReport) -> str:
     return _first_problem(report)
 
 
-def _first_problem(report: StatusReport) -> str:
-    shown = ("no_leader", "too_few_joined")
+def _first_problem(report: StatusReport, also_shown: str = "") -> str:
+    shown = ("no_leader", "too_few_joined", also_shown)
     return next((each["text"] for each in report["problems"] if each["kind"] not in shown), "")
 
 

@@ -115,7 +115,7 @@ class ScriptOutput:
         if (entry := entry_in(line)) is None:
             return sanitize(line.expandtabs())
         # A host shows the state of its run itself, and knows that it has started a syncer.
-        is_about_run = "problem" in entry or entry.get("waits_for") == "syncer"
+        is_about_run = "problem" in entry or entry.get("waits_for") in ("syncer", "tape")
         if (entry["level"] == "info" or is_about_run) and not self._shows_info:
             return ""
         if entry.get("about") == "protocol":

@@ -213,4 +213,5 @@ class RunProgress:
             return "starting"
         if self.state.learners[learner].status == "left":
             return self.view.departures[learner].reason.replace("asked", "stopped")
-        return "killed" if learner in self._killed else reported
+        is_new = reported == "silent" and learner not in self._heartbeats  # it has just joined
+        return "killed" if learner in self._killed else "starting" if is_new else reported

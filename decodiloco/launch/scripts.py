@@ -29,6 +29,8 @@ from decodiloco.config.times import (
     FIRST_STEP_POLL_SECONDS,
     RANKS_POLL_SECONDS,
     RANKS_START_POLL_SECONDS,
+    SIGKILL_SECONDS,
+    SIGTERM_SECONDS,
     SUPERVISOR_POLL_SECONDS,
 )
 from decodiloco.launch.display import Display
@@ -114,6 +116,7 @@ class ScriptLearners:
         shows_info: bool = False,
     ) -> None:
         self.given_up: dict[str, Failure] = {}  # by id, the reason
+        self.has_trained_earlier = False  # then the others are tried if the first one fails
         # Gets the id of each learner that fails although the script trains.
         self.on_failure: Callable[[str], Awaitable[None]] | None = None
         self._learners, self._supervisor = learners, supervisor
@@ -131,6 +134,8 @@ class ScriptLearners:
 
     def start_all(self) -> None:
         """Lets the others go on, whatever the first has done."""
+        if not self._gate.closed:
+            self._gate.truncate(1)  # the lock also ends when the launcher is killed
         self._first_alone = False
         self._gate.close()
         self._changes.notify()
@@ -147,7 +152,9 @@ class ScriptLearners:
             raise self._late_failure
 
     async def stop(self) -> None:
-        await self._supervisor.stop([each.name for each in self._learners])
+        """A script that waits for input takes no further step, at which it would leave."""
+        seconds = SIGKILL_SECONDS if self._display.is_prompting else SIGTERM_SECONDS
+        await self._supervisor.stop([each.name for each in self._learners], seconds)
         self._gate.close()
 
     async def _keep_running(self, spec: ProcessSpec) -> None:
@@ -163,8 +170,10 @@ class ScriptLearners:
                 self.start_all()
                 return
             failure = self._failure(spec, ending, status, stages)
-            if ending == "late" and not restarts.count:
-                self._late_failure = failure
+            # Restarted only to fetch the final model, it may have failed for its earlier reason.
+            if ending == "late" and (stages["stepped"] or not restarts.count):
+                advice = "fix it and start again to get the final model"
+                self._late_failure = ProcessFailed(f"{failure}; {advice}")
                 self._rule_out(spec)
                 return
             if ending != "interrupted" and not await self._trains_elsewhere(spec):
@@ -182,7 +191,9 @@ class ScriptLearners:
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
         """Waits until some learner has trained, or none is left that could."""
         self._rule_out(spec)
-        if not (self._first_alone and spec is self._learners[0]):
+        if (is_first := spec is self._learners[0]) and self.has_trained_earlier:
+            self.start_all()
+        if not (self._first_alone and is_first):
             await self._changes.wait(lambda: self._has_trained or not self._hopeful)
         return self._has_trained
 
@@ -211,7 +222,7 @@ class ScriptLearners:
             )
         text = f"learner {spec.id}: `{command}` {how_it_ended(status)}"
         if ending == "late":
-            text += " after the run's end; fix it and start again to get the final model"
+            text += " after the run's end"
         elif stages["debugged"] and len(self._learners) > 1:
             text += " at a breakpoint; only a single learner gets your input, so use --learners 1"
         return ProcessFailed(f"{text} (full log: {self._supervisor.log_path(spec)})")

@@ -80,7 +80,7 @@ def print_summary(
             summary, _programs_folder(), with_export=with_export, with_shrink=has_store
         ):
             print(f"  {command}")
-        print(f"To train as long again: {fork_command(summary)}")
+        print(f"To train as long again: {_programs_folder()}{fork_command(summary)}")
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
 
@@ -186,7 +186,7 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
         result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
     line = f"validation loss of the merged model: {first:.3f} -> {result}"
     best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
-    if best is None or last <= best + LOSS_RISE_MIN * abs(best):
+    if best is None or step == summary["merges"] or last <= best + LOSS_RISE_MIN * abs(best):
         return [line]
     return [
         f"validation loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "

@@ -49,7 +49,7 @@ from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.process.launch import Launch
 from decodiloco.process.logs import diverted_logging
 from decodiloco.process.signals import run_until_stopped
-from streams.errors import AskedWrongly
+from streams.errors import AskedWrongly, Trouble
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerLeft, RunClosing
 from streams.inbox import Inbox
@@ -90,6 +90,7 @@ class UserScript:
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
         if progress.state.closing and not progress.state.closed:  # the syncers wait for them all
             self._scripts.start_all()
+        self._scripts.has_trained_earlier = bool(progress.state.step)
         self._scripts.on_failure = partial(self._on_failure, progress, inbox)
         await self._start()
         own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
@@ -121,6 +122,11 @@ class UserScript:
         """Scripts may stop before the end, as by early stopping. Guests may train on."""
         await _until(lambda: not progress.live_learners)
         if not progress.state.closing:
+            if {each.reason for each in progress.view.departures.values()} == {"failed"}:
+                raise Trouble(
+                    "the script failed, although its command ended with exit code 0; a shell "
+                    "script needs `set -e` for restarts. The same command continues the run"
+                )
             self._machine.display.note("all scripts have ended before the run; closing it")
             message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
             await inbox.send(message)

@@ -19,8 +19,8 @@ PREFIX = "DECODILOCO_"
 Stage = Literal[
     "joined", "stepped", "steady", "preempted", "finished", "refused", "debugged", "left"
 ]
-"""`steady` is after H steps, `finished` with the final model, `refused` for a usage error, and
-`debugged` when the user has quit a debugger."""
+"""`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
+for a usage error, and `debugged` when the user has quit a debugger."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,8 @@ class Launch:
         if not self.run:
             raise AskedWrongly(
                 "this script names no run; start it with `decodiloco up -- COMMAND`, or set "
-                f"{PREFIX}RUN to a config and {PREFIX}LEARNER to an id"
+                f"{PREFIX}RUN to a config and {PREFIX}LEARNER to an id. It runs alone if "
+                "`join` is given `epochs` or `steps`"
             )
         return load_config(self.run, shlex.split(self.settings))
 

@@ -20,7 +20,7 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import SessionView, StepReport
 from decodiloco.process.launch import Launch
-from decodiloco.session.length import EpochBatches, ScriptLength
+from decodiloco.session.length import NO_BATCH_TAKEN, EpochBatches, ScriptLength
 from streams.errors import AskedWrongly
 
 
@@ -75,7 +75,7 @@ class AloneLoop:
         self.has_data = loader is not None
         self._member, self._length, self._loader = member, length, loader
         self._total = math.ceil(round(length.batches, 6))  # 1.1 epochs of 10 are not 12 batches
-        self._part = range(self._total)  # the batches of the current epoch or step
+        self._part = range(0)  # the batches of the current epoch or step
         self._reports = 0  # in that part
         self._epoch_reports = 0  # the most in an epoch so far; with accumulation, not its batches
 
@@ -90,6 +90,8 @@ class AloneLoop:
         return (step for step, _ in enumerate(self._parts(1)))
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
+        if not self._part:
+            raise AskedWrongly(NO_BATCH_TAKEN)
         self._reports += 1
         batches = self._reports
         if self._epoch_reports:

@@ -157,7 +157,7 @@ def _run_alone(
     if loader is not None:
         length = _length_over(size_data(loader), epochs, length.batches)
     member = AloneMember(trained.optimizers, length)
-    return Session(trained, OwnLength(member), AloneLoop(member, length, loader))
+    return Session(trained, OwnLength(member, length), AloneLoop(member, length, loader))
 
 
 def _check_length(data: DataSource | None, scheduler: Any, **numbers: Any) -> None:

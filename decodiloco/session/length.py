@@ -46,6 +46,10 @@ UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
 # Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
 OBSERVED_STEPS, OBSERVED_RATE_SHARE, LATE_PROGRESS = 2, 0.01, 0.1
+NO_BATCH_TAKEN = (
+    "session.step: no batch was taken since the last step; write the loop as `for epoch, loader in "
+    "session.epochs()` or `for step in session.steps()`"
+)
 
 
 class ScriptLength(NamedTuple):
@@ -77,12 +81,11 @@ class OwnLength:
     Its methods are all that a `Session` asks of a policy. `SharedLength` describes them.
     """
 
-    length = ScriptLength()
     scales_rates = False  # whether the optimizers follow a change of `training.lr`
     handles_sigterm = False  # or else the script has a handler, or is left without one
 
-    def __init__(self, member: Member) -> None:
-        self.member = member
+    def __init__(self, member: Member, length: ScriptLength | None = None) -> None:
+        self.member, self.length = member, length or ScriptLength()
 
     @property
     def progress(self) -> float:
@@ -108,6 +111,9 @@ class OwnLength:
     def leaving(self, reason: LeaveReason) -> AbstractContextManager[Any]:
         return nullcontext()
 
+    def note_hold(self) -> None:
+        pass
+
     def note_error(self, error: BaseException | None) -> None:
         pass
 
@@ -116,8 +122,8 @@ class SharedLength(OwnLength):
     """The policy of a script whose length the learners share. It tells the launcher each stage."""
 
     def __init__(self, member: Member, length: ScriptLength, optimizers: Sequence[Any]) -> None:
-        super().__init__(member)
-        self.length, self.optimizers = length, optimizers
+        super().__init__(member, length)
+        self.optimizers = optimizers
         self.steps = 0  # of this incarnation
         self.slowed_steps = 0  # its first ones have only OBSERVED_RATE_SHARE of the learning rate
         self.hooks = ExitStack()  # of the optimizers, until the learner leaves
@@ -214,6 +220,10 @@ class SharedLength(OwnLength):
             self._launch.mark("left")
         return self.hooks
 
+    def note_hold(self) -> None:
+        """In a short run it waits before its H-th step, perhaps for a learner that has failed."""
+        self._launch.mark("steady")
+
     def note_error(self, error: BaseException | None) -> None:
         """A restart helps neither after a usage error nor when the user has quit the debugger."""
         if isinstance(error, AskedWrongly | BdbQuit):
@@ -288,10 +298,7 @@ class SharedLoop:
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         """Checks what the loop reports for a step, and returns the cursor to send."""
         if not self._unreported:
-            raise AskedWrongly(
-                "session.step: no batch was taken since the last step; write the loop as `for "
-                "epoch, loader in session.epochs()` or `for step in session.steps()`"
-            )
+            raise AskedWrongly(NO_BATCH_TAKEN)
         if self.has_data:
             if cursor or tokens != self.tokens:
                 raise AskedWrongly(

@@ -401,6 +401,7 @@ class Session:
             if self._outside is not None:
                 self._outside.after_step()
             if member.view.is_held:
+                self._policy.note_hold()
                 with watching_signals() as signals:
                     while member.view.is_held:
                         member.hold(bool(signals))

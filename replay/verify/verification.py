@@ -205,7 +205,7 @@ def report_lines(
         yield from token_lines(result.token_accounts, by_fragment)
         what = "every digest, merge and token count matches the tape"
         if result.horizon:
-            what = "every event, every token count, and every merge above the horizon match"
+            what = f"every event and token count, and the {result.merges_checked} kept merges match"
         if result.synthetic:
             what = "the events are consistent; there are no merges or deltas to check"
         yield f"agreed: {what}" + ("" if result.closed else " (up to now: the run is not closed)")

@@ -108,6 +108,8 @@ def test_a_leave_ends_the_loop():
 
 
 def test_wrong_calls_are_refused_as_in_a_run():
+    with pytest.raises(AskedWrongly, match="no batch was taken"):
+        join(steps=1, tokens_per_step=1).step(loss=1.0)
     with pytest.raises(AskedWrongly, match="pass `data` and `epochs`"):
         join(steps=1, tokens_per_step=1).epochs()
     with pytest.raises(AskedWrongly, match="give `steps`, not `epochs`"):
@@ -124,6 +126,7 @@ def test_no_call_starts_anything_or_draws_a_random_number(tmp_path, monkeypatch)
     before = footprint(optimizer)
 
     with decodiloco.join(**given, data=loader, epochs=1) as session:
+        next(session.epochs())
         session.step(loss=1.0)
         session.attach(optimizer)
         session.record(1, 1.0)

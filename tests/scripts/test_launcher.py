@@ -6,6 +6,7 @@ import re
 import shlex
 import signal
 import socket
+import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
@@ -21,6 +22,7 @@ from tests.chaos.cluster import supervised_pids
 from tests.scripts import tiny
 from tests.support.forked import ForkedProcess, decodiloco, json_output
 from tests.support.progress import Progress
+from tests.tidy.repository import ROOT
 
 pytestmark = pytest.mark.long
 
@@ -217,3 +219,19 @@ def test_a_host_without_learners_serves_a_guests_script_whose_rate_and_end_can_b
     assert events_of(EvaluationReported)[-1].step == events_of(RunClosed)[0].step
     norms = [each.outer_gradient_norm for each in events_of(FragmentMerged)]
     assert max(norms[-8:]) < 1e-5
+
+
+def test_a_run_shorter_than_h_does_not_wait_for_a_learner_that_never_starts():
+    output = succeeded(up("loop", "broken", options=("--set", "end.tokens=64")))
+
+    assert "WARNING: learner b is given up" in output
+
+
+def test_a_failure_that_a_shell_hides_leaves_the_run_open():
+    hiding = "sh", "-c", f"PYTHONPATH={shlex.quote(str(ROOT))} {shlex.join(SCRIPT)} loop raises; :"
+    command = sys.executable, "-m", "decodiloco", "up", "--no-page", "--", *hiding
+
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+    assert done.returncode == 3 and "although its command ended with exit code 0" in done.stderr
+    assert not events_of(RunClosed)

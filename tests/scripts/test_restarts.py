@@ -6,6 +6,7 @@ The scripts are real processes that only mark their stages, so they need no torc
 import asyncio
 import io
 import os
+import subprocess
 import sys
 import time
 from collections import Counter
@@ -15,7 +16,13 @@ import pytest
 
 from decodiloco.launch import supervisor as supervisor_module
 from decodiloco.launch.display import Display
-from decodiloco.launch.scripts import ScriptLearners, can_start_early, ending_of, script_process
+from decodiloco.launch.scripts import (
+    EARLY_START,
+    ScriptLearners,
+    can_start_early,
+    ending_of,
+    script_process,
+)
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.launch import Launch
 from decodiloco.process.signals import first_error
@@ -51,7 +58,7 @@ def _quickly_in_an_empty_folder(tmp_path, monkeypatch):
     Path("logs").mkdir()
 
 
-def launch(source, ids="ab", command=("train.py",)):
+def launch(source, ids="ab", command=("train.py",), has_trained_earlier=False):
     """Returns what was printed, who was given up, and the error that ended it all."""
     Path("train.py").write_text(source)
     out, error = io.StringIO(), None
@@ -60,6 +67,7 @@ def launch(source, ids="ab", command=("train.py",)):
     launches = [Launch("run.toml", id_, role=role) for id_, role in roles.items()]
     specs = [script_process((sys.executable, *command), each, Path(), {}) for each in launches]
     scripts = ScriptLearners(specs, Supervisor(Path(), display.note), display)
+    scripts.has_trained_earlier = has_trained_earlier
 
     async def run():
         try:
@@ -191,3 +199,50 @@ def test_a_single_learner_gets_the_input_and_shows_the_debuggers_prompt():
             os.close(each)
 
     assert error is None and "(Pdb) 42" in printed and printed.endswith("on\n")
+
+
+def test_a_failure_while_saving_counts_after_an_earlier_restart_too():
+    _, given_up, error = launch(
+        f"{PREAMBLE}\ntrain()\nif Path('notes').read_text().count('starts') > 1: mark('finished')"
+        "\n1 / 0",
+        "a",
+    )
+
+    assert not given_up and "start again to get the final model" in str(error)
+
+
+def test_a_run_with_merges_continues_although_its_first_learner_is_broken():
+    source = f"{PREAMBLE}\nassert ID != 'a'\ntrain(); await_note('a starts', 6)"
+
+    _, given_up, error = launch(source, has_trained_earlier=True)
+
+    assert (given_up, error) == (["a"], None)
+
+
+@pytest.mark.parametrize(
+    "first",
+    ["try: import first\nexcept ImportError: pass", "if 1: import first", "import first, own"],
+)
+def test_an_early_start_keeps_the_order_of_imports_and_the_users_sitecustomize(monkeypatch, first):
+    (installed := Path("site-packages").absolute()).mkdir()
+    for name in ("first", "second", "sitecustomize"):
+        (installed / f"{name}.py").write_text(NOTED.format(name) + "IS_OWN = True")
+    monkeypatch.setenv("PYTHONPATH", str(installed))
+    Path("own.py").touch()
+
+    _, given_up, error = launch(
+        f"{first}\nimport second\nfrom sitecustomize import IS_OWN\n{PREAMBLE}\ntrain()"
+    )
+
+    of_b = [each[2:] for each in notes() if each.startswith("b")]
+    assert (given_up, error, of_b) == ([], None, ["sitecustomize", "first", "second", "starts"])
+
+
+def test_a_further_learner_does_not_start_when_its_launcher_was_killed():
+    Path("gate").touch()
+    Path("train.py").write_text("print('downloads')")
+    variables = os.environ | {"PYTHONPATH": str(EARLY_START), "DECODILOCO_GATE": "gate"}
+
+    done = subprocess.run([sys.executable, "train.py"], env=variables, capture_output=True)
+
+    assert (done.returncode, done.stdout, done.stderr) == (1, b"", b"")

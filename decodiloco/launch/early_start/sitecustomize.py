@@ -66,12 +66,15 @@ class LeadingImports:
                 wanted = [each.name for each in names]
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 return True
+            case ast.If(ast.Name("TYPE_CHECKING"), orelse=[]):
+                return True
             case _:
                 return not any(map(_has_effect, ast.walk(statement)))
-        if not all(map(_is_library, wanted)):
-            return all(_is_library(each) or self.run_users(each, sys.path) for each in wanted)
-        for alias in statement.names:
-            if isinstance(statement, ast.Import):
+        for name, alias in zip(wanted, statement.names, strict=True):
+            if not _is_library(name):
+                if not self.run_users(name, sys.path):
+                    return False
+            elif isinstance(statement, ast.Import):
                 importlib.import_module(alias.name)
             else:  # transformers loads most of itself only when a name is taken from it
                 __import__(statement.module or "", fromlist=[alias.name])
@@ -80,7 +83,7 @@ class LeadingImports:
 
 def _has_effect(node: ast.AST) -> bool:
     is_target = isinstance(node, ast.Attribute | ast.Subscript) and type(node.ctx) is not ast.Load
-    return is_target or isinstance(node, ast.Call)
+    return is_target or isinstance(node, ast.Call | ast.Import | ast.ImportFrom)
 
 
 def _is_library(name: str) -> bool:
@@ -124,7 +127,8 @@ def _start_early() -> None:
     folder = str(Path(__file__).parent)
     sys.path[:] = [each for each in sys.path if each != folder]
     if (hidden := PathFinder.find_spec("sitecustomize")) and hidden.loader:  # Debian has one
-        hidden.loader.exec_module(importlib.util.module_from_spec(hidden))
+        sys.modules[__name__] = importlib.util.module_from_spec(hidden)
+        hidden.loader.exec_module(sys.modules[__name__])
     is_module = sys.argv[0] == "-m"
     script = sys.orig_argv[-len(sys.argv)].removeprefix("-m") if is_module else sys.argv[0]
     if Path(script).name in RANK_LAUNCHERS:
@@ -139,6 +143,8 @@ def _start_early() -> None:
         gc.unfreeze()
         gc.enable()
         fcntl.flock(gate, fcntl.LOCK_SH)
+        if not gate.read():  # the launcher is gone, and the first learner may still download
+            os._exit(1)
 
 
 if GATE in os.environ:

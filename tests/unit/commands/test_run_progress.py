@@ -112,7 +112,7 @@ def test_a_killed_learner_is_live_again_once_it_has_rejoined():
     heartbeat(progress, "b", 9, 4.0)
     progress.record_kill("b", 5.0)
     assert progress.live_learners == ("a",)
-    assert [each["state"] for each in progress.report(5.0)["learners"]] == ["silent", "killed"]
+    assert [each["state"] for each in progress.report(5.0)["learners"]] == ["starting", "killed"]
     driver.join("b", learner_step=7, tokens_trained=700)
     assert advance(progress, driver) == "learner b: joined at step 0, fresh optimizer state"
     assert progress.live_learners == ("a", "b")
@@ -301,7 +301,7 @@ def test_a_scripts_author_reads_of_learners_and_losses_and_the_log_has_the_proto
     assert [line[10:] for line in out.getvalue().splitlines()] == [
         "learner b joined",
         f"validation loss 2.5000 at merge 8, from learner {events[2].speaker}",
-        "0 % done | a: step 24, silent | b: step 0, silent",
+        "0 % done | a: step 24, silent | b: step 0, starting",
     ]
     assert logged[0]["event"] == "syncer-1 leads (fence 1)"
 

@@ -91,7 +91,7 @@ def test_all_events_and_the_merges_above_the_horizon_are_verified(swept):
     assert result_as_json(result)["horizon"] == swept.horizon.position
     lines = list(report_lines(result, by_fragment=False))
     assert any(line.startswith(f"horizon: position {swept.horizon.position}") for line in lines)
-    assert "every merge above the horizon" in lines[-1]
+    assert f"the {len(above)} kept merges match" in lines[-1]
 
 
 def test_the_invariants_hold_with_what_is_left(swept):
