@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
+from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field
 
 DIGEST_BYTES = 32
@@ -19,3 +20,8 @@ class Manifest(BaseModel):
     bytes: Annotated[int, Field(ge=0, le=2**53)]
     digest: Digest
     codec: Annotated[str, Field(pattern=r"^[a-z0-9]{1,16}$")]
+
+
+def manifest_of(payload: bytes, codec: str = "msgpack") -> Manifest:
+    """For a small blob, whose digest is over all its bytes."""
+    return Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec=codec)

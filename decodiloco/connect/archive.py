@@ -19,7 +19,7 @@ from decodiloco.store.keys import archive_key, prefixes_of
 from streams.chain import Chain
 from streams.envelope import Envelope
 from streams.errors import SegmentCorrupt
-from streams.manifest import Manifest
+from streams.manifest import manifest_of
 from streams.segment import RECORDS_MAX, SEGMENT_BYTES_MAX, Segment, decode_segment, encode_segment
 
 CODEC = "segment"
@@ -40,8 +40,7 @@ def encode_archive_segment(before: Chain, records: list[Envelope]) -> tuple[str,
     Raises ChainBroken for records that do not follow.
     """
     payload = encode_segment(before, records)
-    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec=CODEC)
-    return archive_key(before.run, before.position + 1, manifest), payload
+    return archive_key(before.run, before.position + 1, manifest_of(payload, CODEC)), payload
 
 
 def list_segments(store: BlobStore, run: str) -> list[SegmentName]:

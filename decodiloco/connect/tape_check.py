@@ -31,7 +31,7 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of, recovery_key
 from streams.errors import Corrupt, ServerUnreachable, StreamMissing
 from streams.events import RoundOpened
-from streams.manifest import Manifest
+from streams.manifest import manifest_of
 from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
 
@@ -314,8 +314,7 @@ def write_note(store: BlobStore, run: str, position: int, round_: int) -> None:
         keys += lost
     if keys or before.key:
         payload = "\n".join(keys).encode() + b"\n"
-        manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="text")
-        store.put(recovery_key(run, numbers, manifest), [payload])
+        store.put(recovery_key(run, numbers, manifest_of(payload, "text")), [payload])
 
 
 class NumberedKey(NamedTuple):

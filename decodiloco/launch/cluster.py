@@ -112,8 +112,7 @@ class Cluster:
                 self._machine.display.detail(f"nats-server is ready at {self._nats.url}")
             gateway = running_gateway(folder, listen, supervisor, self._note)
             await servers.enter_async_context(gateway)
-            backends = await open_backends(self._config, "up")
-            servers.push_async_callback(backends.close)
+            backends = await servers.enter_async_context(await open_backends(self._config, "up"))
             is_finished = False
             try:
                 async with asyncio.TaskGroup() as self._group:
@@ -205,20 +204,18 @@ class Cluster:
     def _note_missing_learners(self, progress: RunProgress) -> None:
         run, size = progress.state.config, self._machine.size
         is_met = len(progress.state.learners) >= run.learners_min  # by all who have ever joined
-        for key, needed in (
-            ("learners_min", 0 if is_met else run.learners_min),
-            ("quorum", run.quorum),
-        ):
-            if needed > size.learners_max and size.listen:
-                self._note(
-                    f"run.{key} is {needed}: merging begins when invited machines have joined; "
-                    f"until then, learners wait after {run.inner_steps} steps"
-                )
-            elif needed > size.learners_max:
-                self._note(
-                    f"WARNING: run.{key} is {needed}, but --learners starts {size.learners_max}; "
-                    "the run waits for more to join"
-                )
+        limits = ("learners_min", 0 if is_met else run.learners_min), ("quorum", run.quorum)
+        key, needed = max(limits, key=lambda each: each[1])
+        if needed > size.learners_max and size.listen:
+            self._note(
+                f"run.{key} is {needed}: merging begins when invited machines have joined; "
+                f"until then, learners wait after {run.inner_steps} steps"
+            )
+        elif needed > size.learners_max:
+            self._note(
+                f"WARNING: run.{key} is {needed}, but --learners starts {size.learners_max}; "
+                "the run waits for more to join"
+            )
 
     async def _keep_syncer(self, syncer: ProcessSpec) -> None:
         """A syncer exits with its run; a late evaluator restarts it."""

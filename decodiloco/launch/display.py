@@ -145,7 +145,13 @@ class Display:
         try:
             yield
         finally:
-            self._close_screen()
+            if self._live is not None:
+                with suppress(OSError):
+                    self._live.stop()
+                self._live = None
+                for event in self._events:
+                    self.print(event)
+                self._events.clear()
 
     def tick(self, progress: RunProgress) -> None:
         """Redraw the screen; without a terminal, print a progress line every few seconds."""
@@ -172,15 +178,6 @@ class Display:
         end = "" if is_prompt and self._console.is_terminal else "\n"
         with suppress(OSError):
             self._console.print(line, soft_wrap=True, markup=False, emoji=False, end=end)
-
-    def _close_screen(self) -> None:
-        if self._live is not None:
-            with suppress(OSError):
-                self._live.stop()
-            self._live = None
-            for event in self._events:
-                self.print(event)
-            self._events.clear()
 
 
 def _problem_text(report: StatusReport) -> str:

@@ -225,11 +225,11 @@ def stop_leftover_processes(folder: Path) -> list[str]:
     if not pid_file.exists():
         return []
     left: dict[str, psutil.Process] = {}
-    for name, pid, created_seconds in _read_pid_file(pid_file):
-        with suppress(psutil.NoSuchProcess):
-            process = psutil.Process(pid)
-            if process.create_time() == created_seconds:
-                left[name] = process
+    with suppress(OSError, ValueError, TypeError):  # a corrupt file identifies no process
+        for name, pid, created_seconds in json.loads(pid_file.read_text("utf-8")):
+            with suppress(psutil.NoSuchProcess):
+                if (process := psutil.Process(pid)).create_time() == created_seconds:
+                    left[name] = process
     receivers = ("syncer", "merger", "recorder", "archive", "gateway", "nats-server")
     senders = [left[name] for name in left if not name.startswith(receivers)]
     _stop_processes(senders)
@@ -237,13 +237,6 @@ def stop_leftover_processes(folder: Path) -> list[str]:
         _stop_processes([left[name] for name in left if name.startswith(receiver)])
     pid_file.unlink()
     return sorted(left)
-
-
-def _read_pid_file(pid_file: Path) -> list[tuple[str, int, float]]:
-    try:
-        return [(name, pid, at) for name, pid, at in json.loads(pid_file.read_text("utf-8"))]
-    except (OSError, ValueError, TypeError):
-        return []  # a corrupt file identifies no process
 
 
 def _stop_processes(processes: Sequence[psutil.Process]) -> None:

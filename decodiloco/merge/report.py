@@ -9,14 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from blake3 import blake3
-
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.gates import format_reason
 from decodiloco.merge.plan import HISTORY_VERSIONS, MergePlan
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
-from streams.manifest import Manifest
+from streams.manifest import Manifest, manifest_of
 from streams.sanitize import describe_first_error
 
 SCHEMA = 1
@@ -121,8 +119,7 @@ def encode_report(report: Report) -> tuple[bytes, Manifest]:
     table["tensors"] = [_fields(each) for each in report.tensors]
     payload = pack({"schema": SCHEMA, **table})
     assert len(payload) <= REPORT_BYTES_MAX, f"a report of {len(payload)} bytes"
-    digest = blake3(payload).digest()
-    return payload, Manifest(bytes=len(payload), digest=digest, codec="msgpack")
+    return payload, manifest_of(payload)
 
 
 def decode_report(payload: bytes) -> Report:

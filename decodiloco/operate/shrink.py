@@ -79,8 +79,7 @@ async def _shrink(folder: Path, config: Config) -> None:
     note = get_logger(WRITER).info
     async with AsyncExitStack() as stack:
         served, _ = await stack.enter_async_context(running_nats(folder, config, None, note))
-        backends = await open_backends(served, WRITER)
-        stack.push_async_callback(backends.close)
+        backends = await stack.enter_async_context(await open_backends(served, WRITER))
         await check_tape(backends, may_read_archive=True)
         writer = _LastWriter(backends, await catch_up(backends))
         if not writer.state.keep_merges:

@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from decodiloco.errors import BlobCorrupt
 from streams.errors import BadName
-from streams.manifest import Manifest
+from streams.manifest import Manifest, manifest_of
 
 KEY_BYTES_MAX = 512
 _SEGMENT = r"[a-z0-9][a-z0-9_-]*"
@@ -249,7 +249,7 @@ def hide_credentials(url: str) -> str:
 def put_small(store: BlobStore, key_of: Callable[[Manifest], str], payload: bytes) -> Manifest:
     """Stores the payload under the key of its manifest, whose digest is over all bytes."""
     assert len(payload) <= SMALL_BYTES_MAX, len(payload)
-    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
+    manifest = manifest_of(payload)
     store.put(key_of(manifest), [payload])
     return manifest
 

@@ -10,13 +10,11 @@ from decodiloco.process.command_line import (
     new_program,
     run_program,
 )
-from replay.cli.diff import diff
 from replay.cli.export import export, fork
-from replay.cli.goodput import goodput
 from replay.cli.page import report, watch
 from replay.cli.read import record, show, state, table, trace
-from replay.cli.simulate import simulate
-from replay.cli.verify import follow, retrain, verify
+from replay.cli.simulate import goodput, simulate
+from replay.cli.verify import diff, follow, retrain, verify
 
 app = new_program(
     "replay",

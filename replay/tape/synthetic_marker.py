@@ -22,12 +22,6 @@ class SyntheticMarker:
         return bool(self.claims) and all(self.claims)
 
     def observe(self, envelope: Envelope) -> None:
-        claim = claims_synthetic(envelope)
-        if claim is not None:
-            self.claims.append(claim)
-
-
-def claims_synthetic(envelope: Envelope) -> bool | None:
-    """Whether a syncer's takeover carries the marker; None for any other event."""
-    event = envelope.event
-    return event.fingerprint.startswith(NAME) if isinstance(event, SyncerTookOver) else None
+        """Notes whether a syncer's takeover carries the marker."""
+        if isinstance(envelope.event, SyncerTookOver):
+            self.claims.append(envelope.event.fingerprint.startswith(NAME))

@@ -23,7 +23,7 @@ from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.event_parts import FRAGMENTS_MAX, PARTS_MAX, Count, Cursor, EventPart, Finite, Name
 from streams.events import BuffersStored, RunOpened
-from streams.manifest import Digest, Manifest
+from streams.manifest import Digest, Manifest, manifest_of
 from streams.sanitize import describe_first_error, sanitize
 
 OPENING_BYTES_MAX = 64 * 1024 * 1024
@@ -197,8 +197,7 @@ def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
         ]
     )
     assert len(payload) <= OPENING_BYTES_MAX
-    digest = blake3(payload).digest()
-    return payload, Manifest(bytes=len(payload), digest=digest, codec="msgpack")
+    return payload, manifest_of(payload)
 
 
 def run_opened_event(opening: Opening, store_url: str, rules: int) -> RunOpened:

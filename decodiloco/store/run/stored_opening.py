@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from blake3 import blake3
-
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.keys import opening_key, prefixes_of
 from decodiloco.store.run.opening import (
@@ -13,7 +11,7 @@ from decodiloco.store.run.opening import (
     decode_opening,
 )
 from streams.events import RunOpened
-from streams.manifest import Manifest
+from streams.manifest import manifest_of
 
 
 def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
@@ -31,5 +29,4 @@ def find_opening(store: BlobStore, run: str) -> Opening | None:
     if len(keys) != 1:
         return None
     payload = bytes(store.read(keys[0], 0, min(store.size(keys[0]) or 0, OPENING_BYTES_MAX)))
-    manifest = Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec="msgpack")
-    return decode_opening(payload, manifest)
+    return decode_opening(payload, manifest_of(payload))

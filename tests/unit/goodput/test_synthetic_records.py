@@ -21,7 +21,7 @@ from replay.goodput.synthetic_cluster import SyntheticCluster, big_steps_for, cl
 from replay.goodput.synthetic_tape import synthetic_records
 from replay.invariants.checker import InvariantChecker
 from replay.state.checked_fold import fold_checked
-from replay.tape.synthetic_marker import claims_synthetic
+from replay.tape.synthetic_marker import SyntheticMarker
 from replay.verify.event_checks import EventChecker
 from streams.envelope import Envelope
 from streams.events import (
@@ -109,7 +109,10 @@ def test_a_synthetic_tape_is_what_a_syncer_would_have_written(name):
     state = check_tape(records, opened)
     assert state.closed is not None and not state.live_learners
     assert state.closed.tokens >= cluster.learners * STEPS * BATCH * CONTEXT
-    assert [claim for claim in map(claims_synthetic, records) if claim is not None] == [True]
+    marker = SyntheticMarker()
+    for record in records:
+        marker.observe(record)
+    assert marker.claims == [True]
     for join in select_events(records, LearnerJoined):
         assert join.fingerprint.startswith("synthetic")
 
