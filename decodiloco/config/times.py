@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 # The start of any process:
 OPEN_WAIT_SECONDS = Timeout(900.0, "the run to be opened", "the command fails")
-OPEN_POLL_SECONDS = Timeout(0.2, "the run to be opened, between looks at the tape", "another look")
+OPEN_POLL_SECONDS = Timeout(0.1, "the run to be opened, between looks at the tape", "another look")
 OPEN_LOG_SECONDS = Timeout(30.0, "the run to be opened", "a line in the log, a look at the store")
 HOST_WAIT_SECONDS = Timeout(12 * 3600.0, "an invitation's host to answer", "the guest fails")
 HOST_POLL_SECONDS = Timeout(1.0, "that host, between requests", "another request")
@@ -253,6 +253,7 @@ DOZE_AFTER_SECONDS = Timeout(0.01, "more work for the launcher", "it sleeps unti
 FIRST_STEP_POLL_SECONDS = Timeout(
     0.05, "the first step of a script that has joined", "another look"
 )
+HEAD_START_SECONDS = Timeout(0.5, "the syncer to load", "further learners begin their imports")
 RANKS_START_POLL_SECONDS = Timeout(1.0, "new processes of a script that starts", "another look")
 RANKS_POLL_SECONDS = Timeout(30.0, "new processes of a script that trains", "another look")
 LOG_POLL_SECONDS = Timeout(2.0, "a log to grow, or to name missing text", "another look")

@@ -27,6 +27,7 @@ import psutil
 
 from decodiloco.config.times import (
     FIRST_STEP_POLL_SECONDS,
+    HEAD_START_SECONDS,
     RANKS_POLL_SECONDS,
     RANKS_START_POLL_SECONDS,
     SIGKILL_SECONDS,
@@ -159,8 +160,9 @@ class ScriptLearners:
 
     async def _keep_running(self, spec: ProcessSpec) -> None:
         launch = Launch.read(dict(spec.variables))
-        if launch.role == "sibling" and not can_start_early(spec.arguments):
-            await self._changes.wait(lambda: not self._first_alone)
+        if launch.role == "sibling":  # all wait for the first learner, so that gets a core first
+            seconds = HEAD_START_SECONDS if can_start_early(spec.arguments) else None
+            await self._changes.wait(lambda: not self._first_alone, seconds)
         restarts = Restarts(self._display.note)
         while True:
             status = await self._attempt(spec, launch)

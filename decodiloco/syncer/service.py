@@ -38,7 +38,7 @@ from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
-from streams.events import RoundOpened, SyncerTookOver
+from streams.events import SyncerTookOver, WindowClosed
 from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.subjects import check_name
 from streams.tape import Appended
@@ -113,7 +113,7 @@ class Syncer:
 
     def _observe(self, envelope: Envelope) -> None:
         self._diagnosis.activity.apply(envelope)
-        if self._term is not None and isinstance(envelope.event, RoundOpened):
+        if self._term is not None and isinstance(envelope.event, WindowClosed):
             self._load_kernels()
 
     async def _lead(self, fence: int) -> None:

@@ -105,6 +105,7 @@ def launch(source: Path, steps: int, batch: int, is_watched: bool) -> Launched:
         folder = Path(name)
         shutil.copy(Path(__file__).with_name("launched_script.py"), folder / "train.py")
         up = sys.executable, "-m", "decodiloco", "up", "--learners", "2", "--page-port", "0"
+        os.sync()  # or the files of the last turn would delay the first synced writes
         began = time.time()
         with (folder / "output").open("w") as output:
             process = psutil.Popen(

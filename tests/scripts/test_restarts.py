@@ -55,6 +55,7 @@ note("starts")
 def _quickly_in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(supervisor_module, "RESTART_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr("decodiloco.launch.scripts.HEAD_START_SECONDS", 0)
     Path("logs").mkdir()
 
 
