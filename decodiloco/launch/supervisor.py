@@ -89,8 +89,7 @@ class Supervisor:
 
     async def run_once(self, spec: ProcessSpec) -> None:
         """Run a process to its end. Raises ProcessFailed with the last line of its log."""
-        status = await self.run_process(spec)
-        if status != 0:
+        if status := await self.run_process(spec):
             raise self._failure(spec, status)
 
     async def keep_running(self, spec: ProcessSpec, stdin: Input = DEVNULL) -> None:
@@ -119,7 +118,8 @@ class Supervisor:
         """Give these processes some time to exit by themselves."""
         running = (self._running[name].wait() for name in names if self.pid(name))
         with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*running), seconds)
+            async with asyncio.timeout(seconds):
+                await asyncio.gather(*running)
 
     async def stop(
         self,

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from replay.tape.source import TapeSource
     from replay.verify.live_report import Alarm
     from replay.verify.live_verifier import FollowOutput
+
 STORE_HELP = "Blob store of {}, instead of the one on its tape."
 
 
