@@ -44,14 +44,19 @@ class Host(Processes):
         self.run = self.folder / name
         place = (self.run,) if self.run.exists() else (f"{self.run}.toml", "--dir", self.run)
         options = ("--learners", 0, "--syncers", 1, "--no-page", "--listen", self.address)
+        self.details = self.run / "logs/up.log"
+        self.details.unlink(missing_ok=True)
         self.process = self.start("up", "decodiloco", "up", *place, *options, *self.command)
 
     def stop(self):
         self.process.send_signal(signal.SIGINT)
         self.process.wait(120)
 
+    def has_leader(self):
+        return self.details.exists() and "leads" in self.details.read_text()
+
     def invite(self, name):
-        self.wait_until(lambda: "leads" in self.log("up"), "a syncer leads")
+        self.wait_until(self.has_leader, "a syncer leads")
         path = self.folder / f"{name}.invite"
         assert decodiloco("invite", name, self.run, "-o", path).returncode == 0
         return path
@@ -66,7 +71,7 @@ class Host(Processes):
 
     def wait_for_merges(self):
         """More than the offers from before a stop can explain."""
-        self.wait_until(lambda: "leads" in self.log("up"), "a syncer leads")
+        self.wait_until(self.has_leader, "a syncer leads")
         before = self.merges()
         self.wait_until(lambda: self.merges() > before + 8, "the guest's work is merged")
 
