@@ -182,8 +182,7 @@ def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = N
     if existing is None:
         return
     existing = existing.model_copy(update={"run": opened or with_recipe(existing.run)})
-    differences = folder_differences(existing, requested)
-    if differences:
+    if differences := folder_differences(existing, requested):
         use = "see its summary" if existing_summary(folder) else "continue it"
         raise ConfigDiffers(
             f"folder {folder} holds run {existing.run.name} with other settings:\n"

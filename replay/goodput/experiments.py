@@ -27,9 +27,6 @@ class RunLength:
     def seconds(self) -> float:
         return self.days * DAY_SECONDS
 
-    def each_seed(self) -> range:
-        return range(self.seed, self.seed + self.seeds)
-
 
 @dataclass(frozen=True, slots=True)
 class Cell:
@@ -51,7 +48,7 @@ def simulate_cell(scenario: Scenario, length: RunLength) -> Cell:
     """Simulates one cluster over the seeds."""
     outcomes = [
         summarize_learners(simulate_histories(scenario, length.seconds, seed), length.seconds)
-        for seed in length.each_seed()
+        for seed in range(length.seed, length.seed + length.seeds)
     ]
     shares = {
         kind: _mean(100.0 * outcome.shares[kind] for outcome in outcomes)

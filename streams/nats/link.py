@@ -216,6 +216,9 @@ class Link:
             if invitation := self.endpoint.invitation:
                 raise kind(invitation.describe_silence(reason)) from None
             raise kind(f"no NATS server answers at {shown} ({reason}): {advice}") from None
+        if task and task.cancelling() > cancels:  # also if it came together with an answer
+            await self.close()
+            raise asyncio.CancelledError
         try:
             self.require_version("a tape", VERSION_MIN)
         except Trouble:

@@ -33,7 +33,7 @@ async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
     settings = _marked_settings(run, replicas)
     name = tape_stream(run)
     info = await find_stream(connection, name) or await create_stream(connection, settings)
-    if not _is_marked(info):
+    if RESTORING not in (info["config"].get("metadata") or {}):
         last = int(info["state"]["last_seq"])
         if last:
             raise StreamExists(
@@ -105,7 +105,3 @@ async def _delete(connection: Connection, name: str, region: str = "") -> None:
 def _marked_settings(run: str, replicas: int) -> dict[str, Any]:
     settings = tape_settings(run, replicas)
     return {**settings, "metadata": {**settings["metadata"], RESTORING: "1"}}
-
-
-def _is_marked(info: dict[str, Any]) -> bool:
-    return RESTORING in (info["config"].get("metadata") or {})

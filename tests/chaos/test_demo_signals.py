@@ -152,3 +152,22 @@ def test_a_demo_stopped_while_it_loads_leaves_nothing(tmp_path):
         finally:
             terminal.stop()
         assert processes_of(folder) == []
+
+
+def test_a_ctrl_c_that_the_nats_client_drops_still_stops_the_demo(tmp_path):
+    program = (
+        "import asyncio, contextlib, runpy, signal, nats\n"
+        "connect = nats.NATS.connect\n"
+        "async def dropping(*given, **options):\n"
+        "    await connect(*given, **options)\n"
+        "    signal.raise_signal(signal.SIGINT)\n"
+        "    with contextlib.suppress(asyncio.CancelledError):\n"
+        "        await asyncio.Event().wait()\n"
+        "nats.NATS.connect = dropping\n"
+        "runpy.run_module('decodiloco.cli', run_name='__main__', alter_sys=True)\n"
+    )
+    options = "--dir", tmp_path, "--data", TEXTS, "--merges", "4", "--kill", "none"
+
+    done = subprocess.run([sys.executable, "-c", program, "demo", *options], capture_output=True)
+
+    assert done.returncode == 130 and not (tmp_path / "logs/open.log").exists()
