@@ -260,7 +260,7 @@ class SharedLoop:
         self._stepped: dict[Any, set[int]] = {}
         with suppress(AskedWrongly):  # without hooks, only UNREPORTED_BATCHES_MAX applies
             self._stepped = {with_hooks(each): set() for each in policy.optimizers}
-        hook = torch.compiler.disable(self._on_optimizer_step)  # type: ignore[no-untyped-call]
+        hook = torch.compiler.disable(self._on_optimizer_step)  # type: ignore[no-untyped-call]  # torch
         for optimizer in self._stepped:
             policy.hooks.enter_context(optimizer.register_step_post_hook(hook))
         if schedules and policy.progress > LATE_PROGRESS:
