@@ -15,7 +15,7 @@ from typing import Any
 from decodiloco.errors import RulesUnknown
 
 # The opening of rules 4 names the outer step, which a build of rules 3 would not take.
-_VERSIONS = (1, 2, 3, 4)
+_VERSIONS = (1, 2, 3, 4, 5)
 
 
 def _since(first: int) -> Any:
@@ -103,6 +103,10 @@ class RuleSet:
 
     records_a_budget: bool = _since(4)
     """The settings have `retention.budget_mb`. Otherwise only what follows from it is recorded."""
+
+    shares_by_speed: bool = _since(5)
+    """Scripts report their speed, and rounds name the shares of batch and data that follow from it.
+    Otherwise each learner takes whole batches, from its own place in the data."""
 
 
 def _rule_set(version: int) -> RuleSet:

@@ -12,6 +12,8 @@ ATTENDANCE_MIN = 0.001
 LOW_RATE_MIN = 1e-6
 RESIDUALS_MAX = 64  # in one delta; usually there is one
 PARTS_MAX = 128  # blobs of a checkpoint besides that of rank 0
+SHARE_MAX = 10_000  # that of the fastest learner
+SPEED_MAX = 1e15  # tokens per second
 KEPT_MAX = 1700  # positions; more do not fit into one event
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,47}$")]
@@ -24,6 +26,8 @@ Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]
 Remark = Annotated[str, StringConstraints(max_length=200)]
 Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
+Shares = tuple[tuple[Count, Annotated[int, Field(ge=1, le=SHARE_MAX)]], ...]  # each with its slot
+PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]
 
 
 class EventPart(BaseModel):
@@ -83,6 +87,43 @@ class LineRates(EventPart):
     down: Count
     up_latency_seconds: Duration = 0.0
     down_latency_seconds: Duration = 0.0
+
+
+class BatchPart(EventPart):
+    """What a learner with this `share` of the run's speed takes of each step of its script.
+
+    Both counts of rows are 0 if batches stay whole. `limit` is why it cannot take less.
+    """
+
+    share: Annotated[float, Field(gt=0, le=1)]
+    batches: Annotated[Finite, Field(ge=1)]
+    rows: Count
+    script_batches: Annotated[Count, Field(ge=1)]
+    script_rows: Count
+    limit: PartLimit
+    lr_factor: Finite = 1.0
+
+    @property
+    def steps(self) -> float:
+        """Its steps over those of the script alone."""
+        rows = self.script_rows / self.rows if self.rows else 1
+        return self.share * rows * self.script_batches / self.batches
+
+    @property
+    def divides_steps(self) -> bool:
+        """By more than rounding does."""
+        return self.steps < 0.7
+
+
+class ScriptWork(EventPart):
+    """A learner's tokens per second, and its estimate for all steps of its script alone.
+
+    Both are 0 until they are measured, and it has no `part` until it has chosen one.
+    """
+
+    speed: Annotated[float, Field(ge=0, le=SPEED_MAX)]
+    alone_seconds: Duration
+    part: BatchPart | None = None
 
 
 class ChangedSetting(EventPart):

@@ -27,6 +27,8 @@ from streams.event_parts import (
     Name,
     Reason,
     Remark,
+    ScriptWork,
+    Shares,
     Traffic,
 )
 from streams.event_parts import EventBase as EventBase
@@ -105,7 +107,7 @@ class DeltaOffered(EventBase):
     asks for on the outer rate: below 1 if its own rate stays high at the end of the run.
     `low_rate` is its highest rate of the last H to 2 H steps over a tenth of its peak, at most 1.
     Under Adam it has a second such factor: the root mean square of the delta's active elements over
-    a tenth of rate * √`inner_steps`.
+    a tenth of rate * √`inner_steps`. Only a script that shares its length reports `work`.
     """
 
     kind = "delta_offered"
@@ -132,6 +134,7 @@ class DeltaOffered(EventBase):
     line: LineRates | None = None
     cooldown: Annotated[float, Field(ge=0.1, le=1)] = 1.0
     low_rate: Annotated[float, Field(ge=LOW_RATE_MIN, le=1)] = 1.0
+    work: ScriptWork | None = None
 
     def __eq__(self, other: object) -> bool:
         """Two copies of an offer are equal even if its loss is NaN."""
@@ -214,7 +217,10 @@ class RunOpened(EventBase):
 
 
 class RoundOpened(EventBase):
-    """A round begins: deltas of one fragment are collected for this version."""
+    """A round begins: deltas of one fragment are collected for this version.
+
+    `shares` are the slots of the learners that share a script's work, with their relative speeds.
+    """
 
     kind = "round_opened"
     round: Count
@@ -223,6 +229,7 @@ class RoundOpened(EventBase):
     pace_seconds: Duration
     grace_seconds_max: Duration
     tokens: Count
+    shares: Annotated[Shares, Field(max_length=1024)] = ()
 
 
 class MessageRefused(EventBase):

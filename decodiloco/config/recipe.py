@@ -55,7 +55,7 @@ def with_preset(run: RunConfig) -> RunConfig:
     if run.outer.method not in ("auto", "nesterov"):
         free = {}  # another step has other rates
     steps = min(PAPER["inner_steps"], run.adapt.inner_steps_max or math.inf)
-    run = with_defaults(run, {**PAPER, "inner_steps": steps})
+    run = with_defaults(run, {**PAPER, "inner_steps": steps, "divide": "steps"})
     return run.model_copy(update={"outer": run.outer.model_copy(update=free)})
 
 

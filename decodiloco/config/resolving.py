@@ -18,6 +18,7 @@ RELEASED_VALUES: Mapping[str, Any] = {
     "adoption.carry": False,
     "codecs.delta": "bf16",
     "codecs.fragment": "fp32",
+    "divide": "steps",
     "outer.method": "nesterov",
     "retention.keep_merges": 0,
     "retention.keep_checkpoints": 0,

@@ -275,7 +275,7 @@ class AdaptConfig(ConfigTable):
         le=INNER_STEPS_MAX,
         description="H may rise to this, and with `end.tokens` to a 32nd of a learner's steps at "
         "most. Default: 4 times H; H itself if `inner_steps` is set, or `end.merges` without "
-        "`training.recipe`.",
+        "`training.recipe`. For a script: a tenth, and 384.",
     )
     staleness_versions_max: int | None = Field(
         None,
@@ -337,6 +337,12 @@ class RunConfig(ConfigTable):
     )
     learners_min: int = Field(
         1, ge=1, le=1024, description="The first round opens when this many learners have joined."
+    )
+    divide: Literal["auto", "batch", "steps"] = Field(
+        "auto",
+        description="What the learners of a script divide. `batch`: its global batch, as far as "
+        "the script allows. `auto`: the same, as far as that makes a step shorter. `steps`: each "
+        "takes the whole batch, and fewer steps.",
     )
     snapshot_merges: WholePositive | None = Field(
         None, description="Merges between two snapshots of the syncer's state; default P."
@@ -406,6 +412,11 @@ class RunConfig(ConfigTable):
         return self.training.script_lr is not None
 
     @property
+    def divides_batch(self) -> bool:
+        """Whether learners may take parts of a script's batch; never in a run of release 0.4."""
+        return self.is_scripted and self.divide != "steps"
+
+    @property
     def checkpoint_steps(self) -> int:
         """The fewest inner steps between two checkpoints of a learner."""
         return self.training.checkpoint_steps or self.inner_steps
@@ -462,6 +473,11 @@ class HereConfig(ConfigTable):
         le=1024,
         description="Threads of torch, or of each merge of a syncer or merger. Left out, a merge "
         "has one for each core that its process may use, up to 16.",
+    )
+    batch_size_max: WholePositive | None = Field(
+        None,
+        description="The most rows in a batch on each device of this machine, for a script with "
+        "`split_batches=True`.",
     )
     cache_mb: Annotated[int, Field(ge=0, le=10**9)] | Literal["auto"] = Field(
         "auto",

@@ -58,6 +58,10 @@ def partition(
         sizes = _sizes(split, run.fragments)
         if min(sizes) and max(sizes) < max(_sizes(tensors, run.fragments)):
             tensors = sorted(split, key=lambda tensor: tensor.name)
+    has_only_tables = all(spec.is_embedding for spec in specs if len(spec.shape) > 1)
+    if has_only_tables and run.divides_batch and run.outer.method != "nesterov":
+        # A matrix factorization. Unless it is flattened, its weak factors grow too slowly.
+        tensors = [each.model_copy(update={"is_hidden": len(each.shape) > 1}) for each in tensors]
     return Layout(fragments=run.fragments, tensors=tuple(tensors))
 
 

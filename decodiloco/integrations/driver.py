@@ -26,7 +26,8 @@ from decodiloco.open_run import open_run
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneMember, is_alone
 from decodiloco.session.join import join, join_script
-from decodiloco.session.length import OwnLength, ScriptLength
+from decodiloco.session.length import ScriptLength
+from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.schedules import FollowedSchedule, followable
 from decodiloco.session.session import Session
 
@@ -81,6 +82,7 @@ class TrainerDriver:
         self.exits = ExitStack()  # undoes all that one training has started
         self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, if the length is shared
         self.leave: LeaveReason | None = None  # for the next report
+        self.policy: SharedLength | None = None  # if it divides the batch, and keeps the steps
         self._config, self._learner = config, learner
         self._skipped_epochs: int | None = None  # until the first batch of the next one
 
@@ -138,7 +140,7 @@ class TrainerDriver:
         before = sums()
         if self._config is None:
             policy = join_script(None, self._learner, trained, measure(), defaults=defaults)
-            session = Session(trained, policy)
+            session, self.policy = Session(trained, policy), policy if policy.counter else None
         else:
             open_run(self._config, trained.module, exist_ok=True)
             session = join(self._config, self._learner, trained.module, trained.optimizers)
@@ -171,6 +173,14 @@ class TrainerDriver:
             return at
         self.session.warn_if_resumed(checkpoint_steps)
         return at._replace(epochs=0, batches=0)
+
+    def resume_steps(self, own: int, periods: Sequence[int | None]) -> int:
+        """The steps that count as done. It evaluates or saves at the multiples of `periods`."""
+        if not (self.policy and self.policy.counter):
+            return own
+        self.policy.counter.periods = [int(each) for each in periods if each]
+        self.policy.counter.resume(own, self.policy.run_step)
+        return self.policy.steps_done
 
     def begin(self, restores: bool) -> None:
         """After the trainer's start hooks. With `restores`, what they did to state is undone."""

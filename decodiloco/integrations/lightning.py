@@ -1,7 +1,7 @@
 """Makes a Lightning `Trainer` a learner: translates its hooks for the `TrainerDriver`.
 
-With a shared length, `global_step` counts this learner's steps; epochs and schedules follow the
-run. Lightning has two packages with distinct classes, so this module imports neither at its top.
+With a shared length, epochs and schedules follow the run, and `global_step` if the batch can be
+divided. Lightning has two packages with distinct classes, so neither is imported at the top.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from decodiloco.session import warn
 from decodiloco.session.alone import LateLoader
 from decodiloco.session.data_order import DataSource, ResumableBatches
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.session import Session
 from streams.errors import AskedWrongly
 
@@ -55,6 +56,7 @@ class LightningLearner(_EitherCallback):
     steps, and validations and checkpoints are of the merged weights. With one, each learner keeps
     the trainer's own length and schedule, and `fit` needs `batches(loader)`. With neither config
     nor launcher, it trains alone. It is a `Callback` of `lightning` or of `pytorch_lightning`.
+    Learners divide the gradient accumulation, and with `split_batches` also the rows of a batch.
 
     Data, epochs, schedules and the state of callbacks continue from the cursor. State that cannot
     is refused, unless its class name is in the set `not_resumed`. `model` is the part of the
@@ -74,7 +76,11 @@ class LightningLearner(_EitherCallback):
         *,
         model: nn.Module | None = None,
         count_tokens: Callable[[Any], int] = tokens_in,
+        split_batches: bool = False,
     ) -> None:
+        self._split_batches = split_batches
+        self._scale = 1.0  # all batches of the current step, over those that this learner trains
+        self._owes_validation = False  # it was due after a batch of another learner
         self.not_resumed: set[str] = set()
         self._driver = TrainerDriver(config, learner)
         self._model, self._count_tokens = model, count_tokens
@@ -143,6 +149,10 @@ class LightningLearner(_EitherCallback):
                 self._cursor = self._feed.take_cursor()
             self._driver.before_batch()
 
+    def on_before_backward(self, trainer: Any, module: Any, loss: torch.Tensor) -> None:
+        if self._scale != 1:
+            loss.register_hook(partial(torch.mul, other=self._scale))  # type: ignore[no-untyped-call]  # torch
+
     def on_train_batch_end(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int
     ) -> None:
@@ -159,10 +169,14 @@ class LightningLearner(_EitherCallback):
             self._pending.add(self._count_tokens(batch), float("nan"))
         if driver.phase is Phase.COMPUTING and trainer.global_step != self._global_step:
             self._pending = MicroBatches()  # a scaler skipped the step
+            if driver.policy:
+                driver.policy.count_step()
         has_stepped = driver.phase is Phase.STEPPED
         driver.after_batch()
         if driver.reports_at_once:
             self._report()
+        if has_stepped and driver.policy:
+            _set_steps(trainer, driver.policy.steps_done * len(trainer.optimizers))
         if has_stepped and driver.is_shared:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -217,7 +231,7 @@ class LightningLearner(_EitherCallback):
         self._set_up_data()
         if self._feed is None:
             raise AskedWrongly("Lightning has nothing to train; remove the callback")
-        data = measure_data(self._feed.data, self._count_tokens)
+        data = measure_data(self._feed.data, self._count_tokens, self._split_batches)
         steps = trainer.estimated_stepping_batches
         steps = steps if 0 < steps < math.inf else 0
         if not _length(trainer) and not steps and trainer.max_epochs != -1:
@@ -229,6 +243,9 @@ class LightningLearner(_EitherCallback):
             if schedule := self._driver.schedules.get(each.scheduler):
                 intervals = steps if each.interval == "step" else length.epochs
                 schedule.total = intervals / each.frequency
+        scheduled = _import(trainer, "callbacks").GradientAccumulationScheduler
+        if not steps or any(isinstance(each, scheduled) for each in trainer.callbacks):
+            return length._replace(batch=ScriptBatch(limit="groups"))
         return length
 
     def _data_position(self) -> tuple[Session, Any] | None:
@@ -260,6 +277,11 @@ class LightningLearner(_EitherCallback):
             progress.restore_from_counts([done[one.interval] // one.frequency for one in configs])
         _write_counters(trainer, at)
         at = driver.resume(at, loaded_steps)
+        if driver.policy:
+            count, saving = len(trainer.optimizers), trainer.checkpoint_callbacks
+            periods = [getattr(each, "_every_n_train_steps", 0) for each in saving]
+            periods = [each // math.gcd(each, count) for each in periods]
+            _set_steps(trainer, driver.resume_steps(trainer.global_step // count, periods) * count)
         self._resumed_batches = at.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
@@ -316,6 +338,28 @@ class LightningLearner(_EitherCallback):
             _set(self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches)
             self._resumed_batches = 0
             self._driver.progress.restore()  # the epoch's start hooks have run a second time
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        """Counts the other learners' batches as done, so `batch_idx` means what it does alone."""
+        trainer, policy = self._trainer, self._driver.policy
+        batches, size = trainer.fit_loop.epoch_loop.batch_progress, trainer.accumulate_grad_batches
+        done, total = batches.current.ready, batches.total.ready
+        if policy is None or done % size:
+            return
+        epoch_steps = math.ceil(_length(trainer) / size)
+        first = max(done, (policy.steps_done - trainer.current_epoch * epoch_steps) * size)
+        if epoch_steps:
+            first = min(first, (epoch_steps - 1) * size)
+            size = min(size, _length(trainer) - first)
+        own = policy.take_batches(size)
+        self._scale, passed = size / own, first + size - own - done
+        _set(batches.current, done + passed)
+        _set(batches.total, total + passed)
+        at, every = done if trainer.check_val_every_n_epoch else total, trainer.val_check_batch
+        self._owes_validation = bool(every) and at // every < (at + passed) // every
+        if own < size:  # Lightning does so in the first batch of a step
+            trainer.optimizers[0].zero_grad()
 
     def _after_batch(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """A step is reported when all that follows from it is done, so its cursor has all state."""
@@ -326,6 +370,8 @@ class LightningLearner(_EitherCallback):
             self._report()
             if self.session.finished:
                 validate(*args, **kwargs)  # as Lightning does before every early stop
+        if not is_last:
+            self._begin_step()
 
     def _after_batches(self, end: Callable[[], None]) -> None:
         end()
@@ -369,8 +415,9 @@ class LightningLearner(_EitherCallback):
         """Lightning counts batches, and a shared epoch has fewer."""
         trainer, every = self._trainer, self._trainer.check_val_every_n_epoch
         has_turn = self.session.finished or (every and (trainer.current_epoch + 1) % every == 0)
+        is_owed, self._owes_validation = self._owes_validation and (has_turn or not every), False
         return is_due(*args, **kwargs) or bool(
-            trainer.enable_validation and trainer.is_last_batch and has_turn
+            trainer.enable_validation and (is_owed or (trainer.is_last_batch and has_turn))
         )
 
     def _validate(self, validate: Callable[[], Any]) -> Any:
@@ -485,9 +532,14 @@ def _write_counters(trainer: Any, at: TrainerCounters) -> None:
     steps, batches, loop._batches_that_stepped = at.others
     _set_epochs(trainer, at.epochs)
     _set(loop.batch_progress.total, batches)
+    _set_steps(trainer, steps)
+    fit._restarting = loop.restarting = False
+
+
+def _set_steps(trainer: Any, steps: int) -> None:
+    loop = trainer.fit_loop.epoch_loop
     _set(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
     _set(loop.manual_optimization.optim_step_progress.total, steps)
-    fit._restarting = loop.restarting = False
 
 
 def _set_epochs(trainer: Any, count: int) -> None:

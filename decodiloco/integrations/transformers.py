@@ -1,7 +1,8 @@
 """Makes a `transformers.Trainer` a learner: translates its hooks for the `TrainerDriver`.
 
-With a shared length, `global_step` counts this learner's steps. `epoch` and the schedule follow the
-run, and `max_steps` is an estimate that `global_step` reaches with the final model.
+With a shared length, `epoch` and the schedule follow the run. So does `global_step` if the batch
+can be divided. Otherwise it counts this learner's steps, and `max_steps` is an estimate that it
+reaches with the final model.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from transformers import EarlyStoppingCallback, ProgressCallback, TrainerCallback
 from transformers.trainer_callback import ExportableState
@@ -33,6 +35,7 @@ from decodiloco.session import warn
 from decodiloco.session.alone import endless
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.session import Session
 from streams.errors import AskedWrongly
 
@@ -47,6 +50,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     Without `config`, the run is the launcher's. Its learners then share the trainer's epochs or
     steps, and evaluations and checkpoints are of the merged weights. With one, each learner keeps
     the trainer's own length and schedule. With neither config nor launcher, it trains alone.
+    Learners divide the gradient accumulation, and with `split_batches` also the rows of a batch.
 
     Data, `global_step`, epochs, the schedule and the state of callbacks continue from the cursor.
     State that cannot is refused, unless its class name is in the set `not_resumed`. `data` replaces
@@ -72,7 +76,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         data: DataSource | None = None,
         use_state: bool = False,
         count_tokens: Callable[[Any], int] = tokens_in,
+        split_batches: bool = False,
     ) -> None:
+        self._split_batches = split_batches
+        self._left_out = 0  # batches of the current step that are still to be passed over
+        self._scale = 1.0  # all batches of that step, over those that this learner trains
         self.not_resumed: set[str] = set()
         self._trainer, self._driver = trainer, TrainerDriver(config, learner)
         self._data, self._use_state, self._count_tokens = data, use_state, count_tokens
@@ -123,6 +131,10 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self.session = driver.join(trained, measure, bool(self._checkpoint), self._defaults)
         if trainer.accelerator.scaler is not None:
             driver.watch([optimizer.optimizer])
+        if driver.policy:  # no hook runs before the gradient is clipped
+            accelerator, backward = trainer.accelerator, trainer.accelerator.backward
+            accelerator.backward = partial(self._backward, backward)
+            driver.exits.callback(setattr, accelerator, "backward", backward)
         self._resume(args, state, loader)
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
         for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
@@ -155,6 +167,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             driver.note_step()  # with a scaler, only the optimizer's hook can tell
         if driver.phase is not Phase.STEPPED:
             self._tokens, self._loss = 0, 0.0
+            if driver.policy:
+                driver.policy.count_step()
         if driver.reports_at_once:
             self._report()
         if driver.is_shared:
@@ -191,9 +205,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._script_steps = self._trainer.state.max_steps
         for schedule in self._driver.schedules.values():
             schedule.total = self._script_steps
-        data = measure_data(loader if self._data is None else self._data, self._count_tokens)
+        source = loader if self._data is None else self._data
+        data = measure_data(source, self._count_tokens, self._split_batches)
         accumulated = self._trainer.args.gradient_accumulation_steps
-        return data.for_steps(self._script_steps, accumulated, _length(loader))
+        length = data.for_steps(self._script_steps, accumulated, _length(loader))
+        return length._replace(batch=ScriptBatch(limit="groups")) if self._generations else length
 
     def _resume(self, args: Any, state: Any, loader: Any) -> None:
         driver, progress, loaded_steps = self._driver, self._driver.progress, state.global_step
@@ -204,6 +220,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if progress.steps and progress.counters is None:
             progress.restore_from_counts([progress.steps])
         at = driver.resume(at.scaled(length), loaded_steps)
+        periods = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
+        state.global_step = driver.resume_steps(steps, [n for by, n in periods if by == "steps"])
         self._set_place(state, at._replace(epochs=self.session.next_epoch(at.epochs)))
         self._check_best(state)
         data = loader if self._data is None else self._data
@@ -245,6 +263,11 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         """Estimates `max_steps` from this learner's steps and the run's progress meanwhile."""
         progress, (first_step, first_progress) = self.session.progress, self._pace_from
         state.epoch = progress * self.session.length.epochs
+        if policy := self._driver.policy:
+            # The trainer divides the logged loss by the steps since this one.
+            self._trainer._globalstep_last_logged += policy.steps_done - state.global_step
+            state.global_step, state.max_steps = policy.steps_done, policy.run_steps
+            return
         steps, gained = state.global_step - first_step, progress - first_progress
         if gained < 0:  # a later end turns the progress back
             self._pace_from = state.global_step, progress
@@ -318,13 +341,27 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             count = min(count, at.length - at.batches)
             trainer.control.should_epoch_stop |= not count
         self._at = at._replace(batches=at.batches + count)
-        return get(self._batches, count, device)
+        own = self._driver.policy.take_batches(count) if self._driver.policy and count else count
+        batches, items = get(self._batches, own, device)
+        self._left_out, self._scale = count - own, count / own if own else 1.0
+        if not self._left_out:
+            return batches, items
+        # The trainer steps and normalizes by its accumulation, and so may a subclass. So it gets
+        # empty batches for the other learners', and each loss is what it would be alone.
+        empty = {k: v[:0] for k, v in batches[0].items() if torch.is_tensor(v) and v.ndim}
+        return [empty] * self._left_out + batches, None if items is None else items * self._scale
+
+    def _backward(self, backward: Callable[..., None], loss: Any, **kwargs: Any) -> None:
+        backward(loss if self._scale == 1 else loss * self._scale, **kwargs)
 
     def _training_step(
         self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
     ) -> Any:
+        if self._left_out:
+            self._left_out -= 1
+            return torch.zeros((), device=self._trainer.args.device)
         self._tokens += 0 if self._generations else self._count_tokens(inputs)
-        part = step(model, inputs, *args, **kwargs)  # the parts of a step add up to its mean loss
+        part = step(model, inputs, *args, **kwargs) * self._scale  # they add up to the mean loss
         self._tokens += self._count_tokens(inputs) if self._generations else 0
         self._loss = self._loss + part.detach().float()
         return part

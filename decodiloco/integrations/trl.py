@@ -10,7 +10,7 @@ from decodiloco.fragments.part import local_tensor
 from decodiloco.integrations.progress import StatePart
 from decodiloco.learner.tensors.user_model import mark_kept
 from decodiloco.session import warn
-from decodiloco.session.length import reseed
+from decodiloco.session.policy import reseed
 from decodiloco.session.session import Session
 
 DIGESTED_ELEMENTS = 4096  # of each tensor; training changes all of them

@@ -268,6 +268,8 @@ class Cluster:
                 self._last_event_seconds = loop.time()
                 if (text := self._apply(progress, envelope, loop.time())) is not None:
                     self._machine.display.event(envelope.event, text, progress)
+                for line in progress.new_parts():
+                    self._machine.display.note(line)
 
     async def _follow_heartbeats(self, backends: Backends, progress: RunProgress) -> None:
         loop = asyncio.get_running_loop()

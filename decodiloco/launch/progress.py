@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
+from decodiloco.health.batch_parts import part_lines, part_text
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
@@ -18,6 +19,7 @@ from decodiloco.monitor.status.run_view import empty_view
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
+from streams.event_parts import BatchPart
 from streams.events import (
     DeltaRefused,
     FragmentMerged,
@@ -65,6 +67,9 @@ class RunProgress:
         self._syncer_heartbeats: dict[str, tuple[float, Heartbeat]] = {}
         self._syncer_heard_seconds: float | None = None
         self._applied_seconds = 0.0
+        self.parts: dict[str, BatchPart] = {}  # by learner, as last shown
+        self.training_seconds = 0.0  # with a live learner, until the run has closed
+        self._event_seconds: float | None = None
         self._killed: set[str] = set()
         self._last_merge_seconds: float | None = None
 
@@ -79,6 +84,12 @@ class RunProgress:
 
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""
+        if self._event_seconds and self.state.live_learners and not self.state.closed:
+            is_restart = isinstance(envelope.event, SyncerTookOver)  # perhaps days after a crash
+            self.training_seconds += (
+                0 if is_restart else envelope.time_seconds - self._event_seconds
+            )
+        self._event_seconds = envelope.time_seconds
         self.view.apply(envelope)
         self._applied_seconds = now_seconds
         description = describe(envelope.event)
@@ -113,6 +124,21 @@ class RunProgress:
             case _:
                 pass
         return text
+
+    def new_parts(self) -> list[str]:
+        """Lines for the parts that have changed. The first one waits until all have chosen."""
+        works = {each.id: each.work for each in self.state.live_learners if each.work}
+        parts = {id_: work.part for id_, work in works.items() if work.part}
+        if not (self.parts or (self.state.step and len(parts) == len(works))):
+            return []
+        shown, self.parts = self.parts, self.parts | parts
+        return part_lines(
+            {
+                id_: part
+                for id_, part in parts.items()
+                if id_ not in shown or part_text(part) != part_text(shown[id_])
+            }
+        )
 
     def apply_heartbeat(self, heartbeat: Heartbeat, now_seconds: float) -> None:
         """Take in the heartbeat of a learner or a syncer."""

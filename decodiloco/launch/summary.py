@@ -11,6 +11,7 @@ from shlex import quote
 from typing import Any
 
 from decodiloco.errors import Disagreement
+from decodiloco.health.batch_parts import part_lines
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
 from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_beside
@@ -59,6 +60,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
         "given_up": list(progress.given_up),
         "is_script": state.config.is_scripted,
+        **_script_values(progress),
         "digests_equal": all(matches) if matches else None,
         "digest": state.closed.digest.hex() if state.closed else None,
     }
@@ -104,6 +106,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         f"{summary['merges']} merges" + ("" if is_script else f"; {refused} refused"),
         *_share_lines(summary),
         *_loss_lines(summary),
+        *_time_lines(summary),
         *_kill_lines(summary),
         *_rejoin_lines(summary),
     ]
@@ -152,6 +155,31 @@ def fork_command(summary: Mapping[str, Any]) -> str:
     name = free_name_beside(Path(summary["dir"]), summary["run"]).name
     settings = "".join(f" --set end.{key}={value}" for key, value in end.items())
     return f"decodiloco fork {quote(summary['dir'])} --name {name}{settings}"
+
+
+def _script_values(progress: RunProgress) -> dict[str, Any]:
+    state = progress.state
+    works = {id_: each.work for id_, each in state.learners.items() if each.work}
+    if not works or not state.config.end.tokens:
+        return {}
+    trained = (state.tokens - state.opening.tokens) / state.config.end.tokens
+    alone = min((each.alone_seconds for each in works.values() if each.alone_seconds), default=0)
+    parts = {id_: x.part for id_, x in works.items() if x.part and x.part.divides_steps}
+    return {
+        "training_seconds": round(progress.training_seconds, 1),
+        "alone_seconds_estimate": round(alone * min(1.0, trained), 1),
+        "divided_steps": part_lines(parts),
+    }
+
+
+def _time_lines(summary: Mapping[str, Any]) -> list[str]:
+    if not (alone := summary.get("alone_seconds_estimate")) or summary["learners"] < 2:
+        return []
+    return [
+        f"training took {summary['training_seconds']:,.0f} s; estimated for the fastest learner "
+        f"alone, from its step times and without evaluations: {alone:,.0f} s",
+        *summary["divided_steps"],
+    ]
 
 
 def _later_end(state: RunState) -> dict[str, int]:

@@ -77,7 +77,7 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope
-from streams.event_parts import Moments
+from streams.event_parts import Moments, ScriptWork
 from streams.events import LearnerJoined, LearnerMessage
 
 RESIDUALS_BESIDE_PARTS_MAX = 1400  # more do not fit into one message with the parts of 128 ranks
@@ -196,6 +196,7 @@ class LearnerCore:
         since_seconds: float = 0.0,
         rate_share: float = 0.0,
         adam_rate: float = 0.0,
+        work: ScriptWork | None = None,
     ) -> None:
         """Counts one inner step, copies fragments that are due and adopts fetched versions.
 
@@ -203,7 +204,7 @@ class LearnerCore:
         true afterwards, the model holds the last versions of a closed run and must not be trained.
         """
         assert not self.state.final, "the model holds the run's last versions"
-        trained = local.StepTrained(tokens, loss, cursor, step_seconds, rate_share, adam_rate)
+        trained = local.StepTrained(tokens, loss, cursor, step_seconds, rate_share, adam_rate, work)
         state = self.fold(trained)
         self._adopted = ()
         mean_seconds = state.step_seconds or 0.0

@@ -28,6 +28,7 @@ from decodiloco.errors import (
     Orphaned,
     Quarantined,
 )
+from decodiloco.health.batch_parts import part_text
 from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.learner.machine import checkpoints, commands
 from decodiloco.learner.machine.local_events import CaptureTimed
@@ -36,8 +37,11 @@ from decodiloco.learner.merged_model import MergedView
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.merge.gates import EXTREME_NORM
+from decodiloco.protocol.shares import stripe_of
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure
+from streams.event_parts import BatchPart, ScriptWork
 
 CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should the store hang
 
@@ -56,6 +60,7 @@ class StepReport(NamedTuple):
     rate: float = 0.0
     adam_rate: float = 0.0
     stays: bool = False
+    work: ScriptWork | None = None
 
 
 class SessionView(NamedTuple):
@@ -74,6 +79,10 @@ class SessionView(NamedTuple):
     run_tokens: int = 0
     progress: float | None = None
     skipped_tokens: int = 0
+    end_tokens: int | None = None
+    stripe: tuple[float, float] | None = None  # see `stripe_of`; None under older rules
+    last_step: tuple[int, float] = (0, 0.0)  # its tokens on all ranks, and its seconds
+    part: BatchPart | None = None  # as last reported; further ranks get it as a dict
 
 
 class Member(Protocol):
@@ -113,6 +122,7 @@ class Membership:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
         self._has_logged_cooldown = False
+        self._logged_part: BatchPart | None = None
         self._ended = self._finished = self._has_left = self._stays = False
         self._unsent_digest = b""  # of the final model, while the learner stays
         try:
@@ -129,7 +139,7 @@ class Membership:
             runtime.close()
             raise
         self._stepped_seconds = runtime.host.monotonic()
-        self._run_tokens = 0
+        self._run_tokens, self._last_step = 0, (0, 0.0)
         self._update_progress()
 
     @property
@@ -149,6 +159,10 @@ class Membership:
             run_tokens=self._run_tokens,
             progress=self._progress,
             skipped_tokens=state.opening.parent.skipped_tokens if state.opening.parent else 0,
+            end_tokens=state.end.tokens,
+            stripe=self._stripe if rules_of(state.rules).shares_by_speed else None,
+            last_step=self._last_step,
+            part=state.work.part if state.work else None,
         )
 
     def step(self, report: StepReport) -> None:
@@ -167,7 +181,12 @@ class Membership:
             since_seconds=max(0.0, now_seconds - self._runtime.transport.round_opened_seconds),
             rate_share=report.rate_share,
             adam_rate=report.adam_rate,
+            work=report.work,
         )
+        self._last_step = report.tokens, now_seconds - self._stepped_seconds
+        if report.work and (part := report.work.part) and part != self._logged_part:
+            self._logged_part = part
+            self._runtime.log.info(f"takes {part_text(part)}")
         if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
             self._has_logged_cooldown = True
             self._runtime.log.info(
@@ -238,6 +257,8 @@ class Membership:
         state = self._core.state
         self._run_tokens = max(self._run_tokens, state.run_tokens)
         self._progress = 1.0 if state.closing else progress(state.end, state.step, self._run_tokens)
+        slot = state.joined.slot if state.joined is not None else 0
+        self._stripe = stripe_of(state.shares, slot, commands.learners_needed(state))
 
     def _check(self) -> None:
         self._check_run()

@@ -39,7 +39,7 @@ from decodiloco.operate.line_probe import MeasuredLine
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
 from decodiloco.operate.sizing import Hosts, measure_costs, sizing_lines, sizing_of
 from decodiloco.process.resources import usable_cores
-from decodiloco.protocol.lines import VERSIONS_MIN, LineLoad, LineSettings, fit_line
+from decodiloco.protocol.lines import LineLoad, LineSettings, fit_line, versions_min
 from streams.errors import Failure
 from streams.json_text import to_json
 
@@ -137,7 +137,9 @@ class Outlook:
             better = "a shorter round trip" if is_far else "a faster line"
             advice.append(f"{better}, or longer steps, as with larger batches")
             # In a short run, a larger H costs more than the learner gains.
-            if fit.inner_steps <= max(run.inner_steps, (self.steps or math.inf) / VERSIONS_MIN):
+            if fit.inner_steps <= max(
+                run.inner_steps, (self.steps or math.inf) / versions_min(run)
+            ):
                 advice.append(
                     f"open the run with inner_steps = {fit.inner_steps}, codecs.delta = "
                     f'"{fit.delta}" and codecs.fragment = "{fit.fragment}"'

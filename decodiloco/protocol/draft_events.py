@@ -33,6 +33,7 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.machine import fold
 from decodiloco.protocol.rounds import cycle_steps_of
+from decodiloco.protocol.shares import shares_of
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from streams.chain import Chain
@@ -209,6 +210,7 @@ def _timed_event(
                 pace_seconds=command.pace_seconds,
                 grace_seconds_max=command.grace_seconds_max,
                 tokens=state.tokens,
+                shares=shares_of(state, command.fragment),
             )
         case CloseWindow():
             return _window_closed(state, command, waited)

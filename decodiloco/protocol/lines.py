@@ -36,6 +36,7 @@ SLOW_REVIEWS, FAST_REVIEWS = 2, 3  # that must agree on fewer bytes, and on more
 SLOW_LOAD, FAST_LOAD = 0.85, 0.8  # the most that such a change leaves
 IGNORED_SHARE = 0.25  # of the learners, the slowest: they take part as their lines allow
 VERSIONS_MIN = 32  # in a run; with fewer, a larger H costs more than a slow learner gains
+DIVIDED_VERSIONS_MIN = 10  # with a divided batch, the run depends on each learner's part
 RELAPSES_MAX = 3  # each doubles FAST_REVIEWS
 INNER_STEPS_GRAIN = 4  # H moves in quarters of its first value
 BYTES_SHARE_MIN = 0.5  # of the latency; a shorter time for a fragment's bytes may be its jitter
@@ -160,7 +161,9 @@ def fit_line(
     ]
     most, grain = opened.adapt.inner_steps_max or first, max(1, first // INNER_STEPS_GRAIN)
     if run_steps is not None:
-        most = min(most, first + grain * int(max(0.0, run_steps / VERSIONS_MIN - first) / grain))
+        most = min(
+            most, first + grain * int(max(0.0, run_steps / versions_min(opened) - first) / grain)
+        )
     needed = min(float(most), max(choices[-1][1] for choices in directions))
     steps = min(most, first + grain * math.ceil(max(0.0, needed - first) / grain))
     delta, fragment = (
@@ -168,6 +171,10 @@ def fit_line(
         for choices in directions
     )
     return LineSettings(steps, delta, fragment)
+
+
+def versions_min(opened: RunConfig) -> int:
+    return DIVIDED_VERSIONS_MIN if opened.divides_batch else VERSIONS_MIN
 
 
 def review_lines(state: RunState, round_number: int) -> RunState:
@@ -279,7 +286,8 @@ def _values(now: LineSettings, wanted: LineSettings) -> tuple[ChangedSetting, ..
 def _run_steps(state: RunState, step_seconds: float) -> float | None:
     """The steps that `end.tokens` takes at the speed of the live learners."""
     tokens_per_step = math.fsum(
-        each.tokens_trained / each.learner_step * min(1e6, step_seconds / each.step_seconds)
+        each.speed * step_seconds  # its batch may have changed
+        or each.tokens_trained / each.learner_step * min(1e6, step_seconds / each.step_seconds)
         for each in state.live_learners
         if each.learner_step and each.step_seconds
     )

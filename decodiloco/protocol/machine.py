@@ -154,6 +154,7 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
         accounts=before.accounts if before else (FragmentAccount(),) * fragments,
         traffic=before.traffic if before else None,
         line=before.line if before else None,
+        work=before.work if before else None,
     )
     return state.with_learner(learner, changes_liveness=True)
 

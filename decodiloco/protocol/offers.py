@@ -49,6 +49,7 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         traffic=event.traffic or before.traffic,
         line=event.line or before.line,
         is_absent=False,
+        work=event.work,
     )
     older = _older_offers(state, event)
     state = replace(

@@ -9,22 +9,20 @@
 - From 8 points on, deltas with a doubtful direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
-
-`attendance_of` says how much of the cluster a window holds, which scales the outer step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from decodiloco.exact import ordered_sum
 from decodiloco.merge.gates import DIRECTION, STORE_REASONS
 from decodiloco.protocol import lines, offers
 from decodiloco.protocol.pace import awaited_learners, moving_average, next_vain_points
+from decodiloco.protocol.shares import attendance_of
 from decodiloco.protocol.state import FragmentVersion, Learner, PendingOffer, Round, RunState
 from decodiloco.protocol.token_accounts import TokenFate
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import ATTENDANCE_MIN, LeftOut
+from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, MergeAbandoned, RoundOpened, WindowClosed
 from streams.fast_dataclass import replace
 
@@ -32,9 +30,6 @@ STRIKE_POINTS = 4
 DISTRUST_POINTS = 2 * STRIKE_POINTS
 PENALTY_POINTS_MAX = 1000
 STRETCH_CYCLES_MAX = 8  # times `inner_steps`; ends the stretch of a learner that never drops it
-
-FASTER_MAX = 16  # times the mean of those present; it limits the harm of a wrong step time
-EXPECTED_VERSIONS_MAX = 8  # a learner that is further behind hangs, or its offers are refused
 
 
 def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
@@ -66,6 +61,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
     distrusted = tuple(
         position for position in event.offers if is_distrusted(state, held[position])
     )
+    present = {held[position].learner for position in event.offers}
     reported = frozenset(event.superseded)
     absent = _newly_absent(state, round_)
     return replace(
@@ -77,7 +73,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 round_,
                 offers=event.offers,
                 distrusted=distrusted,
-                attendance=attendance_of(state, round_, {held[at].learner for at in event.offers}),
+                attendance=attendance_of(state, round_.fragment, present),
                 closed_at=state.position,
                 lowered_quorum=0 if state.quorum == state.opening.run.quorum else state.quorum,
             ),
@@ -241,26 +237,7 @@ def _is_new_stretch(learner: Learner, offer: PendingOffer, inner_steps: int) -> 
 
 
 def cycle_steps_of(state: RunState, round_: Round) -> int:
-    """H; or 0 under the paper's outer step, which treats all windows alike."""
+    """H; or 0 for the paper's weights, which would give a third of a divided batch a ninth."""
     settings = state.settings_of(round_.number)
-    return 0 if settings.outer.method == "nesterov" else settings.inner_steps
-
-
-def attendance_of(state: RunState, round_: Round, present: Collection[str]) -> float:
-    """The tokens per second of these learners, over those of all whose work is still expected."""
-    if not present or not cycle_steps_of(state, round_):
-        return 1.0
-    held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
-    missing = ordered_sum(
-        min(_tokens_per_second(each), FASTER_MAX * held / len(present))
-        for each in state.live_learners
-        if each.id not in present
-        and round_.version - each.adopted[round_.fragment] <= EXPECTED_VERSIONS_MAX
-    )
-    return max(ATTENDANCE_MIN, round(held / (held + missing), 3)) if held else 1.0
-
-
-def _tokens_per_second(learner: Learner) -> float:
-    """0 until an incarnation has offered something."""
-    seconds = (learner.learner_step - learner.joined_step) * (learner.step_seconds or 0.0)
-    return (learner.tokens_trained - learner.joined_tokens) / max(seconds, 1e-9) if seconds else 0.0
+    is_papers = settings.outer.method == "nesterov" and not settings.divides_batch
+    return 0 if is_papers else settings.inner_steps

@@ -34,6 +34,7 @@ _OPTIONAL_FIELDS = {
     "traffic": None,
     "residual": None,
     "line": None,
+    "work": None,
     "is_absent": False,
     "vain_points": 0,
     "changes": (),

@@ -29,7 +29,7 @@ from decodiloco.fragments.layout import Layout
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import RULE_SETS, rules_of
 from decodiloco.store.run.opening import Opening
-from streams.event_parts import LineRates, Traffic
+from streams.event_parts import LineRates, ScriptWork, Traffic
 from streams.events import RunClosed
 from streams.fast_dataclass import replace
 from streams.manifest import Manifest
@@ -153,6 +153,12 @@ class Learner:
     line: LineRates | None = None  # as last reported; see `decodiloco.protocol.lines`
     # A window has waited for it in vain, and it has offered nothing since. No other window waits.
     is_absent: bool = False
+    work: ScriptWork | None = None  # as last reported; see `decodiloco.protocol.shares`
+
+    @property
+    def speed(self) -> float:
+        """The tokens per second that it reports, or 0."""
+        return self.work.speed if self.work else 0.0
 
     def token_fates(self, fragment: int) -> dict[str, int]:
         """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
@@ -177,7 +183,7 @@ class Round:
     # points or quorum, so later events cannot change the result of a merge that is under way.
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
-    attendance: float = 1.0  # see `decodiloco.protocol.rounds`
+    attendance: float = 1.0  # see `decodiloco.protocol.shares`
     closed_at: int = 0  # tells two windows of the same round apart; 0 while open
     lowered_quorum: int = 0  # the quorum, if quarantines or an operator have changed it
 

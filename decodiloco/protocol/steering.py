@@ -48,7 +48,10 @@ CHANGEABLE_KEYS = (
     *("gates.direction", "gates.norm_extreme", "gates.strikes"),
     *(BUDGET, KEEP_MERGES, STATES_MB, "retention.pins"),
 )
-MODEL_KEYS = ("fragments", "partition", "unchecked_tensors", "model.", "outer.method", "preset")
+MODEL_KEYS = (
+    *("fragments", "partition", "unchecked_tensors", "model."),
+    *("outer.method", "preset", "divide"),
+)
 TEXT_KEYS = tuple(
     f"training.{key}"
     for key in ("data", "text_field", "chat_template", "tokenizer", "reader", "held_out_share")

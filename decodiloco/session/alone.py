@@ -20,7 +20,8 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import SessionView, StepReport
 from decodiloco.process.launch import Launch
-from decodiloco.session.length import NO_BATCH_TAKEN, EpochBatches, ScriptLength
+from decodiloco.session.length import ScriptLength
+from decodiloco.session.loop import NO_BATCH_TAKEN, EpochBatches
 from streams.errors import AskedWrongly
 
 
@@ -70,11 +71,12 @@ class AloneLoop:
     """Hands a plain loop all of its epochs or steps, and estimates its progress by its reports."""
 
     tokens = 0  # of the next step: no batch is looked at
+    owes_step = False
 
     def __init__(self, member: AloneMember, length: ScriptLength, loader: Any) -> None:
         self.has_data = loader is not None
         self._member, self._length, self._loader = member, length, loader
-        self._total = math.ceil(round(length.batches, 6))  # 1.1 epochs of 10 are not 12 batches
+        self._total = length.steps
         self._part = range(0)  # the batches of the current epoch or step
         self._reports = 0  # in that part
         self._epoch_reports = 0  # the most in an epoch so far; with accumulation, not its batches

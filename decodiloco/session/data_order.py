@@ -126,8 +126,11 @@ class ResumableBatches:
         if has_ranks and passes.is_indexed and passes.ranks == 1 and loader.generator is None:
             warn("all ranks may read the same batches; give the loader a DistributedSampler")
 
+    def _samples_per_place(self) -> int:
+        return self._passes.samples_per_batch
+
     def _read_cursor(self, cursor: Any) -> DataCursor:
-        size = self._passes.samples_per_batch
+        size = self._samples_per_place()
         match cursor:
             case None:
                 return DataCursor(0, 0, size, b"")
@@ -163,7 +166,7 @@ def dealt_order(slot: int, learners: int, batches: int) -> list[int]:
 
 
 class DealtBatches(ResumableBatches):
-    """Shards one loader between the learners of a run, without any message between them.
+    """Shards a stream, or any loader in a run of release 0.4, without knowing who else trains.
 
     All learners shuffle a pass alike and see it as a ring. Each begins at a place of its own and
     works outwards in both directions, and all begin the next pass when the run has a pass's worth

@@ -54,14 +54,15 @@ from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.length import (
-    OwnLength,
+    SAME_LENGTH_SHARE,
     ScriptLength,
-    SharedLength,
-    SharedLoop,
     measure_data,
     size_data,
     tokens_in,
 )
+from decodiloco.session.loop import SharedLoop
+from decodiloco.session.parts import ScriptBatch
+from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.schedules import FollowedSchedule, followable
 from decodiloco.session.session import Session
 from decodiloco.store.run.opening import Opening
@@ -71,7 +72,9 @@ from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
 from streams.subjects import check_name
 
-SAME_LENGTH_SHARE = 0.05  # estimates differ, and so does the padding of other batch sizes
+NORM_ROWS_MIN = 8  # BatchNorm's statistics of fewer are mostly noise
+VERSIONS, INNER_STEPS_MIN = 40, 4  # a short run gets an H for so many versions of each fragment
+INNER_STEPS_MAX = 384  # a divided batch has shorter steps, and so needs more bandwidth
 # A round costs a round trip and a merge however small it is, and a small model has short steps.
 FRAGMENTS_MIN, FRAGMENT_PARAMETERS_MIN = 4, 10**6
 
@@ -94,6 +97,7 @@ def join(
     tokens_per_step: int | None = None,
     scheduler: Any = None,
     count_tokens: Callable[[Any], int] = tokens_in,
+    split_batches: bool = False,
 ) -> Session:
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
@@ -104,6 +108,7 @@ def join(
     `tokens_per_step` on each rank. The first learner then opens the run with that end, and
     `session.epochs` or `session.steps` divides it. `scheduler`, one or a list, follows the run's
     progress. `count_tokens` gives the size of a batch: by default its token ids, or its samples.
+    With `split_batches`, learners keep the script's steps and divide the rows of each batch.
 
     `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
     `here.id`.
@@ -126,17 +131,26 @@ def join(
     """
     if model is None or optimizer is None:
         raise AskedWrongly("decodiloco.join needs model=... and optimizer=...")
-    _check_length(data, scheduler, epochs=epochs, steps=steps, tokens_per_step=tokens_per_step)
+    _check_length(
+        data,
+        scheduler or split_batches,
+        epochs=epochs,
+        steps=steps,
+        tokens_per_step=tokens_per_step,
+    )
     trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
     if config is not None and not (epochs or steps):
         host = REAL_HOST if places is None else places.host
         member = join_member(as_config(config), learner, trained, places, group)
         return Session(trained, OwnLength(member), host=host)
-    length = ScriptLength(steps or 0, batch_tokens=tokens_per_step or 0)
+    batch = ScriptBatch(limit="rows" if split_batches else "script")
+    length = ScriptLength(steps or 0, batch_tokens=tokens_per_step or 0, batch=batch)
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
     if data is not None:
-        length = _length_over(measure_data(data, count_tokens), epochs, length.batches)
+        length = _length_over(
+            measure_data(data, count_tokens, split_batches), epochs, length.batches
+        )
     schedulers = scheduler if isinstance(scheduler, list | tuple) else filter(None, [scheduler])
     schedules = [FollowedSchedule(each) for each in followable(schedulers)]
     policy = join_script(config, learner, trained, length, places, group)
@@ -160,7 +174,7 @@ def _run_alone(
     return Session(trained, OwnLength(member, length), AloneLoop(member, length, loader))
 
 
-def _check_length(data: DataSource | None, scheduler: Any, **numbers: Any) -> None:
+def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) -> None:
     given = {name: value for name, value in numbers.items() if value is not None}
     for name, value in given.items():
         if not (isinstance(value, Real) and 0 < float(value) < math.inf):
@@ -171,8 +185,10 @@ def _check_length(data: DataSource | None, scheduler: Any, **numbers: Any) -> No
             "decodiloco.join: state the length as `data` and `epochs`, as `data` and `steps` (its "
             "batches), or as `steps` and `tokens_per_step`"
         )
-    if scheduler is not None and not given:
-        raise AskedWrongly("decodiloco.join: a scheduler needs `epochs` or `steps`")
+    if is_needed and not given:
+        raise AskedWrongly(
+            "decodiloco.join: split_batches or a scheduler needs `epochs` or `steps`"
+        )
 
 
 def _length_over(one: ScriptLength, epochs: Any, steps: float) -> ScriptLength:
@@ -225,7 +241,7 @@ def join_script(
 
     `defaults` are further settings with which the script opens the run.
     """
-    launch, is_first_rank = Launch.read(), True
+    launch, is_first_rank, rank_tokens = Launch.read(), True, length.batch_tokens
     is_launched, parameter = config is None, next(trained.module.parameters(), None)
     if is_launched and any(x.view.is_finished or own is not parameter for x, own in _launched):
         raise AskedWrongly(
@@ -263,7 +279,23 @@ def join_script(
             f"this script's reference model is not that of the script which created run {run.name}"
             "; start every learner from the same weights, never from a checkpoint of this run"
         )
-    return SharedLength(member, length, trained.optimizers)
+    batch, rows_max = _allowed(length.batch, member.opened, trained), config.here.batch_size_max
+    if rows_max and not batch.may_split:
+        warn("here.batch_size_max is ignored, since this script's batches stay whole")
+    rank_share = rank_tokens / (length.batch_tokens or 1)
+    return SharedLength(
+        member, length._replace(batch=batch), trained.optimizers, rows_max, rank_share
+    )
+
+
+def _allowed(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> ScriptBatch:
+    if run.divide == "steps":
+        return ScriptBatch(limit="setting")
+    is_sgd = all("dampening" in each.param_groups[0] for each in trained.optimizers)
+    batch = batch._replace(is_sgd=is_sgd and run.merge.rule == "radial")
+    if batch.may_split and any("BatchNorm" in type(x).__name__ for x in trained.module.modules()):
+        return batch._replace(rows_min=NORM_ROWS_MIN, limit="norm")
+    return batch
 
 
 def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunConfig:
@@ -274,6 +306,16 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     values: dict[str, Any] = {"training.lr": rate, "training.script_lr": rate}
     if length.tokens and run.end == EndConfig():
         values["end.tokens"] = length.tokens
+    if (
+        "end.tokens" in values
+        and run.preset == "none"
+        and "inner_steps" not in run.model_fields_set
+    ):
+        batch = _allowed(length.batch, run, trained)
+        steps = length.steps * (1 if batch.may_split else min(1, batch.batches / run.learners_min))
+        most = values["adapt.inner_steps_max"] = run.adapt.inner_steps_max or INNER_STEPS_MAX
+        wanted = max(INNER_STEPS_MIN, round(steps / VERSIONS))
+        values["inner_steps"] = min(wanted, run.inner_steps, most)
     if run.partition == "balanced" and run.preset == "none":
         wanted = max(FRAGMENTS_MIN, parameters // FRAGMENT_PARAMETERS_MIN)
         values["fragments"] = min(wanted, run.fragments, len(specs))

@@ -43,7 +43,8 @@ from decodiloco.process.signals import watching_signals
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.data_order import DataSource, ResumableBatches
-from decodiloco.session.length import OwnLength, SharedLength, SharedLoop
+from decodiloco.session.loop import SharedLoop
+from decodiloco.session.policy import OwnLength, SharedLength
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -175,12 +176,27 @@ class Session:
     def steps(self) -> Iterator[int]:
         """Yields the step at which the script alone would be, until the model is the final one.
 
-        Numbers are skipped for the other learners' steps. Round ones are kept: tests of `step` or
-        `step + 1` for a multiple of 50 still hold. The last number may come several times.
+        To keep up with the run, it skips or repeats numbers. Tests of `step` or `step + 1` for a
+        multiple of 50 still hold; with a divided batch, for one of 5 or 8. The last number may come
+        several times.
         """
         if self._loop is None or self._loop.has_data:
             raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
         return self._loop.steps()
+
+    def batch_size(self, whole: int) -> int:
+        """The rows to draw for a step of `steps`, if the script alone draws `whole`.
+
+        Ask in every step. It is `whole` in an evaluation, and without `split_batches=True`.
+        """
+        if not hasattr(whole, "__index__") or whole < 1:
+            raise AskedWrongly(f"session.batch_size: pass a whole number above 0, not {whole!r}")
+        if self._loop is None or self._loop.has_data:
+            raise AskedWrongly("session.batch_size: pass `steps` and `tokens_per_step` to join")
+        is_training = self._shown_losses is None and not self._member.view.has_ended
+        if is_training and isinstance(self._loop, SharedLoop):
+            return self._loop.batch_size(int(whole))
+        return whole
 
     def step(
         self,
@@ -394,13 +410,13 @@ class Session:
         with self._policy.stepping(leave) as leave:
             factor = self._policy.rate_factor()
             rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor
-            member.step(
-                StepReport(tokens, self._losses.read(loss), cursor, leave, *rates, self._stays)
-            )
+            tokens, work = self._policy.work(tokens, loss := self._losses.read(loss))
+            member.step(StepReport(tokens, loss, cursor, leave, *rates, self._stays, work))
             self._warn_of_unread_rate()
             if self._outside is not None:
                 self._outside.after_step()
-            if member.view.is_held:
+            owes_step = self._loop and self._loop.owes_step and member.view.progress == 1
+            if member.view.is_held and not owes_step:
                 self._policy.note_hold()
                 with watching_signals() as signals:
                     while member.view.is_held:

@@ -126,7 +126,7 @@ class MergeMatchesDeltas(Invariant):
         clips = window.clip(tensors, math.inf if bound == "none" else bound, before[0])
         held = event.attendance * float(np.dot(shares, steps))
         usual = max(event.cycle_steps, positive_median(history.window_steps))
-        work = held / usual if event.cycle_steps else 1.0
+        work = 1.0 if config.outer.method == "nesterov" else held / usual
         remember(history.window_steps, held)
         lr, mu = config.outer.lr_and_momentum
         if config.outer.method == "isotropic":
@@ -187,9 +187,10 @@ class MergeMatchesDeltas(Invariant):
     ) -> list[float]:
         """Returns each contribution's share of them."""
         round_, weights = ledger.rounds[event.round], []
-        cycle = 0 if round_.config.outer.method == "nesterov" else round_.inner_steps
+        is_nesterov = round_.config.outer.method == "nesterov"
+        cycle = 0 if is_nesterov and not round_.config.divides_batch else round_.inner_steps
         self.require(event.cycle_steps == cycle, f"not weighted by {cycle} steps", position)
-        is_explained = event.attendance == 1 or bool(cycle and round_.lacks_learners)
+        is_explained = event.attendance == 1 or (round_.lacks_learners and not is_nesterov)
         self.require(is_explained, f"a full window has attendance {event.attendance}", position)
         for at in event.contributions:
             tokens, steps = ledger.offers[at].tokens, ledger.offers[at].inner_steps

@@ -16,8 +16,9 @@ from decodiloco.launch.earlier_run import script_tables
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import share_gpus
 from decodiloco.session.data_order import Deal, DealtBatches, dealt_order
-from decodiloco.session.length import measure_data, next_step, tokens_in
+from decodiloco.session.length import measure_data, tokens_in
 from decodiloco.session.schedules import FollowedSchedule, scale_rates
+from decodiloco.session.step_numbers import next_step
 from streams.errors import AskedWrongly
 from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
 

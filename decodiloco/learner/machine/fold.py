@@ -203,6 +203,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.rate_share),
         rate_shares=(earlier, max(current, event.rate_share)),
         adam_rate=event.adam_rate,
+        work=event.work,
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),
         steady_steps=0 if is_long else state.steady_steps + 1,
         disk=replace(state.disk, since_seconds=state.disk.since_seconds + event.step_seconds),
@@ -256,6 +257,7 @@ def _on_learner_lost(state: LearnerState, event: events.LearnerLost) -> LearnerS
 
 def _on_delta_offered(state: LearnerState, event: events.DeltaOffered) -> LearnerState:
     if not state.incarnation:
+        state = replace(state, work=event.work)
         return residuals.add_earlier_offer(_continue_counters(state, event), event)
     if event.incarnation != state.incarnation:
         return state

@@ -13,6 +13,7 @@ from decodiloco.learner.machine.state import (
     Refresh,
     RunClock,
 )
+from streams.event_parts import ScriptWork
 from streams.events import LearnerMessage
 from streams.manifest import Manifest
 
@@ -46,6 +47,7 @@ class StepTrained:
     step_seconds: float
     rate_share: float = 0.0  # the learning rate over its peak; 0 if unknown
     adam_rate: float = 0.0  # the learning rate itself; 0 under other optimizers
+    work: ScriptWork | None = None
 
 
 @dataclass(frozen=True, slots=True)

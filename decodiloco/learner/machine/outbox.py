@@ -118,6 +118,7 @@ def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
         line=traffic.line_to_report(state),
         cooldown=state.cooldown,
         low_rate=_low_rate(state, draft.movement, copy.inner_steps),
+        work=state.work if rules_of(state.rules).shares_by_speed else None,
     )
 
 

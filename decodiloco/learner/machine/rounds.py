@@ -139,7 +139,9 @@ def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
     own = state.offered_tokens if state.incarnation else state.tokens_trained
     others = state.others.after_round(event.tokens - own, state.tokens_trained)
     state = replace(state, round=event.round, pace_seconds=event.pace_seconds, others=others)
-    return state.with_fragment(event.fragment, fragment)
+    return replace(state, shares=event.shares or state.shares).with_fragment(
+        event.fragment, fragment
+    )
 
 
 def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:

@@ -15,7 +15,7 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import SettingsChange, Values, settings_at, values_at
 from decodiloco.config.settings import EndConfig
 from decodiloco.store.run.opening import Opening
-from streams.event_parts import Adoption, Traffic
+from streams.event_parts import Adoption, ScriptWork, Shares, Traffic
 from streams.events import BuffersStored, DeltaOffered, LearnerJoined, LearnerMessage, RunClosed
 from streams.fast_dataclass import replace
 from streams.manifest import Manifest
@@ -299,6 +299,8 @@ class LearnerState:
     pace_seconds: float = 0.0
     offered_tokens: int = 0  # how many of `tokens_trained` the tape has
     others: OthersTokens = NO_OTHERS
+    shares: Shares = ()  # of the newest round that named any
+    work: ScriptWork | None = None  # as of the last step, perhaps of an earlier incarnation
     buffers: BuffersStored | None = None  # the first of the newest merge that has any
     # One version of each fragment, to be evaluated. Meanwhile no newer one is fetched.
     pinned: tuple[FetchVersion, ...] = ()

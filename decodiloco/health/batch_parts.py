@@ -1,0 +1,52 @@
+"""Says how learners have divided a script's work, and what to change if that may cost loss."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+from streams.event_parts import BatchPart, PartLimit
+
+_ADVICE: Mapping[PartLimit, str] = {
+    "script": "If the script can train on smaller batches, pass split_batches=True to `join` or "
+    "the callback",
+    "setting": "The run has divide=steps, as all of release 0.4 do; create one with divide=auto",
+    "data": "To divide batches, use a DataLoader with a batch_size over an indexed dataset, or "
+    "session.batch_size in a loop by steps",
+    "groups": "This trainer needs whole batches; use fewer learners, or train longer",
+    "rows": "A batch has too few rows; use fewer learners",
+    "norm": "BatchNorm needs that many rows; use fewer learners",
+    "device": "Smaller batches were hardly faster here; use fewer learners, or keep the steps "
+    "with --set divide=batch",
+}
+
+
+def part_text(part: BatchPart) -> str:
+    """Follows "takes"."""
+    sizes = []
+    if part.batches < part.script_batches:
+        sizes.append(f"{part.batches:g} of {part.script_batches} accumulated batches")
+    if part.rows < part.script_rows:
+        sizes.append(f"{part.rows} of {part.script_rows} rows")
+    batch = " with ".join(sizes) or "the whole batch"
+    if part.lr_factor != 1:
+        batch += f" at {part.lr_factor:g} times the learning rate"
+    if 0.85 < part.steps < 1.15:
+        return f"{batch}, and all of the script's steps"
+    text = f"{batch}, and {100 * part.steps:.0f} % of the script's steps"
+    if not part.divides_steps:
+        return text
+    return f"{text}. Fewer steps can cost several percent of loss. {_ADVICE[part.limit]}"
+
+
+def part_lines(parts: Mapping[str, BatchPart]) -> list[str]:
+    """One line for all learners with the same part."""
+    groups = defaultdict(list)
+    for learner in sorted(parts):
+        groups[part_text(parts[learner])].append(learner)
+    return [
+        f"learners {', '.join(ids)} each take {text}"
+        if ids[1:]
+        else f"learner {ids[0]} takes {text}"
+        for text, ids in groups.items()
+    ]

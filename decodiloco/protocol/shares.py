@@ -1,0 +1,60 @@
+"""How fast each learner is, and so which share of a script's batch and data it takes.
+
+Learners report their speed with each delta, and each `RoundOpened` lists the shares that follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from decodiloco.exact import ordered_sum
+from decodiloco.protocol.state import Learner, RunState
+from streams.event_parts import ATTENDANCE_MIN, SHARE_MAX, Shares
+
+FASTER_MAX = 16  # times the mean of those present; it limits the harm of a wrong step time
+EXPECTED_VERSIONS_MAX = 8  # a learner that is further behind hangs, or its offers are refused
+
+
+def shares_of(state: RunState, fragment: int) -> Shares:
+    """For the fragment's next round. A learner of unknown speed counts as an average one."""
+    speeds = {each.slot: each.speed for each in _expected(state, fragment)}
+    if not (known := [each for each in speeds.values() if each]):
+        return ()
+    usual, fastest = ordered_sum(known) / len(known), max(known)
+    return tuple(
+        (slot, max(1, round(SHARE_MAX * ((speeds[slot] or usual) / fastest))))
+        for slot in sorted(speeds)
+    )
+
+
+def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
+    """A slot's interval of 0 to 1. Without shares, those of the first `learners` are equal."""
+    weights = dict(shares) or dict.fromkeys(range(learners), SHARE_MAX)
+    own = weights.setdefault(slot, sum(weights.values()) // len(weights))  # it has just joined
+    before, total = sum(weights[each] for each in weights if each < slot), sum(weights.values())
+    return before / total, (before + own) / total
+
+
+def attendance_of(state: RunState, fragment: int, present: Collection[str]) -> float:
+    """The tokens per second of these learners, over those of all whose work is still expected."""
+    if not present or state.config.outer.method == "nesterov":
+        return 1.0
+    held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
+    missing = ordered_sum(
+        min(_tokens_per_second(each), FASTER_MAX * held / len(present))
+        for each in _expected(state, fragment)
+        if each.id not in present
+    )
+    return max(ATTENDANCE_MIN, round(held / (held + missing), 3)) if held else 1.0
+
+
+def _expected(state: RunState, fragment: int) -> list[Learner]:
+    oldest = state.fragments[fragment].version + 1 - EXPECTED_VERSIONS_MAX
+    return [each for each in state.live_learners if each.adopted[fragment] >= oldest]
+
+
+def _tokens_per_second(learner: Learner) -> float:
+    """0 until an incarnation has offered something. One without a `speed` has a constant batch."""
+    seconds = (learner.learner_step - learner.joined_step) * (learner.step_seconds or 0.0)
+    tokens = learner.tokens_trained - learner.joined_tokens
+    return (learner.speed or tokens / max(seconds, 1e-9)) if seconds else 0.0

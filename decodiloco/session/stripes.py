@@ -1,0 +1,106 @@
+"""Shards an indexed loader by the learners' speeds, in the order that the script reads it.
+
+Each place in that order has a number from 0 to 1: the fractional part of its index times the golden
+ratio, which spreads any stretch evenly. A learner walks through all places, and takes those in its
+*stripe* of these numbers. Stripes are as wide as learners are fast, so all walk at one pace, and a
+border can move at any time without a gap or an overlap.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, NamedTuple
+
+from decodiloco.session.data_order import DataCursor, DataSource, ResumableBatches
+from decodiloco.session.length import ScriptLength
+from streams.errors import AskedWrongly
+
+GOLDEN, ONE = 0x9E3779B97F4A7C15, 2**64
+
+
+class Stripe(NamedTuple):
+    """What a learner takes now. With `rows` of 0, a place is a whole batch; otherwise a row."""
+
+    low: float
+    high: float
+    rows: int
+    run_passes: float
+
+
+class StripeSource(NamedTuple):
+    """A learner that is over `slack_steps` behind the run skips what the others have taken."""
+
+    length: ScriptLength
+    stripe: Callable[[], Stripe]
+    on_rows: Callable[[int], None]  # of each batch that is handed out, if rows are divided
+    slack_steps: int
+    repeats: int = 1  # see `Deal`
+
+
+class StripedBatches(ResumableBatches):
+    """Its cursor counts the places that it has passed, so it holds for any part of the batch."""
+
+    def __init__(self, data: DataSource, slot: int, cursor: Any, source: StripeSource) -> None:
+        length, self._source = source.length, source
+        self._rows = length.batch.rows
+        super().__init__(data, slot, cursor)
+        self._places = length.pass_rows if self._rows else len(self.loader) // source.repeats
+        self._slack = source.slack_steps * math.ceil(
+            length.batches / length.steps if length.steps else 1
+        )
+        self._slack *= self._rows or 1
+        self._ahead: deque[tuple[DataCursor, int]] = deque()  # with rows; workers read ahead
+        self._chosen: list[int] = []  # rows that fill no batch wait for the next pass
+        self._endless = self._read()
+
+    def __next__(self) -> Any:
+        return next(self._endless)
+
+    def _samples_per_place(self) -> int:
+        return self._passes.ranks if self._rows else self._passes.samples_per_batch
+
+    def _read(self) -> Iterator[Any]:
+        passes, first = self.passes, self._at.batches
+        while True:
+            if self._is_behind(passes, first, stripe := self._source.stripe()):
+                passes, first = divmod(int(stripe.run_passes * self._places), self._places)
+            self._passes.shuffle(passes)
+            for batch in self._passes.choose(self._indices(passes, first)):
+                self._at, rows = self._ahead.popleft()
+                if self._rows:
+                    self._source.on_rows(rows)
+                yield from [batch] * self._source.repeats
+            passes, first = passes + 1, 0
+
+    def _indices(self, passes: int, first: int) -> Iterator[list[int]]:
+        batches = islice(self.loader.batch_sampler, 0, None, self._source.repeats)
+        places = ([row] for batch in batches for row in batch) if self._rows else batches
+        stripe, place = self._source.stripe(), -1
+        for place, rows in enumerate(places):
+            number = (passes * self._places + place) * GOLDEN % ONE / ONE
+            if place < first or not stripe.low <= number < stripe.high:
+                continue
+            self._chosen += rows
+            if len(self._chosen) >= stripe.rows:
+                yield self._take(passes, place)
+                if self._is_behind(passes, place, stripe := self._source.stripe()):
+                    first = int((stripe.run_passes - passes) * self._places)
+        if place < 0:
+            raise AskedWrongly(f"pass {passes + 1} over the data has no batch")
+        if (
+            self._chosen
+            and stripe[:3] == (0, 1, self._rows)
+            and len(self._chosen) == (place + 1) % self._rows
+        ):
+            yield self._take(passes, place)  # the script's own short batch
+
+    def _take(self, passes: int, place: int) -> list[int]:
+        rows, self._chosen = self._chosen, []
+        self._ahead.append((self._at._replace(passes=passes, batches=place + 1), len(rows)))
+        return rows
+
+    def _is_behind(self, passes: int, place: int, stripe: Stripe) -> bool:
+        return (stripe.run_passes - passes) * self._places - place > self._slack

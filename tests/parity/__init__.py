@@ -1,0 +1,1 @@
+"""Compares whole scripts on several learners with the same scripts alone."""

@@ -1,0 +1,124 @@
+"""Runs a script as several learners beside the shipped syncer, in one process and in virtual time.
+
+It stands in for the launcher only: the script creates the run, and chooses its H and its parts.
+"""
+
+from collections import Counter
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from unittest.mock import patch
+
+from decodiloco.config import Config, HereConfig, RunConfig
+from decodiloco.connect.backends import Backends
+from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.open_run import append_opening
+from decodiloco.process import kernel_loading
+from decodiloco.session.join import join_script
+from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.syncer.service import run_syncer
+from replay.world import ports
+from replay.world.draws import Draws
+from replay.world.loop import WorldScheduler
+from replay.world.network import Network
+from replay.world.process import Machine, Process
+from replay.world.store import WorldStore, WorldStoreClient
+
+SECONDS_MAX = 100_000
+
+
+class VirtualRun:
+    """A script is a function of its `Process`, whose `compute` lets time pass."""
+
+    def __init__(self, learners, seed=0, **settings):
+        run = RunConfig.model_validate({"name": "script", "learners_min": learners, **settings})
+        self.scheduler, self.records, self.results, self.log = WorldScheduler(), [], {}, []
+        self.blobs, self._network = MemoryStore("script"), Network(self.scheduler, Counter())
+        self._server = ports.WorldServer(run, self.records.append)
+        self._store = WorldStore(self.blobs, self._network, set())
+        self._run, self._seed, self._processes, self._disks = run, seed, [], {}
+        self._starting = None  # a script does not block before it joins
+        self._is_created = False
+
+    def start(self, name, script, after_seconds=0.0, slowness=1.0, **here):
+        """The first learner creates the run; start the others a second later."""
+        process, backends = self._process(Machine(name, "learner", slowness=slowness))
+
+        def main():
+            self._starting = process, backends, self._config(**here)
+            self.results[name] = script(process)
+
+        self.scheduler.call_later(after_seconds, process.start, main)
+        return process
+
+    def play(self, script=None):
+        """Until all have ended. With a script, it first starts `learners_min` learners of it."""
+        for slot in range(self._run.learners_min if script else 0):
+            self.start(chr(ord("a") + slot), script, min(slot, 1))
+        kernel_loading.are_ready()
+        kernel_loading.load_in_background(lambda: None)
+        kernel_loading.load_codecs()
+        with ExitStack() as stack:
+            for name in ("integrations.driver", "session.join"):
+                module = import_module(f"decodiloco.{name}")
+                replaced = {"join_script": self._join, "is_alone": lambda _: False}
+                stack.enter_context(patch.multiple(module, **replaced))
+            stack.enter_context(patch.object(module, "open_run", self._create))
+            # These are for a process with one learner.
+            stack.enter_context(patch("decodiloco.session.policy.handle_sigterm", lambda _: False))
+            stack.enter_context(patch("decodiloco.session.session.OutsideWatch", lambda _: None))
+            stack.enter_context(patch.dict("decodiloco.session.session._STAYING"))
+            stack.callback(self._kill_all)
+            while any(x.machine.role == "learner" and not x.loop.is_dead for x in self._processes):
+                assert self.scheduler.now < SECONDS_MAX, self.log[-20:]
+                self.scheduler.run_for(0.5)
+        return self
+
+    def events_of(self, kind):
+        return [each.event for each in self.records if isinstance(each.event, kind)]
+
+    def on_log(self, process, level, event, **fields):
+        self.log.append((process.machine.name, level, event))
+
+    def on_exit(self, process, error):
+        if error is not None:
+            raise error
+
+    def _ignore(self, *_):
+        pass
+
+    on_point = on_put = on_request = on_read = on_delete = _ignore
+
+    def _join(self, config, learner, trained, length, *_, **options):
+        process, backends, config = self._starting
+        return join_script(config, process.machine.name, trained, length, backends, **options)
+
+    def _create(self, config, model, backends, **_):
+        if not self._is_created:
+            self._is_created, places = True, (backends.tape, backends.store, backends.host)
+            self._starting[0].run(append_opening(config, trained_tensors(model), *places))
+            process, own = self._process(Machine("syncer", "syncer", job_seconds=0.02))
+            process.start(partial(process.run, run_syncer(self._config(), "syncer", own)))
+
+    def _config(self, **here):
+        return Config(run=self._run, here=HereConfig(store=self.blobs.url, cache_mb=1000, **here))
+
+    def _process(self, machine):
+        draws = Draws(f"{self._seed} {len(self._processes)}")
+        self._processes.append(process := Process(self.scheduler, machine, draws, self))
+        connection = ports.WorldConnection(process, self._network, self._server)
+        return process, Backends(
+            tape=ports.WorldTape(connection),
+            inboxes={"home": ports.WorldInbox(connection, "home", lambda message: message)},
+            heartbeats=ports.WorldHeartbeats(connection),
+            store=WorldStoreClient(process, self._store, self),
+            calls=ports.WorldCalls(connection),
+            host=process.host,
+            disk=self._disks.setdefault(machine.name, MemoryStore(machine.name)),
+        )
+
+    def _kill_all(self):
+        self.scheduler.clear_timers()
+        for process in self._processes:
+            process.kill()
+        self.scheduler.run_for(0.0)
