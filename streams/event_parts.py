@@ -26,7 +26,8 @@ Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]
 Remark = Annotated[str, StringConstraints(max_length=200)]
 Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
-Shares = tuple[tuple[Count, Annotated[int, Field(ge=1, le=SHARE_MAX)]], ...]  # each with its slot
+# Relative speeds by slot; 0 for a learner that is absent.
+Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(max_length=1024)]
 PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]
 
 
@@ -95,7 +96,7 @@ class BatchPart(EventPart):
     Both counts of rows are 0 if batches stay whole. `limit` is why it cannot take less.
     """
 
-    share: Annotated[float, Field(gt=0, le=1)]
+    share: Annotated[float, Field(ge=1e-9, le=1)]
     batches: Annotated[Finite, Field(ge=1)]
     rows: Count
     script_batches: Annotated[Count, Field(ge=1)]

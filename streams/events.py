@@ -46,7 +46,8 @@ class LearnerJoined(EventBase):
 
     `slot` counts the learners that joined before this learner's first join; it selects the data
     shard. Admission sets it, and sets `learner_step`, `tokens_trained` and `cursor` to the values
-    in the last admitted message of this learner id.
+    in the last admitted message of this learner id. In a script's run that has begun, it also sets
+    `shares` and `run_tokens`, as a RoundOpened would have them now.
     """
 
     kind = "learner_joined"
@@ -62,6 +63,8 @@ class LearnerJoined(EventBase):
     tokens_trained: Count
     versions: Annotated[tuple[Count, ...], Field(max_length=FRAGMENTS_MAX)]
     moments: Moments
+    shares: Shares = ()
+    run_tokens: Count = 0
 
 
 class LearnerLeft(EventBase):
@@ -219,7 +222,7 @@ class RunOpened(EventBase):
 class RoundOpened(EventBase):
     """A round begins: deltas of one fragment are collected for this version.
 
-    `shares` are the slots of the learners that share a script's work, with their relative speeds.
+    `shares` are the relative speeds of the learners that share a script's work, by slot.
     """
 
     kind = "round_opened"
@@ -229,7 +232,7 @@ class RoundOpened(EventBase):
     pace_seconds: Duration
     grace_seconds_max: Duration
     tokens: Count
-    shares: Annotated[Shares, Field(max_length=1024)] = ()
+    shares: Shares = ()
 
 
 class MessageRefused(EventBase):

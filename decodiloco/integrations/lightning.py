@@ -23,6 +23,15 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from decodiloco.config import Config
 from decodiloco.integrations.driver import Phase, TrainerDriver, comes_from, has_stopped
+from decodiloco.integrations.lightning_counters import (
+    DividedSteps,
+    epoch_length,
+    read_counters,
+    set_count,
+    set_epochs,
+    set_steps,
+    write_counters,
+)
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
 from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
@@ -66,6 +75,7 @@ class LightningLearner(_EitherCallback):
 
     session: Session
     _pending: MicroBatches  # of the step that is not reported yet
+    _divided: DividedSteps
     _global_step: int  # before the current batch
     _resumed_batches: int  # of the epoch that a restart continues, until that begins
 
@@ -79,8 +89,6 @@ class LightningLearner(_EitherCallback):
         split_batches: bool = False,
     ) -> None:
         self._split_batches = split_batches
-        self._scale = 1.0  # all batches of the current step, over those that this learner trains
-        self._owes_validation = False  # it was due after a batch of another learner
         self.not_resumed: set[str] = set()
         self._driver = TrainerDriver(config, learner)
         self._model, self._count_tokens = model, count_tokens
@@ -101,6 +109,7 @@ class LightningLearner(_EitherCallback):
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         driver, callbacks = self._driver, _import(trainer, "callbacks")
+        self._divided = DividedSteps()
         if driver.phase is Phase.ALONE:
             self.session = driver.run_alone(self._trained())
             return
@@ -150,8 +159,8 @@ class LightningLearner(_EitherCallback):
             self._driver.before_batch()
 
     def on_before_backward(self, trainer: Any, module: Any, loss: torch.Tensor) -> None:
-        if self._scale != 1:
-            loss.register_hook(partial(torch.mul, other=self._scale))  # type: ignore[no-untyped-call]  # torch
+        if (scale := self._divided.scale) != 1:
+            loss.register_hook(partial(torch.mul, other=scale))  # type: ignore[no-untyped-call]  # torch
 
     def on_train_batch_end(
         self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int
@@ -176,7 +185,7 @@ class LightningLearner(_EitherCallback):
         if driver.reports_at_once:
             self._report()
         if has_stepped and driver.policy:
-            _set_steps(trainer, driver.policy.steps_done * len(trainer.optimizers))
+            set_steps(trainer, driver.policy.steps_done * len(trainer.optimizers))
         if has_stepped and driver.is_shared:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -234,11 +243,11 @@ class LightningLearner(_EitherCallback):
         data = measure_data(self._feed.data, self._count_tokens, self._split_batches)
         steps = trainer.estimated_stepping_batches
         steps = steps if 0 < steps < math.inf else 0
-        if not _length(trainer) and not steps and trainer.max_epochs != -1:
+        if not epoch_length(trainer) and not steps and trainer.max_epochs != -1:
             raise AskedWrongly("the training data has no length; set max_steps, not max_epochs")
         if steps == trainer.max_steps:  # Lightning counts the step of each optimizer
             steps = math.ceil(steps / len(trainer.optimizers))
-        length = data.for_steps(steps, trainer.accumulate_grad_batches, _length(trainer))
+        length = data.for_steps(steps, trainer.accumulate_grad_batches, epoch_length(trainer))
         for each in _automatic_schedulers(trainer) if steps else ():
             if schedule := self._driver.schedules.get(each.scheduler):
                 intervals = steps if each.interval == "step" else length.epochs
@@ -264,10 +273,10 @@ class LightningLearner(_EitherCallback):
         loaded_steps = trainer.global_step
         if progress.counters and not progress.counters.others:
             progress.counters = None  # another kind of trainer wrote them
-        at = progress.counters or _read_counters(trainer)  # those of a checkpoint, or zeros
-        _write_counters(trainer, at)  # `train_dataloader` may read them
+        at = progress.counters or read_counters(trainer)  # those of a checkpoint, or zeros
+        write_counters(trainer, at)  # `train_dataloader` may read them
         self._set_up_data()
-        at = at.scaled(_length(trainer))
+        at = at.scaled(epoch_length(trainer))
         if progress.counters is None and (steps := progress.steps):
             accumulated = trainer.accumulate_grad_batches
             at = TrainerCounters.after(steps, accumulated, at.length)
@@ -275,13 +284,13 @@ class LightningLearner(_EitherCallback):
             done = {"step": steps, "epoch": at.epochs}
             configs = _automatic_schedulers(trainer)
             progress.restore_from_counts([done[one.interval] // one.frequency for one in configs])
-        _write_counters(trainer, at)
+        write_counters(trainer, at)
         at = driver.resume(at, loaded_steps)
         if driver.policy:
             count, saving = len(trainer.optimizers), trainer.checkpoint_callbacks
             periods = [getattr(each, "_every_n_train_steps", 0) for each in saving]
             periods = [each // math.gcd(each, count) for each in periods]
-            _set_steps(trainer, driver.resume_steps(trainer.global_step // count, periods) * count)
+            set_steps(trainer, driver.resume_steps(trainer.global_step // count, periods) * count)
         self._resumed_batches = at.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
@@ -323,7 +332,7 @@ class LightningLearner(_EitherCallback):
     def _begin_epoch(self, done: int) -> None:
         if not self.session.finished:
             epoch = self._driver.next_epoch(done, self._trainer.current_epoch)
-            _set_epochs(self._trainer, epoch)
+            set_epochs(self._trainer, epoch)
             self._allow_a_step()
 
     def _allow_a_step(self) -> None:
@@ -335,43 +344,24 @@ class LightningLearner(_EitherCallback):
     def _begin_batches(self, reset: Callable[[], None]) -> None:
         reset()
         if self._resumed_batches:
-            _set(self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches)
+            set_count(
+                self._trainer.fit_loop.epoch_loop.batch_progress.current, self._resumed_batches
+            )
             self._resumed_batches = 0
             self._driver.progress.restore()  # the epoch's start hooks have run a second time
-        self._begin_step()
-
-    def _begin_step(self) -> None:
-        """Counts the other learners' batches as done, so `batch_idx` means what it does alone."""
-        trainer, policy = self._trainer, self._driver.policy
-        batches, size = trainer.fit_loop.epoch_loop.batch_progress, trainer.accumulate_grad_batches
-        done, total = batches.current.ready, batches.total.ready
-        if policy is None or done % size:
-            return
-        epoch_steps = math.ceil(_length(trainer) / size)
-        first = max(done, (policy.steps_done - trainer.current_epoch * epoch_steps) * size)
-        if epoch_steps:
-            first = min(first, (epoch_steps - 1) * size)
-            size = min(size, _length(trainer) - first)
-        own = policy.take_batches(size)
-        self._scale, passed = size / own, first + size - own - done
-        _set(batches.current, done + passed)
-        _set(batches.total, total + passed)
-        at, every = done if trainer.check_val_every_n_epoch else total, trainer.val_check_batch
-        self._owes_validation = bool(every) and at // every < (at + passed) // every
-        if own < size:  # Lightning does so in the first batch of a step
-            trainer.optimizers[0].zero_grad()
+        self._divided.begin_step(self._trainer, self._driver.policy)
 
     def _after_batch(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """A step is reported when all that follows from it is done, so its cursor has all state."""
         validate(*args, **kwargs)
         trainer = self._trainer
-        is_last = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == _length(trainer)
+        is_last = trainer.is_last_batch or trainer.fit_loop.batch_idx + 1 == epoch_length(trainer)
         if self._driver.phase is Phase.STEPPED and not is_last:
             self._report()
             if self.session.finished:
                 validate(*args, **kwargs)  # as Lightning does before every early stop
         if not is_last:
-            self._begin_step()
+            self._divided.begin_step(self._trainer, self._driver.policy)
 
     def _after_batches(self, end: Callable[[], None]) -> None:
         end()
@@ -382,7 +372,7 @@ class LightningLearner(_EitherCallback):
         if self._driver.phase is Phase.STEPPED:
             done, self._pending = self._pending, MicroBatches()
             steps = self._driver.progress.steps + 1  # `global_step` counts each optimizer
-            at = _read_counters(self._trainer)
+            at = read_counters(self._trainer)
             self._driver.report(done.tokens, done.loss, steps, self._cursor, at)
             self._stop_at_end()
 
@@ -415,8 +405,8 @@ class LightningLearner(_EitherCallback):
         """Lightning counts batches, and a shared epoch has fewer."""
         trainer, every = self._trainer, self._trainer.check_val_every_n_epoch
         has_turn = self.session.finished or (every and (trainer.current_epoch + 1) % every == 0)
-        is_owed, self._owes_validation = self._owes_validation and (has_turn or not every), False
-        return is_due(*args, **kwargs) or bool(
+        is_owed = self._divided.take_validation() and (has_turn or not every)
+        return (is_due(*args, **kwargs) and not self._divided.is_repeat) or bool(
             trainer.enable_validation and (is_owed or (trainer.is_last_batch and has_turn))
         )
 
@@ -513,42 +503,6 @@ def _import(trainer: Any, module: str) -> Any:
 def _automatic_schedulers(trainer: Any) -> Sequence[Any]:
     """The configs of those that Lightning steps itself."""
     return trainer.lr_scheduler_configs if trainer.lightning_module.automatic_optimization else ()
-
-
-def _length(trainer: Any) -> int:
-    return 0 if trainer.num_training_batches == float("inf") else int(trainer.num_training_batches)
-
-
-def _read_counters(trainer: Any) -> TrainerCounters:
-    epochs, loop = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop
-    batches = loop.batch_progress.current.processed if epochs.started > epochs.processed else 0
-    others = trainer.global_step, loop.batch_progress.total.processed, loop._batches_that_stepped
-    return TrainerCounters(epochs.processed, batches, _length(trainer), others)
-
-
-def _write_counters(trainer: Any, at: TrainerCounters) -> None:
-    """As at the start of an epoch. Lightning's own restart would repeat or skip hooks."""
-    fit, loop = trainer.fit_loop, trainer.fit_loop.epoch_loop
-    steps, batches, loop._batches_that_stepped = at.others
-    _set_epochs(trainer, at.epochs)
-    _set(loop.batch_progress.total, batches)
-    _set_steps(trainer, steps)
-    fit._restarting = loop.restarting = False
-
-
-def _set_steps(trainer: Any, steps: int) -> None:
-    loop = trainer.fit_loop.epoch_loop
-    _set(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
-    _set(loop.manual_optimization.optim_step_progress.total, steps)
-
-
-def _set_epochs(trainer: Any, count: int) -> None:
-    _set(trainer.fit_loop.epoch_progress.total, count)
-    _set(trainer.fit_loop.epoch_progress.current, count)
-
-
-def _set(tracker: Any, count: int) -> None:
-    tracker.load_state_dict(dict.fromkeys(tracker.state_dict(), count))
 
 
 def _state_of(callback: Any, kinds: Any) -> StatePart:

@@ -81,6 +81,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._split_batches = split_batches
         self._left_out = 0  # batches of the current step that are still to be passed over
         self._scale = 1.0  # all batches of that step, over those that this learner trains
+        self._is_repeat = False  # the step or epoch that has just ended will end again, or did
         self.not_resumed: set[str] = set()
         self._trainer, self._driver = trainer, TrainerDriver(config, learner)
         self._data, self._use_state, self._count_tokens = data, use_state, count_tokens
@@ -172,14 +173,20 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if driver.reports_at_once:
             self._report()
         if driver.is_shared:
+            counted = state.global_step
             self._follow_run(state)
+            self._move_origins(state.global_step - counted)
+            self._is_repeat = state.global_step == counted - 1 and not self.session.finished
             control.should_epoch_stop |= self.session.is_epoch_over(self._at.epochs)
             if self.session.finished and args.eval_strategy != "epoch":
                 control.should_evaluate = self._trainer.eval_dataset is not None
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
-            self._at = self._at._replace(epochs=self._at.epochs + 1, batches=0)
+            # A learner that is ahead has had `len(loader)` batches before the run's epoch is over.
+            is_over = control.should_training_stop or self.session.is_epoch_over(self._at.epochs)
+            self._is_repeat = self._driver.policy is not None and not is_over
+            self._at = self._at._replace(epochs=self._at.epochs + (not self._is_repeat), batches=0)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any, **given: Any) -> None:
         if self._metrics is not None:
@@ -264,8 +271,6 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         progress, (first_step, first_progress) = self.session.progress, self._pace_from
         state.epoch = progress * self.session.length.epochs
         if policy := self._driver.policy:
-            # The trainer divides the logged loss by the steps since this one.
-            self._trainer._globalstep_last_logged += policy.steps_done - state.global_step
             state.global_step, state.max_steps = policy.steps_done, policy.run_steps
             return
         steps, gained = state.global_step - first_step, progress - first_progress
@@ -281,6 +286,14 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             if isinstance(each, ProgressCallback) and each.training_bar is not None:
                 each.training_bar.update(int(progress * self._script_steps) - each.training_bar.n)
                 each.current_step = state.global_step  # so it adds no step itself
+
+    def _move_origins(self, skipped: int) -> None:
+        """The trainer divides its summed losses by the steps since these."""
+        self._trainer._globalstep_last_logged += skipped
+        if self._first_step is None:
+            self._trainer._initial_global_step += skipped
+        else:
+            self._first_step += skipped
 
     def _is_at_limit(self, state: Any) -> bool:
         is_over = state.global_step >= state.max_steps or self._at.epochs >= self._script_epochs
@@ -369,6 +382,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def _evaluate_and_report(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Follows each step, and then each epoch. So the cursor has what the step has caused."""
         control = self._trainer.control
+        if self._is_repeat:
+            control.should_log = control.should_evaluate = control.should_save = False
+            self._is_repeat = False
         # One merge for both, so that the best checkpoint has the weights that were the best.
         is_needed = control.should_evaluate or control.should_save
         with self._merged_weights() if is_needed else nullcontext():

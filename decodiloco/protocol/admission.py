@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from decodiloco.protocol import offer_gates, steering
+from decodiloco.protocol.shares import shares_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
@@ -154,8 +155,12 @@ def _admit_join(
     ids = len(state.learners.keys() | inherited.keys())
     if origin is None and ids >= LEARNERS_MAX:
         return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
+    slot = origin.slot if origin else ids
+    shares = shares_of(state, 0, slot) if len(state.learners) >= state.config.learners_min else ()
     from_state: dict[str, object] = {
-        "slot": origin.slot if origin else ids,
+        "slot": slot,
+        "shares": shares,
+        "run_tokens": state.tokens if shares else 0,
         "learner_step": known.learner_step if known else 0,
         "tokens_trained": known.tokens_trained if known else 0,
         "cursor": origin.cursor if origin else b"",

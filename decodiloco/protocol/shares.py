@@ -9,28 +9,33 @@ from collections.abc import Collection
 
 from decodiloco.exact import ordered_sum
 from decodiloco.protocol.state import Learner, RunState
+from decodiloco.rules_versions import rules_of
 from streams.event_parts import ATTENDANCE_MIN, SHARE_MAX, Shares
 
 FASTER_MAX = 16  # times the mean of those present; it limits the harm of a wrong step time
 EXPECTED_VERSIONS_MAX = 8  # a learner that is further behind hangs, or its offers are refused
 
 
-def shares_of(state: RunState, fragment: int) -> Shares:
-    """For the fragment's next round. A learner of unknown speed counts as an average one."""
-    speeds = {each.slot: each.speed for each in _expected(state, fragment)}
-    if not (known := [each for each in speeds.values() if each]):
+def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Shares:
+    """For the fragment's next round, or a `joining` slot. An unknown speed counts as average."""
+    is_scripted = state.config.is_scripted or any(each.work for each in state.learners.values())
+    if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
+    speeds = {} if joining is None else {joining: 0.0}
+    speeds |= {each.slot: each.speed for each in _expected(state, fragment)}
+    known = [each for each in speeds.values() if each] or [1.0]
     usual, fastest = ordered_sum(known) / len(known), max(known)
     return tuple(
-        (slot, max(1, round(SHARE_MAX * ((speeds[slot] or usual) / fastest))))
-        for slot in sorted(speeds)
+        max(1, round(SHARE_MAX * ((speeds[slot] or usual) / fastest))) if slot in speeds else 0
+        for slot in range(max(speeds, default=-1) + 1)
     )
 
 
 def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
     """A slot's interval of 0 to 1. Without shares, those of the first `learners` are equal."""
-    weights = dict(shares) or dict.fromkeys(range(learners), SHARE_MAX)
-    own = weights.setdefault(slot, sum(weights.values()) // len(weights))  # it has just joined
+    weights = {each: share for each, share in enumerate(shares) if share}
+    weights = weights or dict.fromkeys(range(learners), SHARE_MAX)
+    own = weights.setdefault(slot, sum(weights.values()) // len(weights))  # it was taken for lost
     before, total = sum(weights[each] for each in weights if each < slot), sum(weights.values())
     return before / total, (before + own) / total
 

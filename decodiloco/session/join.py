@@ -74,6 +74,7 @@ from streams.subjects import check_name
 
 NORM_ROWS_MIN = 8  # BatchNorm's statistics of fewer are mostly noise
 VERSIONS, INNER_STEPS_MIN = 40, 4  # a short run gets an H for so many versions of each fragment
+CPU_INNER_STEPS = 96  # without a GPU, each merge takes its time from the training
 INNER_STEPS_MAX = 384  # a divided batch has shorter steps, and so needs more bandwidth
 # A round costs a round trip and a merge however small it is, and a small model has short steps.
 FRAGMENTS_MIN, FRAGMENT_PARAMETERS_MIN = 4, 10**6
@@ -306,20 +307,24 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     values: dict[str, Any] = {"training.lr": rate, "training.script_lr": rate}
     if length.tokens and run.end == EndConfig():
         values["end.tokens"] = length.tokens
-    if (
-        "end.tokens" in values
-        and run.preset == "none"
-        and "inner_steps" not in run.model_fields_set
-    ):
-        batch = _allowed(length.batch, run, trained)
-        steps = length.steps * (1 if batch.may_split else min(1, batch.batches / run.learners_min))
-        most = values["adapt.inner_steps_max"] = run.adapt.inner_steps_max or INNER_STEPS_MAX
-        wanted = max(INNER_STEPS_MIN, round(steps / VERSIONS))
-        values["inner_steps"] = min(wanted, run.inner_steps, most)
+        if run.preset == "none" and "inner_steps" not in run.model_fields_set:
+            most = values["adapt.inner_steps_max"] = run.adapt.inner_steps_max or INNER_STEPS_MAX
+            values["inner_steps"] = min(most, _fitted_inner_steps(run, trained, length))
     if run.partition == "balanced" and run.preset == "none":
         wanted = max(FRAGMENTS_MIN, parameters // FRAGMENT_PARAMETERS_MIN)
         values["fragments"] = min(wanted, run.fragments, len(specs))
     return with_defaults(run, values)
+
+
+def _fitted_inner_steps(run: RunConfig, trained: UserModel, length: ScriptLength) -> int:
+    """The syncer raises it where network or hosts do not keep up."""
+    batch = _allowed(length.batch, run, trained)
+    steps = length.steps * (1 if batch.may_split else min(1, batch.batches / run.learners_min))
+    # A loop over a loader may accumulate, and so have far fewer steps than batches.
+    is_known = length.trainer_steps or not length.pass_batches
+    is_on_cpu = all(each.device.type == "cpu" for each in trained.module.parameters())
+    most = CPU_INNER_STEPS if is_on_cpu and is_known else run.inner_steps
+    return min(most, max(INNER_STEPS_MIN, round(steps / VERSIONS)))
 
 
 def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:

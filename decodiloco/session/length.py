@@ -48,6 +48,10 @@ class ScriptLength(NamedTuple):
     def tokens(self) -> int:
         return round(self.batches * self.batch_tokens)
 
+    @property
+    def step_batches(self) -> float:
+        return self.batches / self.steps if self.steps else 1.0
+
     def for_steps(self, steps: int, accumulated: int, epoch_batches: int) -> ScriptLength:
         """Of a trainer on this data. The last step of an epoch may have fewer batches."""
         own = self._replace(trainer_steps=steps, batch=self.batch._replace(batches=accumulated))

@@ -82,21 +82,9 @@ class SharedLoop:
             done = epoch + 1
 
     def steps(self) -> Iterator[int]:
-        policy = self._policy
-        total, last = int(policy.length.batches), -1
+        total, last = int(self._policy.length.batches), -1
         while not self._member.view.has_ended:
-            if (counter := policy.counter) and policy.run_steps == total:
-                part = policy.division.part
-                is_behind = policy.run_step - counter.done > counter.slack + ROUND_STEPS
-                skips_many = is_behind or (part and part.divides_steps)
-                counter.periods, counter.lead = (ROUND_STEPS,) if skips_many else USUAL_PERIODS, 1
-                last = (
-                    total - 1
-                    if policy.progress == 1
-                    else min(counter.done + self._unreported, total - 1)
-                )
-            else:
-                last = next_step(last, int(policy.progress * total + 1e-6), total)
+            last = self._next_number(last, total)
             self.owes_step = last < total - 1
             self._before_batch(None)
             yield last
@@ -139,6 +127,16 @@ class SharedLoop:
         self._policy.taken_batches = self._unreported
         self.tokens = self._unreported = 0
         return cursor
+
+    def _next_number(self, last: int, total: int) -> int:
+        policy, part = self._policy, self._policy.division.part
+        if (counter := policy.counter) is None or policy.run_steps != total:
+            return next_step(last, int(policy.progress * total + 1e-6), total)
+        is_behind = policy.run_step - counter.done > counter.slack + ROUND_STEPS
+        skips_many = is_behind or (part and part.divides_steps)
+        counter.periods, counter.lead = (ROUND_STEPS,) if skips_many else USUAL_PERIODS, 1
+        *_, is_closing = self._member.view.clock  # any step may be the last
+        return min(total if is_closing else counter.done + self._unreported, total - 1)
 
     def _epoch_batches(self, epoch: int) -> Iterator[Any]:
         """At least one step's, and never a part of a step's."""

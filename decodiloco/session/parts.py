@@ -76,8 +76,11 @@ class BatchDivision:
 
     @property
     def whole_seconds(self) -> float:
-        """An estimate of the script's step on this machine alone; 0 at first."""
-        return min((median(each) for each in self._times.values() if each), default=0.0)
+        """An estimate of the script's step on this machine alone; 0 at first.
+
+        It is a lower quartile, since merges delay some steps.
+        """
+        return min((sorted(x)[len(x) // 4] for x in self._times.values() if x), default=0.0)
 
     def take_batches(self) -> int:
         """For the next step. A part of 1.5 batches takes 2 and 1 in turn, which have one shape."""

@@ -8,7 +8,6 @@ border can move at any time without a gap or an overlap.
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -48,13 +47,10 @@ class StripedBatches(ResumableBatches):
         self._rows = length.batch.rows
         super().__init__(data, slot, cursor)
         self._places = length.pass_rows if self._rows else len(self.loader) // source.repeats
-        self._slack = source.slack_steps * math.ceil(
-            length.batches / length.steps if length.steps else 1
-        )
-        self._slack *= self._rows or 1
+        self._slack = source.slack_steps * length.step_batches * (self._rows or 1)
         self._ahead: deque[tuple[DataCursor, int]] = deque()  # with rows; workers read ahead
         self._chosen: list[int] = []  # rows that fill no batch wait for the next pass
-        self._endless = self._read()
+        self._endless = self._read(slack=0 if cursor is None else self._slack)
 
     def __next__(self) -> Any:
         return next(self._endless)
@@ -62,39 +58,34 @@ class StripedBatches(ResumableBatches):
     def _samples_per_place(self) -> int:
         return self._passes.ranks if self._rows else self._passes.samples_per_batch
 
-    def _read(self) -> Iterator[Any]:
+    def _read(self, slack: float | None) -> Iterator[Any]:
         passes, first = self.passes, self._at.batches
         while True:
-            if self._is_behind(passes, first, stripe := self._source.stripe()):
-                passes, first = divmod(int(stripe.run_passes * self._places), self._places)
+            passes, first = divmod(
+                self._caught_up(passes * self._places + first, slack), self._places
+            )
             self._passes.shuffle(passes)
             for batch in self._passes.choose(self._indices(passes, first)):
                 self._at, rows = self._ahead.popleft()
                 if self._rows:
                     self._source.on_rows(rows)
                 yield from [batch] * self._source.repeats
-            passes, first = passes + 1, 0
+            passes, first, slack = passes + 1, 0, None
 
     def _indices(self, passes: int, first: int) -> Iterator[list[int]]:
         batches = islice(self.loader.batch_sampler, 0, None, self._source.repeats)
         places = ([row] for batch in batches for row in batch) if self._rows else batches
-        stripe, place = self._source.stripe(), -1
+        stripe, start, place = self._source.stripe(), passes * self._places, -1
         for place, rows in enumerate(places):
-            number = (passes * self._places + place) * GOLDEN % ONE / ONE
-            if place < first or not stripe.low <= number < stripe.high:
-                continue
-            self._chosen += rows
-            if len(self._chosen) >= stripe.rows:
-                yield self._take(passes, place)
-                if self._is_behind(passes, place, stripe := self._source.stripe()):
-                    first = int((stripe.run_passes - passes) * self._places)
+            if place >= first and stripe.low <= (start + place) * GOLDEN % ONE / ONE < stripe.high:
+                self._chosen += rows
+                if len(self._chosen) >= stripe.rows:
+                    yield self._take(passes, place)
+                    stripe, first = self._source.stripe(), self._caught_up(start + place) - start
         if place < 0:
             raise AskedWrongly(f"pass {passes + 1} over the data has no batch")
-        if (
-            self._chosen
-            and stripe[:3] == (0, 1, self._rows)
-            and len(self._chosen) == (place + 1) % self._rows
-        ):
+        is_alone = stripe[:3] == (0, 1, self._rows)
+        if is_alone and self._chosen and len(self._chosen) == (place + 1) % self._rows:
             yield self._take(passes, place)  # the script's own short batch
 
     def _take(self, passes: int, place: int) -> list[int]:
@@ -102,5 +93,9 @@ class StripedBatches(ResumableBatches):
         self._ahead.append((self._at._replace(passes=passes, batches=place + 1), len(rows)))
         return rows
 
-    def _is_behind(self, passes: int, place: int, stripe: Stripe) -> bool:
-        return (stripe.run_passes - passes) * self._places - place > self._slack
+    def _caught_up(self, place: int, slack: float | None = None) -> int:
+        """Counts over all passes. The more others train, the less certain is the run's place."""
+        low, high, _, run_passes = self._source.stripe()
+        reached = round(run_passes * self._places)
+        slack = self._slack / (high - low) if slack is None else slack
+        return reached if reached - place > slack else place

@@ -23,7 +23,7 @@ def validate():
     return float(sum(sums)) / len(held_out.dataset)
 
 
-session = decodiloco.join(model=model, optimizer=opt, scheduler=sched, data=loader, epochs=epochs)
+session = decodiloco.join(model=model, optimizer=opt, scheduler=sched, data=loader, epochs=epochs, split_batches=True)
 for epoch, loader in session.epochs():
     model.train()
     for x, y in loader:

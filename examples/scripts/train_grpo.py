@@ -60,6 +60,6 @@ trainer = GRPOTrainer(
     eval_dataset=rows.take(64),
     peft_config=LoraConfig(target_modules="all-linear") if args.lora else None,
 )
-trainer.add_callback(TransformersLearner(trainer))
+trainer.add_callback(TransformersLearner(trainer, split_batches=True))
 trainer.train()
 trainer.save_model()

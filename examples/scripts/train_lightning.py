@@ -30,7 +30,7 @@ class Classifier(lightning.LightningModule):
 args = parse_options()
 lightning.seed_everything(args.seed)
 module = Classifier()
-trainer = lightning.Trainer(max_epochs=args.epochs, callbacks=[LightningLearner()])
+trainer = lightning.Trainer(max_epochs=args.epochs, callbacks=[LightningLearner(split_batches=True)])
 trainer.fit(module, *load_images(args))
 print(f"held-out loss {trainer.callback_metrics.get('val_loss', torch.nan):.4f}")
 if trainer.is_global_zero:

@@ -34,6 +34,6 @@ arguments = TrainingArguments(
     use_cpu=not torch.cuda.is_available(),
 )
 trainer = Trainer(model, arguments, train_dataset=rows, eval_dataset=held_out)
-trainer.add_callback(TransformersLearner(trainer))
+trainer.add_callback(TransformersLearner(trainer, split_batches=True))
 trainer.train()
 trainer.save_model()

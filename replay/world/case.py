@@ -159,7 +159,8 @@ def draw_scenario(
             learners = _with_slow_lines(run, learners)
         if newest.random() < RULES_4_SHARE:
             outer = OuterConfig(method="isotropic", lr=1.25, momentum=0.5)
-            rules, run = 4, run.model_copy(update={"outer": outer})
+            rules = Random(f"rules 5 {seed}").choice((4, 5, 5))
+            run = run.model_copy(update={"outer": outer})
     scenario = WorldScenario(
         seed=seed,
         merges=merges,

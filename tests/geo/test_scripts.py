@@ -5,6 +5,7 @@ Two machines are 20 Mbit/s and 150 ms apart.
 
 import json
 import shutil
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -28,7 +29,13 @@ LISTEN = ("--listen", NAME, "--bind", "127.0.0.1:9443", "--set", "learners_min=2
 
 @pytest.fixture
 def machines(programs, tmp_path):
-    with TwoMachines(tmp_path, programs, only_proxy=False) as machines:
+    with far_machines(programs, tmp_path) as machines:
+        yield machines
+
+
+@contextmanager
+def far_machines(programs, folder):
+    with TwoMachines(folder, programs, only_proxy=False) as machines:
         bucket = ("tbf", "rate", "20mbit", "burst", "32kb", "latency", "100ms")
         run("tc", "-n", machines.router.namespace, "qdisc", "change", "dev", "lan", "root", *bucket)
         delay = (Path(__file__).with_name("delay.py"), 75, f"{RENTED}:8443", "127.0.0.1:9443")

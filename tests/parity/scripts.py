@@ -1,6 +1,6 @@
 """Six users' scripts, converted by the README's lines: `python scripts.py NAME [OPTIONS]`.
 
-Each returns its final validation loss. Under torchrun, `gpt` and `trainer` divide their batch by DDP.
+Each returns its final validation loss. Under torchrun, `gpt` and `trainer` use DDP.
 """
 
 import argparse

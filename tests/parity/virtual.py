@@ -5,6 +5,7 @@ It stands in for the launcher only: the script creates the run, and chooses its 
 
 from collections import Counter
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from unittest.mock import patch
@@ -23,6 +24,7 @@ from replay.world.loop import WorldScheduler
 from replay.world.network import Network
 from replay.world.process import Machine, Process
 from replay.world.store import WorldStore, WorldStoreClient
+from tests.parity.scripts import SCRIPTS
 
 SECONDS_MAX = 100_000
 
@@ -122,3 +124,14 @@ class VirtualRun:
         for process in self._processes:
             process.kill()
         self.scheduler.run_for(0.0)
+
+
+def final_loss(name, learners, options, **settings):
+    """Of one of the six scripts. A step takes its fraction of the batch, in seconds."""
+
+    def script(process):
+        own = replace(options)
+        own.pace = lambda _, fraction: process.compute("step", fraction)
+        return SCRIPTS[name](own)
+
+    return VirtualRun(learners, options.seed, **settings).play(script).results["a"]

@@ -82,9 +82,22 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
     assert sum(min(3, count) for count in seen.values()) > 0.9 * 3 * tiny.SAMPLES
     assert max(a[-1][1], b[-1][1]) < 0.03 * tiny.RATE
     assert "decodiloco: " not in output
+    assert re.search("the whole batch, .* can cost .* pass split_batches=True", output)
     assert (
         re.findall(r"fence|isotropic|held-out|tokens\b(?!=)|K = |\br\d+ f\d|replay ", output) == []
     )
+    assert_all_saved_the_final_model()
+
+
+def test_two_trainers_divide_their_accumulation_and_say_so():
+    output = succeeded(
+        up("transformers", "accumulates", options=("--set", "outer.method=nesterov"))
+    )
+
+    assert "learners a, b each take 1 of 2 accumulated batches, and all of the" in output
+    assert "estimated for the fastest learner alone" in output
+    assert output.count("[a] {'eval_loss'") == tiny.EPOCHS
+    assert Path(f"out/checkpoint-{tiny.STEPS // 2}").is_dir()
     assert_all_saved_the_final_model()
 
 

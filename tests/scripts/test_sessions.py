@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import decodiloco
 import replay
+from decodiloco.config import load_config
 from decodiloco.learner.machine.commands import missing_pinned
 from streams.errors import AskedWrongly
 from streams.events import EvaluationReported, LearnerLeft, RunClosed
@@ -233,3 +234,29 @@ def test_all_ranks_evaluate_the_merge_that_the_tape_names(run, parallel, carry):
         merged = replay.state_at(run.path, step=each.step).parameters().values()
         assert each.loss == pytest.approx(sum(array.sum(dtype=float) for array in merged), 1e-9)
     assert command("verify", run.path).returncode == 0
+
+
+def count_rows_on_ranks(path):
+    model, rows, seen = DistributedDataParallel(torch.nn.Linear(4, 1)), tiny.rows(800), []
+    optimizer = torch.optim.Adam(model.parameters())
+    config = load_config(path, ["here.batch_size_max=2"])
+    given = {"data": DataLoader(rows, 8, sampler=DistributedSampler(rows)), "split_batches": True}
+    with decodiloco.join(config, "a", model, optimizer, epochs=1, **given) as session:
+        for _, loader in session.epochs():
+            for batch in loader:
+                (loss := model(batch["x"]).square().mean()).backward()
+                optimizer.step()
+                session.step(loss=loss)
+                seen.append(batch["ids"].tolist())
+    return seen
+
+
+@pytest.mark.long
+def test_ranks_with_a_part_of_the_batch_see_each_row_once(run):
+    run.configure(fragments=1)
+    run.start_syncer()
+
+    first, second = run_ranks(2, count_rows_on_ranks, run.path)
+
+    assert sorted(row for batch in first[:200] + second[:200] for row in batch) == [*range(800)]
+    assert run.events_of(RunClosed)[0].tokens == pytest.approx(800, 0.05)

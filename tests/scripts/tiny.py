@@ -84,6 +84,7 @@ def transformers(model, optimizer):
     from decodiloco.integrations.transformers import TransformersLearner
 
     options = {"eval_strategy": "epoch", "report_to": "none", "use_cpu": True}
+    options["gradient_accumulation_steps"] = 2 if "accumulates" in sys.argv else 1
     arguments = TrainingArguments("out", per_device_train_batch_size=BATCH, **options)
     data = {"train_dataset": rows(SAMPLES), "eval_dataset": rows(64)}
     trainer = Trainer(model, arguments, optimizers=(optimizer, None), **data)

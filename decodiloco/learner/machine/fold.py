@@ -224,6 +224,7 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
         )
         for fragment in state.fragments
     )
+    others = OthersTokens(max(0, event.run_tokens - event.tokens_trained))
     return replace(
         state,
         incarnation=state.position,
@@ -234,6 +235,8 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
         cursor=event.cursor,
         checkpointed_step=event.learner_step,
         offered_tokens=event.tokens_trained,
+        shares=event.shares,
+        others=others if event.shares else state.others,
     )
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from decodiloco.protocol.commands import merge_order
-from decodiloco.protocol.rounds import EXPECTED_VERSIONS_MAX, attendance_of
+from decodiloco.protocol.shares import EXPECTED_VERSIONS_MAX, attendance_of
 from streams.fast_dataclass import replace
 from tests.support.syncer_driver import with_learners
 
@@ -44,5 +44,6 @@ def test_a_learner_that_is_lost_or_has_offered_nothing_is_not_missed():
 def test_learners_that_hang_do_not_shorten_the_step_for_ever():
     run = after_a_full_round()
     number = window_of_a(run)
-    later = replace(run.state.rounds[number], version=EXPECTED_VERSIONS_MAX + 1)
-    assert attendance_of(run.state, later, ["a"]) == 1.0
+    later = tuple(replace(each, version=EXPECTED_VERSIONS_MAX) for each in run.state.fragments)
+    state = replace(run.state, fragments=later)
+    assert attendance_of(state, state.rounds[number].fragment, ["a"]) == 1.0

@@ -1,0 +1,119 @@
+"""Trainers that divide their batch have the gradients, evaluations and saves of one alone."""
+
+from collections import defaultdict
+from functools import partial
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+from tests.parity.virtual import VirtualRun
+
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:decodiloco")]
+
+BATCH, ACCUMULATED, STEPS = 4, 4, 120
+ROWS = [{"labels": torch.ones(2, dtype=torch.long)}] * (BATCH * ACCUMULATED * STEPS // 2)
+
+
+class Net(torch.nn.Module):
+    """The mean loss has a gradient of 1. `kind` is how it is normalized."""
+
+    def __init__(self, process, kind="mean"):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(1))
+        self.accepts_loss_kwargs = kind != "mean"
+        self.seen, self._process, self._kind, self._rows = defaultdict(list), process, kind, 0
+
+    def forward(self, labels, num_items_in_batch=None):
+        self._rows += len(labels) * self.training
+        count = num_items_in_batch if self._kind == "tokens" else labels.numel()
+        return {"loss": (9 + self.weight * labels).sum() / count}
+
+    def optimizer(self):
+        optimizer = torch.optim.SGD(self.parameters(), 1e-4)
+        optimizer.register_step_post_hook(self._after_step)
+        return optimizer
+
+    def _after_step(self, *_):
+        self.seen["gradients"].append(round(self.weight.grad.item(), 4))
+        self.seen["rows"].append(self._rows)
+        if self._process:
+            self._process.compute("step", self._rows / BATCH / ACCUMULATED)
+        self._rows = 0
+
+
+def transformers(kind, clip, folder, process):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from decodiloco.integrations.transformers import TransformersLearner
+
+    class Watch(TrainerCallback):
+        def on_evaluate(self, args, state, *_, **given):
+            model.seen["evaluated"].append(state.global_step)
+
+    model, folder = Net(process, kind), folder / (process.machine.name if process else "alone")
+    sizes = {"per_device_train_batch_size": BATCH, "gradient_accumulation_steps": ACCUMULATED}
+    periods = {"eval_strategy": "steps", "eval_steps": 17, "save_steps": 50, "num_train_epochs": 2}
+    options = {"max_grad_norm": clip, "report_to": "none", "use_cpu": True}
+    arguments = TrainingArguments(folder, **sizes, **periods, **options)
+    data = {"train_dataset": ROWS, "eval_dataset": ROWS[:1], "callbacks": [Watch()]}
+    trainer = Trainer(model, arguments, optimizers=(model.optimizer(), None), **data)
+    if process:
+        trainer.add_callback(TransformersLearner(trainer, split_batches=True))
+    loss = trainer.train().training_loss
+    return model.seen | {"saved": sorted(each.name for each in folder.iterdir()), "loss": loss}
+
+
+def lightning(clip, folder, process):
+    from lightning import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from decodiloco.integrations.lightning import LightningLearner
+
+    class Module(LightningModule):
+        def training_step(self, batch):
+            return self.net(**batch)
+
+        def validation_step(self, batch):
+            self.net.seen["evaluated"].append(self.global_step)
+            self.log("val_loss", self.net(**batch)["loss"])
+
+        def configure_optimizers(self):
+            return self.net.optimizer()
+
+    module, folder = Module(), folder / (process.machine.name if process else "alone")
+    module.net = Net(process)
+    callbacks = [ModelCheckpoint(folder, "{step}", every_n_train_steps=17, save_top_k=-1)]
+    callbacks += [LightningLearner(split_batches=True)] if process else []
+    options = {"accumulate_grad_batches": ACCUMULATED, "gradient_clip_val": clip, "logger": False}
+    options |= {"val_check_interval": 30, "num_sanity_val_steps": 0, "enable_progress_bar": False}
+    trainer = Trainer(max_epochs=2, callbacks=callbacks, **options)
+    trainer.fit(module, DataLoader(ROWS, BATCH), DataLoader(ROWS[:1]))
+    return module.net.seen | {"saved": sorted(each.name for each in folder.iterdir())}
+
+
+@pytest.mark.parametrize(
+    ("kind", "clip", "learners"),
+    [("mean", 0, 2), ("tokens", 0, 3), ("summed batches", 0, 3), ("tokens", 0.75, 6)],
+)
+def test_transformers(kind, clip, learners, tmp_path):
+    script = partial(transformers, kind, clip, tmp_path)
+    alone = script(None)
+
+    for seen in VirtualRun(learners).play(script).results.values():
+        assert {*seen["gradients"]} == {*alone["gradients"]}
+        assert (seen["evaluated"], seen["saved"]) == (alone["evaluated"], alone["saved"])
+        assert seen["loss"] == pytest.approx(alone["loss"], 0.01)
+        assert len(seen["rows"]) == pytest.approx(STEPS, 0.2)
+
+
+@pytest.mark.parametrize(("clip", "learners"), [(None, 3), (0.75, 6)])
+def test_lightning(clip, learners, tmp_path):
+    script = partial(lightning, clip, tmp_path)
+    alone = script(None)
+
+    for seen in VirtualRun(learners).play(script).results.values():
+        assert {*seen["gradients"]} == {*alone["gradients"]}
+        assert seen["saved"] == alone["saved"]
+        assert seen["evaluated"] == pytest.approx(alone["evaluated"], abs=4)
+        assert len(seen["rows"]) == pytest.approx(STEPS, 0.2)
