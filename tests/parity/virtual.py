@@ -10,6 +10,8 @@ from functools import partial
 from importlib import import_module
 from unittest.mock import patch
 
+import torch
+
 from decodiloco.config import Config, HereConfig, RunConfig
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.trained_tensors import trained_tensors
@@ -70,6 +72,7 @@ class VirtualRun:
             stack.enter_context(patch("decodiloco.session.policy.handle_sigterm", lambda _: False))
             stack.enter_context(patch("decodiloco.session.session.OutsideWatch", lambda _: None))
             stack.enter_context(patch.dict("decodiloco.session.session._STAYING"))
+            stack.enter_context(torch.enable_grad())  # scripts leave `no_grad` in any order
             stack.callback(self._kill_all)
             while any(x.machine.role == "learner" and not x.loop.is_dead for x in self._processes):
                 assert self.scheduler.now < SECONDS_MAX, self.log[-20:]
