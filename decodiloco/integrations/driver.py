@@ -179,6 +179,7 @@ class TrainerDriver:
         if not (self.policy and self.policy.counter):
             return own
         self.policy.counter.periods = [int(each) for each in periods if each]
+        self.policy.counter.usual = (10,)  # for the script's own callbacks
         self.policy.counter.resume(own, self.policy.run_step)
         return self.policy.steps_done
 

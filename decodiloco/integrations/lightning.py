@@ -185,7 +185,7 @@ class LightningLearner(_EitherCallback):
         if driver.reports_at_once:
             self._report()
         if has_stepped and driver.policy:
-            set_steps(trainer, driver.policy.steps_done * len(trainer.optimizers))
+            set_steps(trainer, driver.policy.steps_done)
         if has_stepped and driver.is_shared:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -253,9 +253,12 @@ class LightningLearner(_EitherCallback):
                 intervals = steps if each.interval == "step" else length.epochs
                 schedule.total = intervals / each.frequency
         scheduled = _import(trainer, "callbacks").GradientAccumulationScheduler
-        if not steps or any(isinstance(each, scheduled) for each in trainer.callbacks):
-            return length._replace(batch=ScriptBatch(limit="groups"))
-        return length
+        is_scheduled = any(isinstance(each, scheduled) for each in trainer.callbacks)
+        if is_scheduled or not (steps and trainer.lightning_module.automatic_optimization):
+            return length._replace(batch=ScriptBatch(limit="groups"))  # its steps are not known
+        # Hooks test `batch_idx` for the first or the last batch of a step, so each must come.
+        least = min(2, trainer.accumulate_grad_batches)
+        return length._replace(batch=length.batch._replace(batches_min=least))
 
     def _data_position(self) -> tuple[Session, Any] | None:
         """With the cursor; None for a tuner, and for an estimate of the steps before the join."""
@@ -287,10 +290,8 @@ class LightningLearner(_EitherCallback):
         write_counters(trainer, at)
         at = driver.resume(at, loaded_steps)
         if driver.policy:
-            count, saving = len(trainer.optimizers), trainer.checkpoint_callbacks
-            periods = [getattr(each, "_every_n_train_steps", 0) for each in saving]
-            periods = [each // math.gcd(each, count) for each in periods]
-            set_steps(trainer, driver.resume_steps(trainer.global_step // count, periods) * count)
+            periods = [getattr(x, "_every_n_train_steps", 0) for x in trainer.checkpoint_callbacks]
+            set_steps(trainer, driver.resume_steps(trainer.global_step, periods))
         self._resumed_batches = at.batches
         if self._feed is None:
             warn("the data starts over after a restart; pass learner.batches(loader) to fit")
@@ -349,7 +350,7 @@ class LightningLearner(_EitherCallback):
             )
             self._resumed_batches = 0
             self._driver.progress.restore()  # the epoch's start hooks have run a second time
-        self._divided.begin_step(self._trainer, self._driver.policy)
+        self._divided.before_batch(self._trainer, self._driver.policy)
 
     def _after_batch(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """A step is reported when all that follows from it is done, so its cursor has all state."""
@@ -361,7 +362,7 @@ class LightningLearner(_EitherCallback):
             if self.session.finished:
                 validate(*args, **kwargs)  # as Lightning does before every early stop
         if not is_last:
-            self._divided.begin_step(self._trainer, self._driver.policy)
+            self._divided.before_batch(self._trainer, self._driver.policy)
 
     def _after_batches(self, end: Callable[[], None]) -> None:
         end()

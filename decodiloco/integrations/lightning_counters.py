@@ -15,31 +15,36 @@ class DividedSteps:
     def __init__(self) -> None:
         self.scale = 1.0  # all batches of the current step, over those that this learner trains
         self.is_repeat = False  # it is ahead of the run, and has had this step's numbers before
+        self._left_out = 0  # batches that it passes over after the first of this step
         self._reached = 0  # the most batches that it has counted
         self._owes_validation = False  # one was due after a batch of another learner
 
-    def begin_step(self, trainer: Any, policy: SharedLength | None) -> None:
-        """Call it before each batch."""
-        batches, size = trainer.fit_loop.epoch_loop.batch_progress, trainer.accumulate_grad_batches
-        if policy is None or batches.current.ready % size:
+    def before_batch(self, trainer: Any, policy: SharedLength | None) -> None:
+        if policy is None:
             return
+        batches, size = trainer.fit_loop.epoch_loop.batch_progress, trainer.accumulate_grad_batches
         epoch, length = trainer.current_epoch, epoch_length(trainer)
-        step, steps = policy.steps_done, math.ceil(length / size)
-        if length:  # only the final model ends the last epoch
-            step = step * policy.length.steps // policy.run_steps - epoch * steps
-            step = max(0, min(step, steps - (2 if epoch + 1 >= policy.length.epochs else 1)))
-        count = min(size, length - step * size) if length else size
-        own, before = policy.take_batches(count), epoch * length
-        done, self.scale = step * size + count - own, count / own
+        if (done := batches.current.ready) % size:
+            done, self._left_out = done + self._left_out, 0
+        else:
+            # Only the final model ends the last epoch, so the last step is put off.
+            step, steps = min(policy.steps_done, policy.run_steps - 2), math.ceil(length / size)
+            if length:
+                step = min(step * policy.length.steps // policy.run_steps, policy.length.steps - 2)
+                step = min(step - epoch * steps, steps - 1)
+            done = max(0, step) * size
+            count = min(size, length - done) if length else size
+            own = policy.take_batches(count)
+            self._left_out, self.scale = count - own, count / own
+            self.is_repeat = epoch * length + done + count == self._reached
         set_count(batches.current, done)
-        set_count(batches.total, before + done)
+        set_count(batches.total, total := epoch * length + done)
         trainer.fit_loop._data_fetcher.fetched = done  # it ends the epoch at the loader's length
-        origin, every = before if trainer.check_val_every_n_epoch else 0, trainer.val_check_batch
-        passed = max(0, self._reached - origin), before + done - origin
-        self._owes_validation = bool(every) and passed[0] // every < passed[1] // every
-        self.is_repeat, self._reached = before + done + own == self._reached, before + done + own
-        if own < count:  # Lightning does so in the first batch of a step
-            trainer.optimizers[0].zero_grad()
+        origin = epoch * length if trainer.check_val_every_n_epoch else 0
+        if not self.is_repeat:
+            before, every = max(0, self._reached - origin), trainer.val_check_batch
+            self._owes_validation = bool(every) and before // every < (total - origin) // every
+            self._reached = total + 1
 
     def take_validation(self) -> bool:
         is_owed, self._owes_validation = self._owes_validation, False

@@ -11,7 +11,7 @@ import math
 import signal
 import sys
 from collections import ChainMap
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -175,8 +175,10 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if driver.is_shared:
             counted = state.global_step
             self._follow_run(state)
-            self._move_origins(state.global_step - counted)
-            self._is_repeat = state.global_step == counted - 1 and not self.session.finished
+            self._move_origins(skipped := state.global_step - counted)
+            if args.logging_strategy == "steps":  # also for a number that it has skipped
+                control.should_log |= state.global_step % state.logging_steps <= skipped
+            self._is_repeat = skipped == -1 and not self.session.finished
             control.should_epoch_stop |= self.session.is_epoch_over(self._at.epochs)
             if self.session.finished and args.eval_strategy != "epoch":
                 control.should_evaluate = self._trainer.eval_dataset is not None
@@ -361,7 +363,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             return batches, items
         # The trainer steps and normalizes by its accumulation, and so may a subclass. So it gets
         # empty batches for the other learners', and each loss is what it would be alone.
-        empty = {k: v[:0] for k, v in batches[0].items() if torch.is_tensor(v) and v.ndim}
+        inputs = batches[0] if isinstance(batches[0], Mapping) else {}
+        empty = {k: v[:0] for k, v in inputs.items() if torch.is_tensor(v) and v.ndim}
         return [empty] * self._left_out + batches, None if items is None else items * self._scale
 
     def _backward(self, backward: Callable[..., None], loss: Any, **kwargs: Any) -> None:

@@ -22,6 +22,7 @@ from streams.event_parts import CURSOR_BYTES_MAX
 STATE_BYTES_MAX = CURSOR_BYTES_MAX - 64  # the rest is for counters
 COUNT_MAX = 2**62
 PASSES_PER_SLOT = 1_000_003
+GOLDEN = 0x9E3779B97F4A7C15  # the fractional part of the golden ratio, in 64 bits
 
 DataSource = Iterable[Any] | Callable[[int], Iterable[Any]]
 
@@ -156,6 +157,12 @@ class Deal(NamedTuple):
     learners: int
     run_passes: Callable[[], int]
     repeats: int = 1
+    stripe: Callable[[], tuple[float, float] | None] = lambda: None
+
+
+def is_in_stripe(place: int, low: float, high: float) -> bool:
+    """See `decodiloco.session.stripes`."""
+    return low <= place * GOLDEN % 2**64 / 2**64 < high
 
 
 def dealt_order(slot: int, learners: int, batches: int) -> list[int]:
@@ -172,7 +179,7 @@ class DealtBatches(ResumableBatches):
     works outwards in both directions, and all begin the next pass when the run has a pass's worth
     of tokens. So a learner takes over what a slow, late or dead neighbour leaves.
 
-    A stream has no ring: all learners read it, and take its batches in turn.
+    A stream has no ring: all learners read it, and take their stripes, or take turns.
     """
 
     def __init__(self, loader: Any, deal: Deal, cursor: Any, use_state: bool = False) -> None:
@@ -192,9 +199,13 @@ class DealtBatches(ResumableBatches):
         return self._repeated.pop()
 
     def _next_distinct(self) -> Any:
-        slot, learners, run_passes, repeats = self._deal
+        slot, learners, run_passes, repeats, stripe = self._deal
         if not self._passes.can_choose:
             read = super().__next__
+            while borders := stripe():
+                batch, *_ = (read() for _ in range(repeats))
+                if is_in_stripe(self.passes + self._at.batches // repeats, *borders):
+                    return batch
             return [read() for _ in range(learners * repeats)][slot % learners * repeats]
         if run_passes() > self.passes:
             self.seek(run_passes(), 0)
@@ -272,6 +283,13 @@ class LoaderPasses:
         """Whether the order is known to depend on the number of the pass."""
         samplers = [part for part in self._parts if isinstance(part, Sampler)]
         return any(hasattr(s, "generator") or getattr(s, "shuffle", False) for s in samplers)
+
+    @property
+    def has_plain_batches(self) -> bool:
+        """A batch sampler of the script may group rows by their shape, or count their tokens."""
+        found = (getattr(part, "batch_sampler", None) for part in self._parts)
+        makers = {_package_of(type(each)) for each in found if each is not None}
+        return self.can_choose and makers <= {"torch", "torchdata", "accelerate"}
 
     @property
     def ranks(self) -> int:

@@ -86,18 +86,14 @@ def measure_data(
     with torch.random.fork_rng(devices=[]):
         measure = _mean_of_sample if passes.can_choose else _mean_of_first
         tokens = measure(loader, passes, count_tokens)
-        if split_batches:
-            size = _with_rows(size, [*map(len, loader.batch_sampler)] if passes.can_choose else [])
+        if split_batches and passes.has_plain_batches:
+            rows = [*map(len, loader.batch_sampler)]
+            size = size._replace(pass_rows=sum(rows), batch=ScriptBatch(rows=rows[0], limit="rows"))
+        elif not passes.has_plain_batches:
+            size = size._replace(batch=ScriptBatch(limit="data"))
     if not tokens:
         raise AskedWrongly("the training data has no batch, or no token in its batches")
     return size._replace(batch_tokens=tokens)
-
-
-def _with_rows(size: ScriptLength, rows: list[int]) -> ScriptLength:
-    """Batches of several sizes have a budget of tokens, which other rows could exceed."""
-    if len({*rows[:1], *rows[:-1]}) != 1:
-        return size._replace(batch=ScriptBatch(limit="data"))
-    return size._replace(pass_rows=sum(rows), batch=ScriptBatch(rows=rows[0], limit="rows"))
 
 
 def _mean_of_sample(loader: Any, passes: LoaderPasses, count: Callable[[Any], int]) -> float:

@@ -85,7 +85,7 @@ class SharedLoop:
         total, last = int(self._policy.length.batches), -1
         while not self._member.view.has_ended:
             last = self._next_number(last, total)
-            self.owes_step = last < total - 1
+            self.owes_step = last < total - 1 - self._unreported
             self._before_batch(None)
             yield last
             self._after_batch()
@@ -94,7 +94,9 @@ class SharedLoop:
         policy, script = self._policy, self._policy.division.script
         if not policy.counter:
             return whole
-        if not self._unreported:  # before the loop, as for a first batch that is fetched ahead
+        if not (
+            self._unreported or policy.steps
+        ):  # the loop may keep what it gets before it begins
             return min(whole, policy.rows_max or whole)
         if not script.rows:
             policy.divide(policy.length.batch._replace(rows=whole))
@@ -130,13 +132,15 @@ class SharedLoop:
 
     def _next_number(self, last: int, total: int) -> int:
         policy, part = self._policy, self._policy.division.part
-        if (counter := policy.counter) is None or policy.run_steps != total:
+        if (counter := policy.counter) is None:
             return next_step(last, int(policy.progress * total + 1e-6), total)
-        is_behind = policy.run_step - counter.done > counter.slack + ROUND_STEPS
-        skips_many = is_behind or (part and part.divides_steps)
-        counter.periods, counter.lead = (ROUND_STEPS,) if skips_many else USUAL_PERIODS, 1
+        if self._unreported:
+            counter.unit = max(counter.unit, self._unreported + 1)
+            return min(last + 1, total - 1)
+        counter.periods, counter.lead = (ROUND_STEPS,), 1
+        counter.usual = () if part and part.divides_steps else USUAL_PERIODS
         *_, is_closing = self._member.view.clock  # any step may be the last
-        return min(total if is_closing else counter.done + self._unreported, total - 1)
+        return (total // counter.unit - 1) * counter.unit if is_closing else counter.done
 
     def _epoch_batches(self, epoch: int) -> Iterator[Any]:
         """At least one step's, and never a part of a step's."""

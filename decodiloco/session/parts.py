@@ -32,6 +32,11 @@ class ScriptBatch(NamedTuple):
     rows_min: int = 1
     limit: PartLimit = "script"  # what forbids fewer rows
     is_sgd: bool = False
+    batches_min: int = 1
+
+    @property
+    def is_divisible(self) -> bool:
+        return self.batches > self.batches_min or self.may_split
 
     @property
     def may_split(self) -> bool:
@@ -104,11 +109,15 @@ class BatchDivision:
 
     def _choose(self) -> None:
         script, batches = self.script, self._share * self.script.batches
-        wanted = batches * script.rows
+        wanted = batches * script.rows / script.batches_min
         # Rather too many than too few, which would take more steps than the script has.
         rows = max(round(wanted), math.ceil(wanted * (1 - TOLERANCE)))
+        if script.batches > script.batches_min:  # a further batch now and then makes up the rest
+            rows = min(round(wanted), math.floor(wanted * (1 + TOLERANCE)))
         self.rows = rows = min(self._rows_max, max(rows, script.rows_min, self._timed_rows_min))
-        batches = min(script.batches, max(1.0, wanted / rows if rows else batches))
+        batches = min(
+            script.batches, max(script.batches_min, batches * (script.rows / rows if rows else 1))
+        )
         is_near = abs(round(batches) - batches) <= TOLERANCE * batches
         self.batches = float(round(batches, 0 if is_near else 2))
         power = SGD_RATE_POWER if script.is_sgd else 0.0

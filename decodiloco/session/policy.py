@@ -113,13 +113,13 @@ class SharedLength(OwnLength):
         self._was_extended = False  # a later end has put the run back into an earlier epoch
         self._has_marked_end = False  # the launcher counts ranks, and a session may leave twice
         self.rows_max, self._rank_share = rows_max, rank_share
-        self.taken_batches = 1  # for the current step
+        self.taken_batches = length.batch.batches  # for the current step
         self.taken_rows: list[int] = []  # of each of them, if rows are divided
         self._owed_tokens = 0.5  # what rounding has left over
         self._losses: deque[tuple[int, float]] = deque(maxlen=2 * TIMED_STEPS + 2)  # with rows
         self.counter: StepCounter | None = None  # where the batch can be divided
         self.divide(length.batch)
-        if length.steps and (length.batch.batches > 1 or length.batch.may_split):
+        if length.steps and length.batch.is_divisible:
             self.counter = StepCounter(SLACK_CYCLES * member.opened.inner_steps)
             self.counter.resume(0, self.run_step)
         self._launch.mark("joined")
@@ -142,14 +142,11 @@ class SharedLength(OwnLength):
 
     @property
     def run_steps(self) -> int:
-        """The script's steps, or as many of them as another end takes."""
-        view = self.member.view
-        if not (self.length.tokens and view.end_tokens):
-            return self.length.steps
-        stretch = view.end_tokens / self.length.tokens
-        return math.ceil(
-            self.length.steps * (stretch if abs(stretch - 1) > SAME_LENGTH_SHARE else 1)
-        )
+        """The script's steps, or those of another end. A loop by steps keeps its numbers."""
+        length = self.length
+        is_kept = not (length.trainer_steps or length.pass_batches)
+        is_kept |= abs(self._stretch - 1) <= SAME_LENGTH_SHARE
+        return length.steps if is_kept else math.ceil(length.steps * self._stretch)
 
     @property
     def run_step(self) -> int:
@@ -201,7 +198,9 @@ class SharedLength(OwnLength):
             return StripedBatches(data, 0 if is_shared else view.slot, cursor, source)
         if not is_shared:
             return ResumableBatches(data, view.slot, cursor, use_state)
-        deal = Deal(view.slot, learners, lambda: int(run_passes()), repeats)
+        deal = Deal(
+            view.slot, learners, lambda: int(run_passes()), repeats, lambda: self.member.view.stripe
+        )
         return DealtBatches(data, deal, cursor, use_state)
 
     def divide(self, batch: ScriptBatch) -> None:
@@ -214,9 +213,8 @@ class SharedLength(OwnLength):
 
     def take_batches(self, count: int) -> int:
         """How many of the `count` batches that a trainer accumulates next are this learner's."""
-        if self.length.batch.batches > 1:
-            count = self.taken_batches = min(count, self.division.take_batches())
-        return count
+        self.taken_batches = min(count, self.division.take_batches())
+        return self.taken_batches
 
     def work(self, tokens: int, loss: float) -> tuple[int, ScriptWork | None]:
         """What to report for a step. Fewer rows have less padding, so they count as alone."""
@@ -230,7 +228,7 @@ class SharedLength(OwnLength):
                 self._finish_timed_step(loss)
         if not length.steps:
             return tokens, None
-        seconds = division.whole_seconds * self.run_steps
+        seconds = division.whole_seconds * length.steps * self._stretch
         return tokens, ScriptWork(speed=division.speed, alone_seconds=seconds, part=division.part)
 
     def count_step(self) -> None:
@@ -299,6 +297,10 @@ class SharedLength(OwnLength):
         """A restart helps neither after a usage error nor when the user has quit the debugger."""
         if isinstance(error, AskedWrongly | BdbQuit):
             self._launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
+
+    @property
+    def _stretch(self) -> float:
+        return (self.member.view.end_tokens or self.length.tokens) / (self.length.tokens or 1)
 
     @property
     def _stripe(self) -> tuple[float, float]:

@@ -12,13 +12,16 @@ class StepCounter:
     """Counts `done` one by one while that is within `slack` of the step that the run has reached.
 
     Beyond that it skips or repeats numbers, but no *mark*: a multiple of one of `periods`, at which
-    the script evaluates or saves, or one of the `lead` numbers before it.
+    the script evaluates or saves, or one of the `lead` numbers before it. The `usual`
+    periods are guesses, and give way when it falls behind.
     """
 
     def __init__(self, slack: int) -> None:
         self.done, self.slack = 0, slack
         self.periods: Sequence[int] = ()
+        self.usual: Sequence[int] = ()
         self.lead = 0
+        self.unit = 1  # a loop that accumulates by its numbers needs whole groups of them
 
     def resume(self, own: int, reached: int) -> None:
         """From a learner's own count. It makes up for the last mark that it has missed."""
@@ -29,16 +32,18 @@ class StepCounter:
     def advance(self, count: int, reached: int, total: int) -> None:
         """After `count` steps. It stays below `total`, which is for the final model."""
         done, slack = self.done + count, min(self.slack, int(SLACK_SHARE * (total - reached)))
+        periods = *self.periods, *(self.usual if reached - done < slack + ROUND_STEPS else ())
+
+        def is_mark(number: int) -> bool:
+            return any(-(number // self.unit) % each <= self.lead for each in periods)
+
         if abs(reached - done) > _far(total) + slack:  # a long pause, or a changed end
             done = mark if (mark := self._last_mark(reached)) >= done else reached
         elif done < reached - slack:
-            done = next(filter(self._is_mark, range(done, reached - slack)), reached - slack)
-        elif done > reached + slack and not self._is_mark(self.done):
+            done = next(filter(is_mark, range(done, reached - slack)), reached - slack)
+        elif done > reached + slack and not is_mark(self.done):
             done = self.done
-        self.done = min(done, total - 1)
-
-    def _is_mark(self, number: int) -> bool:
-        return any(-number % each <= self.lead for each in self.periods)
+        self.done = min(done, total - self.unit) // self.unit * self.unit
 
     def _last_mark(self, number: int) -> int:
         return max((number - number % each for each in self.periods), default=0)

@@ -13,11 +13,9 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
-from decodiloco.session.data_order import DataCursor, DataSource, ResumableBatches
+from decodiloco.session.data_order import DataCursor, DataSource, ResumableBatches, is_in_stripe
 from decodiloco.session.length import ScriptLength
 from streams.errors import AskedWrongly
-
-GOLDEN, ONE = 0x9E3779B97F4A7C15, 2**64
 
 
 class Stripe(NamedTuple):
@@ -77,7 +75,7 @@ class StripedBatches(ResumableBatches):
         places = ([row] for batch in batches for row in batch) if self._rows else batches
         stripe, start, place = self._source.stripe(), passes * self._places, -1
         for place, rows in enumerate(places):
-            if place >= first and stripe.low <= (start + place) * GOLDEN % ONE / ONE < stripe.high:
+            if place >= first and is_in_stripe(start + place, stripe.low, stripe.high):
                 self._chosen += rows
                 if len(self._chosen) >= stripe.rows:
                     yield self._take(passes, place)

@@ -138,7 +138,7 @@ def test_the_only_learner_gets_the_batches_of_the_script():
     assert [each.tolist() for each in batches] == [each.tolist() for each in loader] * 2
 
 
-def test_batches_with_a_budget_of_tokens_stay_whole():
-    loader = DataLoader(range(9), batch_sampler=[[0], [1, 2, 3], [4, 5]])
+def test_the_batches_of_a_scripts_own_sampler_stay_whole():
+    loader = DataLoader(range(9), batch_sampler=[[0, 1], [2, 3], [4, 5]])
 
     assert measure_data(loader, len, split_batches=True).batch == ScriptBatch(limit="data")

@@ -1,6 +1,8 @@
 """Plain loops that divide their batch, beside a real syncer in virtual time."""
 
 from collections import defaultdict
+from contextlib import nullcontext
+from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
@@ -134,20 +136,32 @@ def test_a_summed_loss_under_sgd_is_named():
         VirtualRun(2).play(Loop(reduce=torch.sum))
 
 
-@pytest.mark.parametrize(("whole", "period"), [(12, 5), (5, 5), (13, 8), (1, 50)])
-def test_a_loop_by_steps_meets_each_evaluation_once_and_ends_at_its_last_number(whole, period):
-    def script(process):
-        model, numbers = torch.nn.ParameterList([torch.zeros(1)]), []
-        optimizer = torch.optim.Adam(model.parameters())
-        length = {"steps": 303, "tokens_per_step": 7 * whole}
-        session = decodiloco.join(None, None, model, optimizer, **length, split_batches=True)
-        for step in session.steps():
-            numbers.append(step)
-            process.compute("step", session.batch_size(whole) / whole)
+def by_steps(whole, accumulated, process):
+    model, numbers = torch.nn.ParameterList([torch.zeros(1)]), []
+    optimizer = torch.optim.Adam(model.parameters())
+    length = {"steps": 303, "tokens_per_step": 7 * whole}
+    session = decodiloco.join(None, None, model, optimizer, **length, split_batches=True)
+    for step in session.steps():
+        numbers.append(step)
+        process.compute("step", session.batch_size(whole) / whole)
+        if (step + 1) % accumulated == 0:
             session.step(loss=1.0)
-        assert session.evaluate(session.batch_size, whole) == whole
-        return numbers
+    assert session.evaluate(session.batch_size, whole) == whole
+    return numbers
 
-    for numbers in VirtualRun(3).play(script).results.values():
+
+@pytest.mark.parametrize(
+    ("whole", "period", "end"), [(5, 5, {}), (13, 8, {}), (1, 50, {}), (12, 5, {"tokens": 50_000})]
+)
+def test_a_loop_by_steps_meets_each_evaluation_once_and_ends_at_its_last_number(whole, period, end):
+    with pytest.warns(RuntimeWarning, match="would train") if end else nullcontext():
+        run = VirtualRun(3, end=end).play(partial(by_steps, whole, 1))
+
+    for numbers in run.results.values():
         assert [each for each in numbers if each % period == 0] == [*range(0, 303, period)]
-        assert numbers[-1] == 302
+        assert numbers[-1] == 302 > numbers[-12]
+
+
+def test_a_loop_that_accumulates_by_its_numbers_gets_whole_groups():
+    for numbers in VirtualRun(3).play(partial(by_steps, 5, 4)).results.values():
+        assert [each % 4 for each in numbers] == [0, 1, 2, 3] * (len(numbers) // 4)

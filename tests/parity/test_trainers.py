@@ -51,10 +51,13 @@ def transformers(kind, clip, folder, process):
         def on_evaluate(self, args, state, *_, **given):
             model.seen["evaluated"].append(state.global_step)
 
+        def on_log(self, args, state, *_, logs, **given):
+            model.seen["logged"] += [logs["loss"]] if "loss" in logs else []
+
     model, folder = Net(process, kind), folder / (process.machine.name if process else "alone")
     sizes = {"per_device_train_batch_size": BATCH, "gradient_accumulation_steps": ACCUMULATED}
     periods = {"eval_strategy": "steps", "eval_steps": 17, "save_steps": 50, "num_train_epochs": 2}
-    options = {"max_grad_norm": clip, "report_to": "none", "use_cpu": True}
+    options = {"max_grad_norm": clip, "logging_steps": 7, "report_to": "none", "use_cpu": True}
     arguments = TrainingArguments(folder, **sizes, **periods, **options)
     data = {"train_dataset": ROWS, "eval_dataset": ROWS[:1], "callbacks": [Watch()]}
     trainer = Trainer(model, arguments, optimizers=(model.optimizer(), None), **data)
@@ -71,7 +74,8 @@ def lightning(clip, folder, process):
     from decodiloco.integrations.lightning import LightningLearner
 
     class Module(LightningModule):
-        def training_step(self, batch):
+        def training_step(self, batch, batch_idx):
+            self.net.seen["indices"].append(batch_idx % ACCUMULATED)
             return self.net(**batch)
 
         def validation_step(self, batch):
@@ -103,6 +107,7 @@ def test_transformers(kind, clip, learners, tmp_path):
     for seen in VirtualRun(learners).play(script).results.values():
         assert {*seen["gradients"]} == {*alone["gradients"]}
         assert (seen["evaluated"], seen["saved"]) == (alone["evaluated"], alone["saved"])
+        assert seen["logged"] == pytest.approx(alone["logged"], 0.01)
         assert seen["loss"] == pytest.approx(alone["loss"], 0.01)
         assert len(seen["rows"]) == pytest.approx(STEPS, 0.2)
 
@@ -115,5 +120,6 @@ def test_lightning(clip, learners, tmp_path):
     for seen in VirtualRun(learners).play(script).results.values():
         assert {*seen["gradients"]} == {*alone["gradients"]}
         assert seen["saved"] == alone["saved"]
+        assert seen["indices"] == [0, ACCUMULATED - 1] * len(seen["rows"])
         assert seen["evaluated"] == pytest.approx(alone["evaluated"], abs=4)
         assert len(seen["rows"]) == pytest.approx(STEPS, 0.2)
