@@ -103,6 +103,7 @@ class BatchPart(EventPart):
     script_rows: Count
     limit: PartLimit
     lr_factor: Finite = 1.0
+    momentum_power: Finite = 1.0
 
     @property
     def steps(self) -> float:

@@ -31,6 +31,8 @@ def part_text(part: BatchPart) -> str:
     batch = " with ".join(sizes) or "the whole batch"
     if part.lr_factor != 1:
         batch += f" at {part.lr_factor:g} times the learning rate"
+    if part.momentum_power != 1:
+        batch += ", with less momentum"
     if 0.85 < part.steps < 1.15:
         return f"{batch}, and all of the script's steps"
     text = f"{batch}, and {100 * part.steps:.0f} % of the script's steps"

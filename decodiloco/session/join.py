@@ -72,6 +72,7 @@ from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
 from streams.subjects import check_name
 
+ADAMS = torch.optim.Adam, torch.optim.AdamW  # `betas` mean other things in some optimizers
 NORM_ROWS_MIN = 8  # BatchNorm's statistics of fewer are mostly noise
 VERSIONS, INNER_STEPS_MIN = 40, 4  # a short run gets an H for so many versions of each fragment
 CPU_INNER_STEPS = 96  # without a GPU, each merge takes its time from the training
@@ -292,8 +293,11 @@ def join_script(
 def _allowed(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> ScriptBatch:
     if run.divide == "steps":
         return ScriptBatch(limit="setting")
-    is_sgd = all("dampening" in each.param_groups[0] for each in trained.optimizers)
-    batch = batch._replace(is_sgd=is_sgd and run.merge.rule == "radial")
+    inner = [getattr(each, "optimizer", each) for each in trained.optimizers]  # of Accelerate
+    if run.merge.rule == "radial" and all(isinstance(x, torch.optim.SGD) for x in inner):
+        batch = batch._replace(optimizer="SGD")
+    elif run.merge.rule == "radial" and all(isinstance(x, ADAMS) for x in inner):
+        batch = batch._replace(optimizer="Adam")
     if batch.may_split and any("BatchNorm" in type(x).__name__ for x in trained.module.modules()):
         return batch._replace(rows_min=NORM_ROWS_MIN, limit="norm")
     return batch

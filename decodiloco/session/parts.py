@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from statistics import fmean, median
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from streams.event_parts import SPEED_MAX, BatchPart, PartLimit
 
@@ -18,6 +18,9 @@ EFFICIENCY_MIN = 0.75  # of a step, against one with twice the rows
 TIMED_STEPS, RETIMED_STEPS = 3, 12  # noise only adds time, so a size that fails gets more steps
 # Adam shortens its steps as gradients get noisier, and the outer step counts on that. SGD does not.
 SGD_RATE_POWER = 2 / 3  # of the fraction of the batch; see docs/explanation/global-batch.md
+# The outer step amplifies the mean of many learners, so their momentum overshoots. From a fifth of
+# the batch to an eighth, its power rises from 1 to this.
+MOMENTUM_POWER_MAX = 4.0
 SPEED_STEPS = 48
 PAUSE_STEPS = 10  # a step that takes as long as so many compiles, evaluates or saves
 # A part changes when it has cost about so many steps of drift, beyond this much in each step.
@@ -31,7 +34,7 @@ class ScriptBatch(NamedTuple):
     rows: int = 0  # 0 if they must stay together
     rows_min: int = 1
     limit: PartLimit = "script"  # what forbids fewer rows
-    is_sgd: bool = False
+    optimizer: Literal["SGD", "Adam", ""] = ""  # if its settings are to follow the part
     batches_min: int = 1
 
     @property
@@ -120,8 +123,11 @@ class BatchDivision:
         )
         is_near = abs(round(batches) - batches) <= TOLERANCE * batches
         self.batches = float(round(batches, 0 if is_near else 2))
-        power = SGD_RATE_POWER if script.is_sgd else 0.0
-        self.lr_factor = float(f"{self._fraction(rows, self.batches) ** power:.2g}")
+        fraction = self._fraction(rows, self.batches) if script.optimizer else 1.0
+        self.lr_factor = float(
+            f"{fraction**SGD_RATE_POWER:.2g}" if script.optimizer == "SGD" else 1
+        )
+        self.momentum_power = min(MOMENTUM_POWER_MAX, max(1.0, 1 / fraction - MOMENTUM_POWER_MAX))
         self.part = None
         if rows < self._efficient_rows:
             self._compare(rows, min(2 * rows, self._rows_max))
@@ -134,6 +140,7 @@ class BatchDivision:
             script_rows=script.rows,
             limit="device" if self._timed_rows_min else script.limit,
             lr_factor=self.lr_factor,
+            momentum_power=self.momentum_power,
         )
 
     def _fraction(self, rows: int, batches: float) -> float:

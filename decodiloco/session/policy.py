@@ -128,7 +128,9 @@ class SharedLength(OwnLength):
             return
         with suppress(AskedWrongly):  # without hooks, a changed rate gets a warning instead
             for optimizer in [with_hooks(each) for each in optimizers]:
-                scale_rates(optimizer, self.rate_factor, self.hooks)
+                scale_rates(
+                    optimizer, self.rate_factor, self.hooks, lambda: self.division.momentum_power
+                )
             self.scales_rates = member.opened.training.script_lr is not None
         self.handles_sigterm = handle_sigterm(self._on_sigterm)
 
@@ -311,7 +313,7 @@ class SharedLength(OwnLength):
         if group["params"] and is_gpu(device := group["params"][0].device):
             torch.get_device_module(device).synchronize(device)  # the CPU runs ahead of it
         self._losses.append((self.taken_rows[0], loss))
-        is_sgd = self.length.batch.is_sgd  # other optimizers ignore the gradient's scale
+        is_sgd = self.length.batch.optimizer == "SGD"  # others ignore the gradient's scale
         if is_sgd and len(self._losses) == self._losses.maxlen and is_summed([*self._losses]):
             warn(
                 "the loss seems to be a sum over the batch, so SGD takes shorter steps on a part "

@@ -163,20 +163,34 @@ def _copied(value: Any) -> Any:
     return value.clone() if isinstance(value, torch.Tensor) else value
 
 
-def scale_rates(optimizer: Any, factor: Callable[[], float], hooks: ExitStack) -> None:
-    """Multiplies the rates only during each step, so that no scheduler builds on the product."""
-    rates: list[tuple[dict[str, Any], Any]] = []
+def scale_rates(
+    optimizer: Any,
+    factor: Callable[[], float],
+    hooks: ExitStack,
+    momentum_power: Callable[[], float] = lambda: 1.0,
+) -> None:
+    """Changes rates and momentum only during each step, so that no scheduler builds on that."""
+    saved: list[tuple[dict[str, Any], dict[str, Any]]] = []
 
     def before(*_: object) -> None:
-        if not rates and (times := factor()) != 1:  # `super().step()` calls the hooks again
-            rates.extend((x, x["lr"]) for x in optimizer.param_groups if x.get("lr") is not None)
-            for group, rate in rates:
-                group["lr"] = rate * times
+        times, power = factor(), momentum_power()
+        if saved or times == power == 1:  # `super().step()` calls the hooks again
+            return
+        for group in (each for each in optimizer.param_groups if each.get("lr") is not None):
+            new = {"lr": group["lr"] * times}
+            if power != 1 and "betas" in group:
+                new["betas"] = group["betas"][0] ** power, group["betas"][1]
+            elif power != 1 and group["momentum"] < 1:
+                new["momentum"] = group["momentum"] ** power
+                # SGD sums its gradients, and each shall move the weights as far in the end.
+                new["lr"] *= (1 - new["momentum"]) / (1 - group["momentum"])
+            saved.append((group, {key: group[key] for key in new}))
+            group.update(new)
 
     def after(*_: object) -> None:
-        while rates:
-            group, rate = rates.pop()
-            group["lr"] = rate
+        while saved:
+            group, values = saved.pop()
+            group.update(values)
 
     pre, post = map(torch.compiler.disable, (before, after))
     hooks.enter_context(optimizer.register_step_pre_hook(pre))

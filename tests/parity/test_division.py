@@ -1,16 +1,19 @@
 """The pure choices behind a divided batch: parts, step numbers and stripes of the data."""
 
 from collections import Counter
+from contextlib import ExitStack
 from itertools import islice, pairwise
 from random import Random
 
 import pytest
+import torch
 from torch.utils.data import DataLoader
 
 from decodiloco.health.batch_parts import part_lines
 from decodiloco.protocol.shares import stripe_of
 from decodiloco.session.length import measure_data
 from decodiloco.session.parts import BatchDivision, ScriptBatch
+from decodiloco.session.schedules import scale_rates
 from decodiloco.session.step_numbers import StepCounter
 from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
 
@@ -142,3 +145,28 @@ def test_the_batches_of_a_scripts_own_sampler_stay_whole():
     loader = DataLoader(range(9), batch_sampler=[[0, 1], [2, 3], [4, 5]])
 
     assert measure_data(loader, len, split_batches=True).batch == ScriptBatch(limit="data")
+
+
+@pytest.mark.parametrize(
+    ("kind", "own", "lowered"),
+    [
+        ("SGD", {"momentum": 0.5}, {"momentum": 1 / 16, "lr": 0.25 * 15 / 8}),
+        ("Adam", {"betas": (0.5, 0.9)}, {"betas": (1 / 16, 0.9), "lr": 1}),
+    ],
+)
+def test_an_eighth_of_the_batch_has_less_momentum_only_during_a_step(kind, own, lowered):
+    division, build = (
+        BatchDivision(ScriptBatch(8, optimizer=kind), 1 / 8),
+        getattr(torch.optim, kind),
+    )
+    ours, theirs = torch.zeros(1), torch.zeros(1)
+    optimizer, expected = build([ours], lr=1, **own), build([theirs], **lowered)
+    scale_rates(optimizer, lambda: division.lr_factor, ExitStack(), lambda: division.momentum_power)
+
+    for gradient in torch.tensor([[1.0], [-3.0], [2.0]]):
+        ours.grad = theirs.grad = gradient
+        optimizer.step()
+        expected.step()
+
+    assert ours.item() == theirs.item()
+    assert optimizer.param_groups[0].items() >= (own | {"lr": 1}).items()
