@@ -33,12 +33,14 @@ def part_text(part: BatchPart) -> str:
         batch += f" at {part.lr_factor:g} times the learning rate"
     if part.momentum_power != 1:
         batch += ", with less momentum"
-    if 0.85 < part.steps < 1.15:
+    if 0.85 < part.steps < 1.25:
         return f"{batch}, and all of the script's steps"
+    if part.steps > 1:
+        return f"{batch}, and {part.steps:.1f} times the steps, because of here.batch_size_max"
     text = f"{batch}, and {100 * part.steps:.0f} % of the script's steps"
     if not part.divides_steps:
         return text
-    return f"{text}. Fewer steps can cost several percent of loss. {_ADVICE[part.limit]}"
+    return f"{text}. Fewer steps can raise the loss by several percent. {_ADVICE[part.limit]}"
 
 
 def part_lines(parts: Mapping[str, BatchPart]) -> list[str]:

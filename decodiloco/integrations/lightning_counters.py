@@ -56,6 +56,7 @@ def epoch_length(trainer: Any) -> int:
 
 
 def read_counters(trainer: Any) -> TrainerCounters:
+    """Between two epochs, no batch of the next one is done."""
     epochs, loop = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop
     batches = loop.batch_progress.current.processed if epochs.started > epochs.processed else 0
     others = trainer.global_step, loop.batch_progress.total.processed, loop._batches_that_stepped
@@ -73,12 +74,14 @@ def write_counters(trainer: Any, at: TrainerCounters) -> None:
 
 
 def set_steps(trainer: Any, steps: int) -> None:
+    """Sets `global_step`."""
     loop = trainer.fit_loop.epoch_loop
     set_count(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
     set_count(loop.manual_optimization.optim_step_progress.total, steps)
 
 
 def set_epochs(trainer: Any, count: int) -> None:
+    """Sets `current_epoch`."""
     set_count(trainer.fit_loop.epoch_progress.total, count)
     set_count(trainer.fit_loop.epoch_progress.current, count)
 

@@ -68,8 +68,8 @@ class RunProgress:
         self._syncer_heard_seconds: float | None = None
         self._applied_seconds = 0.0
         self.parts: dict[str, BatchPart] = {}  # by learner, as last shown
-        self.training_seconds = 0.0  # with a live learner, until the run has closed
-        self._event_seconds: float | None = None
+        self.training_seconds = 0.0  # from the first round to the end, with a live learner
+        self._event_seconds = 0.0
         self._killed: set[str] = set()
         self._last_merge_seconds: float | None = None
 
@@ -84,11 +84,9 @@ class RunProgress:
 
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""
-        if self._event_seconds and self.state.live_learners and not self.state.closed:
-            is_restart = isinstance(envelope.event, SyncerTookOver)  # perhaps days after a crash
-            self.training_seconds += (
-                0 if is_restart else envelope.time_seconds - self._event_seconds
-            )
+        is_training = self.state.last_opened and self.state.live_learners and not self.state.closed
+        if is_training and not isinstance(envelope.event, SyncerTookOver):  # as days after a crash
+            self.training_seconds += envelope.time_seconds - self._event_seconds
         self._event_seconds = envelope.time_seconds
         self.view.apply(envelope)
         self._applied_seconds = now_seconds

@@ -113,7 +113,7 @@ def join(
     With `split_batches`, learners keep the script's steps and divide the rows of each batch.
 
     `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
-    `here.id`.
+    `here.id`. `places` are open backends in place of the config's addresses; they are left open.
 
     The optimizer's state comes from this learner's last checkpoint, on its disk (`here.disk`) or in
     the store, else from the newest one of any learner in the store, else it starts fresh. A later
@@ -128,18 +128,11 @@ def join(
     Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
     not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
     no syncer admits the learner within `orphan_seconds_max`.
-
-    `places` are open backends to use instead of the config's addresses; they are left open.
     """
     if model is None or optimizer is None:
         raise AskedWrongly("decodiloco.join needs model=... and optimizer=...")
-    _check_length(
-        data,
-        scheduler or split_batches,
-        epochs=epochs,
-        steps=steps,
-        tokens_per_step=tokens_per_step,
-    )
+    numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
+    _check_length(data, scheduler or split_batches, **numbers)
     trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
     if config is not None and not (epochs or steps):
         host = REAL_HOST if places is None else places.host
@@ -150,17 +143,28 @@ def join(
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
     if data is not None:
-        length = _length_over(
-            measure_data(data, count_tokens, split_batches), epochs, length.batches
-        )
-    schedulers = scheduler if isinstance(scheduler, list | tuple) else filter(None, [scheduler])
-    schedules = [FollowedSchedule(each) for each in followable(schedulers)]
+        length = _length_over(measure_data(data, count_tokens, split_batches), epochs, steps)
+    schedules = None if scheduler is None else _schedules_of(scheduler)
     policy = join_script(config, learner, trained, length, places, group)
-    if not length.batches:  # a launched loop that counts its own tokens, until the run's end
-        return Session(trained, policy)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
-    loop = SharedLoop(policy, count, None if scheduler is None else schedules)
-    session = Session(trained, policy, loop)
+    return _shared_session(trained, policy, data, count, schedules)
+
+
+def _schedules_of(scheduler: Any) -> list[FollowedSchedule]:
+    schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
+    return [FollowedSchedule(each) for each in followable(schedulers)]
+
+
+def _shared_session(
+    trained: UserModel,
+    policy: SharedLength,
+    data: DataSource | None,
+    count_tokens: Callable[[Any], int],
+    schedules: list[FollowedSchedule] | None,
+) -> Session:
+    if not policy.length.batches:  # a launched loop that counts its own tokens, until the run's end
+        return Session(trained, policy)
+    session = Session(trained, policy, loop := SharedLoop(policy, count_tokens, schedules))
     if data is not None:  # only now, so that the session leaves the run if this is refused
         loop.open(data, session.cursor)
     return session
@@ -193,7 +197,7 @@ def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) ->
         )
 
 
-def _length_over(one: ScriptLength, epochs: Any, steps: float) -> ScriptLength:
+def _length_over(one: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:
     """From one pass over the data."""
     if steps:
         return one._replace(batches=steps, epochs=steps / (one.batches or steps))
@@ -283,7 +287,10 @@ def join_script(
         )
     batch, rows_max = _allowed(length.batch, member.opened, trained), config.here.batch_size_max
     if rows_max and not batch.may_split:
-        warn("here.batch_size_max is ignored, since this script's batches stay whole")
+        warn(
+            "here.batch_size_max is ignored, since this script's batches stay whole; pass "
+            "split_batches=True, or give the script a smaller batch"
+        )
     rank_share = rank_tokens / (length.batch_tokens or 1)
     return SharedLength(
         member, length._replace(batch=batch), trained.optimizers, rows_max, rank_share

@@ -206,11 +206,10 @@ class SharedLength(OwnLength):
         return DealtBatches(data, deal, cursor, use_state)
 
     def divide(self, batch: ScriptBatch) -> None:
+        """Chooses the part anew, from that of the last incarnation if there is one."""
         (low, high), part = self._stripe, self.member.view.part
-        is_timed, earlier = (
-            self.member.opened.divide == "auto",
-            part and BatchPart.model_validate(part),
-        )
+        is_timed = self.member.opened.divide == "auto"
+        earlier = part and BatchPart.model_validate(part)
         self.division = BatchDivision(batch, high - low, is_timed, self.rows_max, earlier)
 
     def take_batches(self, count: int) -> int:

@@ -16,6 +16,7 @@ from functools import cache
 from pathlib import Path
 
 import torch
+from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.optim.lr_scheduler import LambdaLR
@@ -271,7 +272,7 @@ def llama(seed, width=64, layers=2):
 
 
 def pretrained():
-    if not (path := DATA / "llama-of-c++.pt").exists():
+    if not (path := DATA / "llama-of-c++.safetensors").exists():
         model, (training, _) = llama(0), text("C++")
         optimizer = torch.optim.AdamW(model.parameters())
         for step in range(1000):
@@ -280,8 +281,8 @@ def pretrained():
             model(ids, labels=ids).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-        torch.save(model.state_dict(), path)
-    return torch.load(path)
+        save_file(model.state_dict(), path)
+    return load_file(path)
 
 
 @cache

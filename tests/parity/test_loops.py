@@ -22,7 +22,7 @@ ROWS = BATCH * STEPS
 
 
 class Step(NamedTuple):
-    epoch: int
+    number: int  # of the epoch
     rows: list
     rate: float
     moved: float
@@ -42,14 +42,14 @@ class Loop:
         loader = DataLoader(range(ROWS // self._epochs), BATCH, shuffle=True)
         given = {"scheduler": scheduler, "data": loader, "epochs": self._epochs}
         session = decodiloco.join(None, None, model, optimizer, **given, split_batches=self._split)
-        for epoch, batches in session.epochs():
+        for number, batches in session.epochs():
             for rows in batches:
                 optimizer.zero_grad()
                 (loss := self._reduce(model[0] + torch.full(rows.shape, 9))).backward()
                 before, rate = model[0].item(), optimizer.param_groups[0]["lr"]
                 optimizer.step()
                 scheduler.step()
-                step = Step(epoch, rows.tolist(), rate, before - model[0].item())
+                step = Step(number, rows.tolist(), rate, before - model[0].item())
                 self.steps[process.machine.name].append(step)
                 process.compute("step", len(rows) / BATCH)
                 session.step(loss=loss)
@@ -68,7 +68,7 @@ def test_epochs_and_schedule_have_the_steps_that_they_have_alone():
     run = VirtualRun(2).play(loop := Loop(epochs=3))
 
     for steps in loop.steps.values():
-        assert [each.epoch for each in steps[:250]] == [step // 100 for step in range(250)]
+        assert [each.number for each in steps[:250]] == [step // 100 for step in range(250)]
         rates = [0.01 * (1 - step / STEPS) for step in range(250)]
         assert [each.rate for each in steps[:250]] == pytest.approx(rates)
         assert steps[50].moved == pytest.approx(0.63 * rates[50], 1e-3)
@@ -90,7 +90,7 @@ def test_a_learner_that_is_three_times_slower_takes_a_third_as_much(method):
 
 
 @pytest.mark.parametrize("split_batches", [True, False])
-def test_an_epoch_is_seen_once_when_one_learner_becomes_three(split_batches):
+def test_the_data_is_seen_once_when_one_learner_becomes_three(split_batches):
     run, loop = VirtualRun(1), Loop(split_batches=split_batches)
     for name, seconds in (("a", 0), ("b", 30), ("c", 60)):
         run.start(name, loop, seconds)

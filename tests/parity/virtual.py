@@ -8,8 +8,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
-from unittest.mock import patch
 
+import pytest
 import torch
 
 from decodiloco.config import Config, HereConfig, RunConfig
@@ -62,16 +62,16 @@ class VirtualRun:
         kernel_loading.are_ready()
         kernel_loading.load_in_background(lambda: None)
         kernel_loading.load_codecs()
-        with ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
             for name in ("integrations.driver", "session.join"):
                 module = import_module(f"decodiloco.{name}")
-                replaced = {"join_script": self._join, "is_alone": lambda _: False}
-                stack.enter_context(patch.multiple(module, **replaced))
-            stack.enter_context(patch.object(module, "open_run", self._create))
+                patch.setattr(module, "join_script", self._join)
+                patch.setattr(module, "is_alone", lambda _: False)
+            patch.setattr(module, "open_run", self._create)
             # These are for a process with one learner.
-            stack.enter_context(patch("decodiloco.session.policy.handle_sigterm", lambda _: False))
-            stack.enter_context(patch("decodiloco.session.session.OutsideWatch", lambda _: None))
-            stack.enter_context(patch.dict("decodiloco.session.session._STAYING"))
+            patch.setattr("decodiloco.session.policy.handle_sigterm", lambda _: False)
+            patch.setattr("decodiloco.session.session.OutsideWatch", lambda _: None)
+            patch.setattr("decodiloco.session.session._STAYING", {})
             stack.enter_context(torch.enable_grad())  # scripts leave `no_grad` in any order
             stack.callback(self._kill_all)
             while any(x.machine.role == "learner" and not x.loop.is_dead for x in self._processes):

@@ -82,7 +82,7 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
     assert sum(min(3, count) for count in seen.values()) > 0.9 * 3 * tiny.SAMPLES
     assert max(a[-1][1], b[-1][1]) < 0.03 * tiny.RATE
     assert "decodiloco: " not in output
-    assert re.search("the whole batch, .* can cost .* pass split_batches=True", output)
+    assert re.search("the whole batch, .* can raise the loss .* pass split_batches=True", output)
     assert (
         re.findall(r"fence|isotropic|held-out|tokens\b(?!=)|K = |\br\d+ f\d|replay ", output) == []
     )

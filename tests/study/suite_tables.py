@@ -25,7 +25,6 @@ LABELS = {
 def render_suite(summary: Summary) -> dict[str, str]:
     """The tables, keyed by their marker name in the page."""
     tables = {
-        "headline": _controls(summary, [*cases.LANGUAGE_ROWS, cases.MUON_ROWS[-1]]),
         "suite": _controls(summary, cases.ROWS),
         "steps": _steps(summary),
         "detuned": _detuned(summary),
