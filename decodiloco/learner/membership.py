@@ -122,7 +122,7 @@ class Membership:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
         self._has_logged_cooldown = False
-        self._logged_part: BatchPart | None = None
+        self._logged_part = ""
         self._ended = self._finished = self._has_left = self._stays = False
         self._unsent_digest = b""  # of the final model, while the learner stays
         try:
@@ -184,9 +184,9 @@ class Membership:
             work=report.work,
         )
         self._last_step = report.tokens, now_seconds - self._stepped_seconds
-        if report.work and (part := report.work.part) and part != self._logged_part:
-            self._logged_part = part
-            self._runtime.log.info(f"takes {part_text(part)}")
+        if report.work and (part := report.work.part) and part_text(part) != self._logged_part:
+            self._logged_part = part_text(part)
+            self._runtime.log.info(f"takes {self._logged_part}")
         if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
             self._has_logged_cooldown = True
             self._runtime.log.info(
