@@ -87,6 +87,8 @@ def events_page() -> str:
         event_parts.PassedOver,
         event_parts.Traffic,
         event_parts.LineRates,
+        event_parts.ScriptWork,
+        event_parts.BatchPart,
         event_parts.ChangedSetting,
         Manifest,
     ):
