@@ -187,6 +187,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
             # A learner that is ahead has had `len(loader)` batches before the run's epoch is over.
             is_over = control.should_training_stop or self.session.is_epoch_over(self._at.epochs)
+            is_over |= self._at.batches != self._at.length  # a callback has ended it
             self._is_repeat = self._driver.policy is not None and not is_over
             self._at = self._at._replace(epochs=self._at.epochs + (not self._is_repeat), batches=0)
 

@@ -151,6 +151,7 @@ class Deal(NamedTuple):
     """`learners` are those that the run began with; `run_passes` are its completed passes.
 
     A loader that yields each batch `repeats` times in a row gives them all to one learner.
+    `stripe` gives None in a run of release 0.4.
     """
 
     slot: int
