@@ -141,7 +141,6 @@ KINDS = ("prose", "code", "C++", "numbers")
 EXPERTS = SuiteCase("experts", 4)
 
 SUITE_PARTS = {
-    "headline": [case for row in LANGUAGE_ROWS for case in (row, row.parallel, row.alone)],
     "suite": [case for row in ROWS for case in (row, row.parallel, row.alone, row.undivided)],
     "steps": [case for row in NESTEROV_ROWS for case in (row, row.nesterov)],
     "detuned": [
