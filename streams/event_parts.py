@@ -14,6 +14,7 @@ RESIDUALS_MAX = 64  # in one delta; usually there is one
 PARTS_MAX = 128  # blobs of a checkpoint besides that of rank 0
 SHARE_MAX = 10_000  # that of the fastest learner
 SPEED_MAX = 1e15  # tokens per second
+RATE_SECTIONS = 40  # of a run; see ScriptWork
 KEPT_MAX = 1700  # positions; more do not fit into one event
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,47}$")]
@@ -28,6 +29,8 @@ Remark = Annotated[str, StringConstraints(max_length=200)]
 Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
 # Relative speeds by slot; 0 for a learner that is absent.
 Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(max_length=1024)]
+# Of length, order, split, and each item of the samples; 0 where it is unknown.
+DataFingerprint = Annotated[tuple[Finite, ...], Field(max_length=8)]
 PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]
 
 
@@ -120,12 +123,19 @@ class BatchPart(EventPart):
 class ScriptWork(EventPart):
     """A learner's tokens per second, and its estimate for all steps of its script alone.
 
-    Both are 0 until they are measured, and it has no `part` until it has chosen one.
+    Both are 0 until they are measured, and it has no `part` until it has chosen one. The rest is
+    to compare learners: checksums of its `data` or of the first batches that it `draws`, and the
+    range of its script's learning rate in the current `section`, a fortieth of the run.
     """
 
     speed: Annotated[float, Field(ge=0, le=SPEED_MAX)]
     alone_seconds: Duration
     part: BatchPart | None = None
+    data: DataFingerprint = ()
+    draws: Count = 0
+    section: Annotated[int, Field(ge=0, le=RATE_SECTIONS)] = 0
+    rate_min: Finite = 0.0
+    rate_max: Finite = 0.0
 
 
 class ChangedSetting(EventPart):

@@ -297,6 +297,17 @@ class EndConfig(ConfigTable):
     tokens: WholePositive | None = Field(None, description="End after this many trained tokens.")
 
 
+class ScriptConfig(ConfigTable):
+    """Set by the script that creates the run, so that later learners continue as it began."""
+
+    seed: int = Field(
+        0, ge=0, lt=2**32, description="Its seed, which decides the order of the data."
+    )
+    passes: float = Field(0.0, allow_inf_nan=False, description="Its epochs.")
+    data: tuple[float, ...] = Field((), description="The fingerprint of its data.")
+    schedules: tuple[int, ...] = Field((), description="The steps that its schedulers had made.")
+
+
 class RunConfig(ConfigTable):
     """Settings that all processes of a run share; their digest is recorded in `RunOpened`."""
 
@@ -361,8 +372,8 @@ class RunConfig(ConfigTable):
     )
     evaluates_reward: bool = Field(
         False,
-        description="The held-out loss is minus a sampled reward, so a spike must stand out of "
-        "its noise. Set by a script of GRPO that opens the run.",
+        description="The held-out loss is minus a score or a reward, so a spike must stand out of "
+        "its noise. Set by a script with `greater_is_better`, or of GRPO.",
     )
     window: WindowConfig = Field(default_factory=WindowConfig)
     merge: MergeConfig = Field(default_factory=MergeConfig)
@@ -374,6 +385,7 @@ class RunConfig(ConfigTable):
     retention: RetentionConfig = Field(default_factory=RetentionConfig)
     times: TimesConfig = Field(default_factory=TimesConfig)
     end: EndConfig = Field(default_factory=EndConfig)
+    script: ScriptConfig = Field(default_factory=ScriptConfig)
     model: ModelConfig = Field(default_factory=ModelConfig)
     training: TrainingConfig = Field(default_factory=TrainingConfig)
 

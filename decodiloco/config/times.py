@@ -254,6 +254,9 @@ FIRST_STEP_POLL_SECONDS = Timeout(
     0.05, "the first step of a script that has joined", "another look"
 )
 HEAD_START_SECONDS = Timeout(0.5, "the syncer to load", "further learners begin their imports")
+LAST_LINES_SECONDS_MAX = Timeout(300.0, "another script of this machine to end", "a warning")
+SAVE_SECONDS_MAX = Timeout(10.0, "another script of this machine to save", "both go on")
+TURN_POLL_SECONDS = Timeout(0.01, "a turn at the script's files", "another look")
 RANKS_START_POLL_SECONDS = Timeout(1.0, "new processes of a script that starts", "another look")
 RANKS_POLL_SECONDS = Timeout(30.0, "new processes of a script that trains", "another look")
 LOG_POLL_SECONDS = Timeout(2.0, "a log to grow, or to name missing text", "another look")

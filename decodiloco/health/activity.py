@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from decodiloco.config.times import PROBLEM_RECENT_SECONDS
 from decodiloco.health.growth import GrowthMeter
+from decodiloco.health.script_differences import ScriptDifferences
 from streams import events
 from streams.envelope import Envelope
 from streams.sanitize import sanitize
@@ -71,6 +72,7 @@ class RunActivity:
     refusals: deque[RecentRefusal] = field(default_factory=lambda: deque(maxlen=REFUSALS_KEPT_MAX))
     growth: GrowthMeter = field(default_factory=GrowthMeter)
     clipped: dict[int, str] = field(default_factory=dict)  # by fragment, from its newest merge
+    differences: ScriptDifferences = field(default_factory=ScriptDifferences)
     _offered_by: dict[int, str] = field(default_factory=dict)
 
     def apply(self, envelope: Envelope) -> None:
@@ -79,6 +81,7 @@ class RunActivity:
         if envelope.fence != self.fence:
             self.leader, self.fence, self.term_merges = envelope.writer, envelope.fence, 0
         self.growth.apply(envelope)
+        self.differences.apply(envelope.event, self.step if self.phase == "closed" else None)
         match event := envelope.event:
             case events.DeltaOffered():
                 self._on_offer(event)

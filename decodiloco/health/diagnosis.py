@@ -16,7 +16,13 @@ from streams.heartbeats import Heartbeat
 
 REPLACEMENTS_MIN = 3  # fewer are ordinary restarts after a kill
 _START_SOMETHING = ("no_leader", "too_few_joined", "no_quorum", "quarantined", "quorum_lowered")
-_STALL_NO_ROUND = ("loss_spike", "quorum_lowered", "low_merged_share", "disk_filling")
+_STALL_NO_ROUND = (
+    "loss_spike",
+    "quorum_lowered",
+    "low_merged_share",
+    "disk_filling",
+    "scripts_differ",
+)
 _REASON_WORDS = re.compile(r"[a-zA-Z]+(?: [a-zA-Z]+){0,4}")
 
 
@@ -51,6 +57,8 @@ def diagnose(
     if wrong_log := [each for each in observed if each.kind in ("log_lost", "log_old")]:
         return wrong_log  # all else would be concluded from the wrong tape
     found = [*_waits(heartbeats), *observed]
+    if differences := [*activity.differences.found.values()]:
+        found.append(Problem("scripts_differ", format_some(differences, ". ")))
     if activity.phase == "closed":
         return worst_first([*found, *_clipping(activity)])
     leaders = [each for each in heartbeats.values() if is_leading(each)]

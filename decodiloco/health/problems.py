@@ -102,6 +102,9 @@ KINDS = {
         "too little work is merged",
         "`decodiloco status` names the setting that helps",
     ),
+    "scripts_differ": ProblemKind(
+        "warning", "the learners differ", "correct the script or its data, and train anew"
+    ),
     "disk_unwritable": ProblemKind(
         "warning",
         "a learner cannot write its disk",
@@ -116,7 +119,7 @@ KINDS = {
 """A cause comes before its effects. The keys are public: they are in JSON and in metrics."""
 
 MISSING_LEARNERS = ("too_few_joined", "no_quorum")
-_OF_LEARNERS = ("duplicate_id", "quarantined", "clipping", "disk_unwritable")
+_OF_LEARNERS = ("duplicate_id", "quarantined", "clipping", "scripts_differ", "disk_unwritable")
 _GUEST_HEADLINES = {"log_full": "the host's disk is full", "no_leader": "the host does not merge"}
 
 

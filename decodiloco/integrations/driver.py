@@ -84,7 +84,7 @@ class TrainerDriver:
         self.leave: LeaveReason | None = None  # for the next report
         self.policy: SharedLength | None = None  # if it divides the batch, and keeps the steps
         self._config, self._learner = config, learner
-        self._skipped_epochs: int | None = None  # until the first batch of the next one
+        self._new_epoch: int | None = None  # until its first batch
 
     @property
     def has_joined(self) -> bool:
@@ -143,7 +143,8 @@ class TrainerDriver:
             session, self.policy = Session(trained, policy), policy if policy.counter else None
         else:
             open_run(self._config, trained.module, exist_ok=True)
-            session = join(self._config, self._learner, trained.module, trained.optimizers)
+            given = trained.module, trained.optimizers
+            session = join(self._config, self._learner, *given, state=trained.registered)
         self.session = self.exits.enter_context(session)
         self._move("join")
         if sums() != before:
@@ -190,19 +191,19 @@ class TrainerDriver:
             self.progress.restore()
         self.progress.check()
 
-    def next_epoch(self, done: int, current: int) -> int:
-        """`done` epochs are behind this learner, and its schedulers are at epoch `current`."""
-        epoch = self.session.next_epoch(done)
-        self._skipped_epochs = epoch - current
-        return epoch
+    def next_epoch(self, done: int) -> int:
+        """`done` epochs are behind this learner."""
+        self._new_epoch = self.session.next_epoch(done)
+        return self._new_epoch
 
     def before_batch(self) -> None:
         self._move("before_batch")
+        self.session.resume_training(self._new_epoch is not None)
         for schedule in self.schedules.values():
-            if self._skipped_epochs is not None and self.session.length.batches:
-                schedule.begin_epoch(self._skipped_epochs)
+            if self._new_epoch is not None and self.session.length.batches:
+                schedule.begin_epoch(self._new_epoch)
             schedule.follow(self.session.progress)
-        self._skipped_epochs = None
+        self._new_epoch = None
 
     def after_batch(self) -> None:
         """For schedulers that the script steps by hand."""

@@ -90,6 +90,7 @@ class LightningLearner(_EitherCallback):
     ) -> None:
         self._split_batches = split_batches
         self.not_resumed: set[str] = set()
+        self.state: dict[str, Any] = {}  # as for `decodiloco.join`
         self._driver = TrainerDriver(config, learner)
         self._model, self._count_tokens = model, count_tokens
         self._trainer: Any = None
@@ -223,7 +224,7 @@ class LightningLearner(_EitherCallback):
 
     def _trained(self) -> UserModel:
         model = self._trainer.model if self._model is None else self._model
-        return UserModel(model, as_optimizers(self._trainer.optimizers))
+        return UserModel(model, as_optimizers(self._trainer.optimizers), registered=self.state)
 
     def _join(self) -> None:
         """As early as the checkpoint is loaded, so that a sanity check sees the run's weights."""
@@ -332,7 +333,7 @@ class LightningLearner(_EitherCallback):
 
     def _begin_epoch(self, done: int) -> None:
         if not self.session.finished:
-            epoch = self._driver.next_epoch(done, self._trainer.current_epoch)
+            epoch = self._driver.next_epoch(done)
             set_epochs(self._trainer, epoch)
             self._allow_a_step()
 

@@ -7,12 +7,13 @@ reaches with the final model.
 
 from __future__ import annotations
 
+import json
 import math
 import signal
 import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -83,6 +84,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._scale = 1.0  # all batches of that step, over those that this learner trains
         self._is_repeat = False  # the step or epoch that has just ended will end again, or did
         self.not_resumed: set[str] = set()
+        self.state: dict[str, Any] = {}  # as for `decodiloco.join`
         self._trainer, self._driver = trainer, TrainerDriver(config, learner)
         self._data, self._use_state, self._count_tokens = data, use_state, count_tokens
         self._starting = ExitStack()  # changes that last until the first epoch begins
@@ -110,7 +112,10 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._wrap("_maybe_log_save_evaluate", self._evaluate_and_report)
         # `should_save` cannot prevent one: save_strategy="best" sets it after the last hook.
         self._wrap("_save_checkpoint", self._save)
-        if is_shared and (launch := Launch.read()).role == "sibling":
+        if (launch := Launch.read()).stage_file:
+            # No hook runs between the last evaluation and the loading of the best checkpoint.
+            self._wrap("_load_best_model", partial(self._load_best, Path(launch.stage_file)))
+        if is_shared and launch.role == "sibling":
             # Each deletes its older checkpoints. `args.output_dir` would move other files too.
             folder = Path(trainer.args.output_dir, f"learner-{launch.learner}")
             trainer._get_output_dir = lambda trial: str(folder)
@@ -118,7 +123,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         trainer, handler, driver = self._trainer, self._trainer.callback_handler, self._driver
         optimizer, loader = given["optimizer"], given["train_dataloader"]
-        trained = UserModel(trainer.model_wrapped, as_optimizers(optimizer))
+        trained = UserModel(trainer.model_wrapped, as_optimizers(optimizer), registered=self.state)
         if driver.phase is Phase.ALONE:
             self.session = driver.run_alone(trained)
             return
@@ -313,10 +318,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
         with self._driver.exits, self._starting:
             output = train(*args, **kwargs)
-        state = self._trainer.state
-        best = state.best_model_checkpoint
-        is_final = self._driver.is_shared and state.best_global_step == state.global_step
-        if self._trainer.args.load_best_model_at_end and best and not is_final:
+        best = self._trainer.state.best_model_checkpoint
+        if self._trainer.args.load_best_model_at_end and best and not self._driver.is_shared:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
         if self._first_step is not None:
             output = output._replace(training_loss=output.metrics["train_loss"])
@@ -438,6 +441,18 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         warn(f"{folder} is from an earlier start and is kept; this step is not saved")
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
+
+    def _load_best(self, stage_file: Path, load: Callable[[], None]) -> None:
+        """Of this machine's learners. They end in turn, so the last to save has the best of all."""
+        state, choose = self._trainer.state, max if self._trainer.args.greater_is_better else min
+        found = [own := [float(state.best_metric), state.best_model_checkpoint]]
+        for path in stage_file.parent.glob("*.best"):
+            with suppress(ValueError):  # it is being written
+                found.append(json.loads(path.read_bytes()))
+        stage_file.with_suffix(".best").write_text(json.dumps(own))
+        kept = [each for each in found if Path(each[1]).is_dir()]
+        state.best_metric, state.best_model_checkpoint = choose(kept, default=own)
+        load()
 
     def _output_dir(self) -> Path:
         return Path(self._trainer._get_output_dir(None))

@@ -44,7 +44,7 @@ def event_text(event: Event, is_reward: bool = False) -> str:
             seconds = f"{event.silent_seconds:.0f} s"
             return f"learner {learner} was silent for {seconds}; merges no longer wait for it"
         case EvaluationReported(loss=loss):
-            value = f"reward {-loss:.4f}" if is_reward else f"loss {loss:.4f}"
+            value = f"score {-loss:.4f}" if is_reward else f"loss {loss:.4f}"
             return f"validation {value} at merge {event.step}, from learner {event.speaker}"
         case DeltaRefused(learner=learner) if described.level == "alarm":
             return f"an update of learner {learner} was skipped: {sanitize(event.reason)}"
@@ -65,7 +65,7 @@ def status_line(report: StatusReport, problem: str, is_reward: bool = False) -> 
     parts[0] += format_time_left(report["seconds_left"]) if report["step"] else ""
     if (loss := report["loss_last"]) is not None:
         parts.append(
-            f"validation reward {-loss:.3f}" if is_reward else f"validation loss {loss:.3f}"
+            f"validation score {-loss:.3f}" if is_reward else f"validation loss {loss:.3f}"
         )
     parts += [_learner_text(each, report["awaited"]) for each in report["learners"]]
     if not report["learners"]:

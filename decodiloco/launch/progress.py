@@ -58,6 +58,7 @@ class RunProgress:
         self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
+        self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
         self.injected_faults: list[HardshipInjected] = []
         self.outages: list[LeaderOutage] = []

@@ -117,6 +117,7 @@ class ScriptLearners:
         shows_info: bool = False,
     ) -> None:
         self.given_up: dict[str, Failure] = {}  # by id, the reason
+        self.other_weights: list[str] = []  # ids whose script ended with others than the run's
         self.has_trained_earlier = False  # then the others are tried if the first one fails
         # Gets the id of each learner that fails although the script trains.
         self.on_failure: Callable[[str], Awaitable[None]] | None = None
@@ -168,6 +169,7 @@ class ScriptLearners:
             status = await self._attempt(spec, launch)
             stages = launch.stages()
             if (ending := ending_of(status, stages)) == "done":
+                self.other_weights += [spec.id] if stages["replaced"] else []
                 self._rule_out(spec)
                 self.start_all()
                 return
@@ -209,6 +211,8 @@ class ScriptLearners:
         self.given_up[spec.id] = failure
         count = f" after {failures} failures in a row" if failures > 1 else ""
         reason = str(failure).removeprefix(f"learner {spec.id}: ")
+        if spec is self._learners[0]:
+            reason += "; nobody else here is `session.is_main`, so use `decodiloco export`"
         self._display.note(f"WARNING: learner {spec.id} is given up{count}: {reason}")
         if self.on_failure is not None:
             await self.on_failure(spec.id)

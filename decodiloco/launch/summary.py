@@ -19,7 +19,7 @@ from decodiloco.launch.progress import RunProgress
 from decodiloco.protocol.state import RunState
 from streams.json_text import to_json
 
-SHOWN_PROBLEMS = ("low_merged_share", "loss_spike", "clipping")
+SHOWN_PROBLEMS = ("low_merged_share", "loss_spike", "clipping", "scripts_differ")
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 
@@ -59,6 +59,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         ],
         "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
         "given_up": list(progress.given_up),
+        "other_weights": list(progress.other_weights),
         "is_script": state.config.is_scripted,
         **_script_values(progress),
         "digests_equal": all(matches) if matches else None,
@@ -204,7 +205,7 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     if first is None:
         return ["the merged model was not evaluated"]
     if summary.get("evaluates_reward"):  # sampled, so its best value is partly luck
-        return [f"validation reward of the merged model: {-first:.3f} -> {-last:.3f}"]
+        return [f"validation score of the merged model: {-first:.3f} -> {-last:.3f}"]
     if first == last:
         return [f"validation loss of the merged model: {last:.3f}"]
     if last is None or not math.isfinite(last):
@@ -230,6 +231,8 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
     for id_ in summary.get("given_up", ()):  # not in older summaries
         log = f"{summary['dir']}/logs/learner-{id_}.log"
         lines.append(f"WARNING: learner {id_} kept failing and was given up; see {log}")
+    if others := ", ".join(summary.get("other_weights", ())):
+        lines.append(f"the script of {others} replaced the final weights, as by its best or an EMA")
     if summary["digests_equal"]:
         who = "the other learners" if early else "all learners"
         return [*lines, f"{who} ended with the same model: {summary['digest'][:16]}"]

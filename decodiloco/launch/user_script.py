@@ -93,6 +93,7 @@ class UserScript:
         self._scripts.has_trained_earlier = bool(progress.state.step)
         self._scripts.on_failure = partial(self._on_failure, progress, inbox)
         await self._start()
+        progress.other_weights = sorted(self._scripts.other_weights)
         own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
         if len(failures) < len(own):
             await self._close_if_deserted(progress, inbox)

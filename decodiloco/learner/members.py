@@ -81,9 +81,12 @@ class RootMember:
         with self._with_peers("evaluate"):
             self._membership.show_merged()
 
-    def hide_merged(self, loss: float | None) -> None:
+    def hide_merged(self) -> None:
         with self._with_peers("evaluate"):
-            self._membership.hide_merged(loss)
+            self._membership.hide_merged()
+
+    def report_loss(self, loss: float) -> None:
+        self._membership.report_loss(loss)
 
     def conclude(self, loss: float | None) -> None:
         self._membership.conclude(loss)
@@ -179,11 +182,13 @@ class PeerMember:
     def show_merged(self) -> None:
         self._call("evaluate", None)
 
-    def hide_merged(self, loss: float | None) -> None:
+    def hide_merged(self) -> None:
         self._call("evaluate", None)
 
     def conclude(self, loss: float | None) -> None:
-        """Only rank 0 has stayed."""
+        """Only rank 0 reports, and only it has stayed."""
+
+    report_loss = conclude
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
         try:

@@ -61,6 +61,7 @@ class StepReport(NamedTuple):
     adam_rate: float = 0.0
     stays: bool = False
     work: ScriptWork | None = None
+    has_new_state: bool = False  # a registered number has changed, so a checkpoint is due
 
 
 class SessionView(NamedTuple):
@@ -83,6 +84,7 @@ class SessionView(NamedTuple):
     stripe: tuple[float, float] | None = None  # see `stripe_of`; None under older rules
     last_step: tuple[int, float] = (0, 0.0)  # its tokens on all ranks, and its seconds
     part: BatchPart | None = None  # as last reported; further ranks get it as a dict
+    is_restart: bool = False
 
 
 class Member(Protocol):
@@ -102,7 +104,10 @@ class Member(Protocol):
 
     def show_merged(self) -> None: ...
 
-    def hide_merged(self, loss: float | None) -> None: ...
+    def report_loss(self, loss: float) -> None:
+        """Of the merge that is shown; without the other ranks."""
+
+    def hide_merged(self) -> None: ...
 
     def conclude(self, loss: float | None) -> None:
         """After the session's end, without the other ranks: reports the final loss, and leaves."""
@@ -121,7 +126,7 @@ class Membership:
     ) -> None:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
-        self._has_logged_cooldown = False
+        self._has_logged_cooldown = self._owes_checkpoint = False
         self._logged_part = ""
         self._ended = self._finished = self._has_left = self._stays = False
         self._unsent_digest = b""  # of the final model, while the learner stays
@@ -163,6 +168,7 @@ class Membership:
             stripe=self._stripe if rules_of(state.rules).shares_by_speed else None,
             last_step=self._last_step,
             part=state.work.part if state.work else None,
+            is_restart=bool(state.joined and state.joined.learner_step),
         )
 
     def step(self, report: StepReport) -> None:
@@ -183,6 +189,10 @@ class Membership:
             adam_rate=report.adam_rate,
             work=report.work,
         )
+        self._owes_checkpoint |= report.has_new_state
+        if self._owes_checkpoint and not self._core.state.checkpointing:
+            self._owes_checkpoint = False
+            self._core.checkpoint()
         self._last_step = report.tokens, now_seconds - self._stepped_seconds
         if report.work and (part := report.work.part) and part_text(part) != self._logged_part:
             self._logged_part = part_text(part)
@@ -220,8 +230,11 @@ class Membership:
         self._check_run()
         self._merged.show()
 
-    def hide_merged(self, loss: float | None) -> None:
-        self._merged.hide(loss)
+    def report_loss(self, loss: float) -> None:
+        self._merged.report(loss)
+
+    def hide_merged(self) -> None:
+        self._merged.hide()
         self._update_progress()
         self._stepped_seconds = self._runtime.host.monotonic()
 
@@ -309,7 +322,7 @@ class Membership:
         """Reports the digest of the final model and waits until the tape has it."""
         digest, closed = self._core.digest(), self._core.state.closed
         if self._stays and closed is not None and digest == closed.digest:
-            self._merged.agree_on_statistics()
+            self._merged.agree_on_statistics(is_oldest=not self._stripe[0])
             self._runtime.waits.held_for = FINAL_EVALUATION
             self._unsent_digest, self._ended, self._finished = digest, True, True
             return

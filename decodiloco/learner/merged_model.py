@@ -1,8 +1,8 @@
 """A learner's view of the merged model: shows it for an evaluation, and reports the result.
 
 Running statistics are not merged. A learner stores its own with each evaluation and at the end of
-the run, where all take the first ones on the tape. Nothing here is worth ending a learner for, so
-each failure is a warning.
+the run, where all take the first ones on the tape; those include the script's registered averages.
+Nothing here is worth ending a learner for, so each failure is a warning.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from blake3 import blake3
 
 from decodiloco.config.times import REPORT_SECONDS_MAX, RESEND_SECONDS
+from decodiloco.fragments.part import read_local
 from decodiloco.learner.machine.commands import missing_pinned
 from decodiloco.learner.machine.local_events import VersionsPinned
 from decodiloco.learner.machine.state import RunClock
@@ -30,6 +31,7 @@ from streams.events import BuffersStored, EvaluationReported
 
 T = TypeVar("T")
 
+SLOW_ELEMENTS_PER_SECOND = 250_000  # 8 Mbit/s
 SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
 
 
@@ -40,6 +42,8 @@ class MergedView:
         self._runtime, self._core = runtime, runtime.core
         self._shown: tuple[RunClock, tuple[int, ...]] | None = None
         self._messages = 0
+        elements = sum(each.numel() for each in self._core.tensors.statistics(True).values())
+        self._seconds_max = REPORT_SECONDS_MAX + elements // SLOW_ELEMENTS_PER_SECOND
         self._reported_step = -1
         self._in_order = asyncio.Lock()
         self._sending: Future[Any] | None = None
@@ -65,14 +69,18 @@ class MergedView:
         core.fold(VersionsPinned(()))
         runtime.notify()
 
-    def hide(self, loss: float | None) -> None:
-        """Gives the model its own parameters back, and reports the loss of those that it had."""
+    def report(self, loss: float) -> None:
+        """Of the merge that is shown."""
+        if self._shown is not None and self._shown[0].step > self._reported_step:
+            self._send_statistics(self._shown[0].step)
+            self._send_loss(*self._shown, loss)
+
+    def hide(self) -> None:
+        """Gives the model its own parameters back."""
         shown, self._shown = self._shown, None
         if shown is not None:
             self._core.tensors.show_own()
-            if loss is not None and shown[0].step > self._reported_step:
-                self._send_statistics(shown[0].step)
-                self._send_loss(*shown, loss)
+            if shown[0].step == self._reported_step:
                 self._core.adopt_after_pause()
                 self._runtime.notify()
 
@@ -87,18 +95,20 @@ class MergedView:
                 f"merge {closed.step}; evaluate, and save, once more after the loop"
             )
 
-    def agree_on_statistics(self) -> None:
-        """At the end of the run."""
+    def agree_on_statistics(self, is_oldest: bool) -> None:
+        """At the end of the run. Averages are those of the oldest learner, which has seen most."""
         core = self._core
 
         def is_stored() -> bool:
             return core.state.buffers is not None and core.state.buffers.step == core.state.step
 
+        if not is_oldest and core.tensors.model.state.averages():
+            self._runtime.wait(is_stored, self._seconds_max)
         if is_stored() or self._send_statistics(core.state.step):
-            if self._runtime.wait(is_stored, REPORT_SECONDS_MAX):
+            if self._runtime.wait(is_stored, self._seconds_max):
                 self.load_statistics()
             else:
-                self._runtime.log.warning("the final model keeps this learner's running statistics")
+                self._runtime.log.warning("this learner keeps its own statistics and averages")
 
     def load_statistics(self) -> None:
         """Takes the newest ones on the tape, if there are any."""
@@ -108,10 +118,10 @@ class MergedView:
         key = key_of_buffers(self._core.run.name, stored)
         read = partial(self._in_thread, read_tensors, runtime.store, key, stored.manifest)
         reading = runtime.submit(self._try("loading the run's running statistics", read))
-        if runtime.host.wait(reading, 2 * REPORT_SECONDS_MAX) and (arrays := reading.result()):
-            shapes = {name: each.shape for name, each in tensors.read_statistics().items()}
-            if shapes == {name: each.shape for name, each in arrays.items()}:
-                tensors.write_statistics({name: each.tolist() for name, each in arrays.items()})
+        if runtime.host.wait(reading, 2 * self._seconds_max) and (arrays := reading.result()):
+            sizes = {name: each.numel() for name, each in tensors.statistics(True).items()}
+            if all(sizes.get(name) == each.size for name, each in arrays.items()):
+                tensors.write_statistics({name: each.tobytes() for name, each in arrays.items()})
             else:
                 runtime.log.warning(f"the running statistics of {stored.speaker} do not fit")
 
@@ -141,7 +151,10 @@ class MergedView:
 
     def _send_statistics(self, step: int) -> bool:
         """Returns whether there are any."""
-        arrays, runtime = self._core.tensors.read_statistics(), self._runtime
+        tensors, runtime = self._core.tensors, self._runtime
+        # The first for the last merge count, and that merge may be evaluated before the end.
+        live = tensors.statistics(with_averages=self._core.state.closing)
+        arrays = {name: read_local(each.reshape(-1)) for name, each in live.items()}
         if not (arrays and rules_of(self._core.state.rules).keeps_buffers):
             return False
         blob = encode_tensors(arrays, LOSSLESS)
@@ -162,9 +175,9 @@ class MergedView:
         return {"speaker": state.learner, "life": life, "said": self._messages}
 
     async def _try(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
-        why = f"no answer in {REPORT_SECONDS_MAX:.0f} s"
+        why = f"no answer in {self._seconds_max:.0f} s"
         try:
-            async with asyncio.timeout(REPORT_SECONDS_MAX), self._in_order:
+            async with asyncio.timeout(self._seconds_max), self._in_order:
                 while True:
                     try:
                         return await call()

@@ -145,3 +145,36 @@ def with_hooks(optimizer: Any) -> Optimizer:
         f"session.attach: {type(optimizer).__name__} has no step hooks; pass a torch optimizer, "
         "or call session.step after each of its steps"
     )
+
+
+class LossReader:
+    """Reads the loss of a step without making the CPU wait for the device.
+
+    A loss on an accelerator is reported late: by one step, or more if the CPU is far ahead.
+    """
+
+    def __init__(self) -> None:
+        self._newest: float | None = None
+        self._copying: tuple[torch.Tensor, Any] | None = None
+
+    def read(self, loss: float | torch.Tensor) -> float:
+        """The newest loss that is known on the host."""
+        if not isinstance(loss, torch.Tensor):
+            return float(loss)
+        loss = local_tensor(loss)
+        return self.read_late(loss) if is_gpu(loss.device) else float(loss)
+
+    def read_late(self, loss: torch.Tensor) -> float:
+        """Starts an asynchronous copy, and returns an earlier one. Only the first call waits."""
+        if self._newest is None:
+            self._newest = float(loss)
+        if self._copying is not None:
+            copy, copied = self._copying
+            if not copied.query():
+                return self._newest
+            self._newest = float(copy)
+        backend = torch.get_device_module(loss.device)
+        copy, copied = loss.to("cpu", non_blocking=True, copy=True), backend.Event()
+        copied.record(backend.current_stream(loss.device))
+        self._copying = copy, copied
+        return self._newest

@@ -17,10 +17,19 @@ from streams.errors import AskedWrongly
 PREFIX = "DECODILOCO_"
 
 Stage = Literal[
-    "joined", "stepped", "steady", "preempted", "finished", "refused", "debugged", "left"
+    "joined",
+    "stepped",
+    "steady",
+    "preempted",
+    "finished",
+    "refused",
+    "debugged",
+    "replaced",
+    "left",
 ]
 """`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
-for a usage error, and `debugged` when the user has quit a debugger."""
+for a usage error, `debugged` when the user has quit a debugger, and `replaced` if the script ends
+with other weights than the final ones."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,8 +20,9 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import SessionView, StepReport
 from decodiloco.process.launch import Launch
+from decodiloco.session.epoch_batches import EpochBatches
 from decodiloco.session.length import ScriptLength
-from decodiloco.session.loop import NO_BATCH_TAKEN, EpochBatches
+from decodiloco.session.loop import NO_BATCH_TAKEN
 from streams.errors import AskedWrongly
 
 
@@ -64,14 +65,14 @@ class AloneMember:
     def _ignore(self, *_: object) -> None:
         """There is nobody to wait for or report to, and the model's weights are the merged ones."""
 
-    hold = show_merged = hide_merged = conclude = fail = _ignore
+    hold = show_merged = report_loss = hide_merged = conclude = fail = _ignore
 
 
 class AloneLoop:
     """Hands a plain loop all of its epochs or steps, and estimates its progress by its reports."""
 
     tokens = 0  # of the next step: no batch is looked at
-    owes_step = False
+    owes_step = has_batch = False
 
     def __init__(self, member: AloneMember, length: ScriptLength, loader: Any) -> None:
         self.has_data = loader is not None

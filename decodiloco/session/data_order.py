@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import importlib
 import json
+import random
 import zlib
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, count, islice, takewhile
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader, IterableDataset, Sampler
+from torch.utils.data import DataLoader, IterableDataset, Sampler, SequentialSampler
 
 from decodiloco.learner.data_start import first_window
 from decodiloco.process.host import REAL_HOST
@@ -22,6 +25,8 @@ from streams.event_parts import CURSOR_BYTES_MAX
 STATE_BYTES_MAX = CURSOR_BYTES_MAX - 64  # the rest is for counters
 COUNT_MAX = 2**62
 PASSES_PER_SLOT = 1_000_003
+DRAWN_BATCHES = 64  # from a sampler at a time
+BLOCK_BATCHES_MAX, BLOCKS_MIN = 16, 12  # of a pass that is not shuffled
 GOLDEN = 0x9E3779B97F4A7C15  # the fractional part of the golden ratio, in 64 bits
 
 DataSource = Iterable[Any] | Callable[[int], Iterable[Any]]
@@ -81,6 +86,11 @@ class ResumableBatches:
         """Completed passes over the data, including those of earlier incarnations."""
         return self._at.passes
 
+    def seeded(self, seed: int) -> ResumableBatches:
+        """Call it before the first batch. A loader with a generator keeps the seed of that."""
+        self._passes.script_seed = seed
+        return self
+
     def seek(self, passes: int, batches: int) -> None:
         """Starts at the place where a trainer's own checkpoint was made."""
         self._at = self._at._replace(passes=passes, batches=batches)
@@ -113,7 +123,6 @@ class ResumableBatches:
 
     def _check_loader(self) -> None:
         loader, passes = self.loader, self._passes
-        has_ranks = dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
         if is_mosaic(loader) != is_mosaic(getattr(loader, "dataset", None)):
             raise AskedWrongly("a StreamingDataset resumes only in a StreamingDataLoader; use one")
         if not getattr(loader, "in_order", True):
@@ -122,9 +131,9 @@ class ResumableBatches:
             raise AskedWrongly(
                 f"use_state: {type(loader).__name__} has no state_dict; use a StatefulDataLoader"
             )
-        if self._use_state and has_ranks and not is_mosaic(loader):
+        if self._use_state and has_ranks() and not is_mosaic(loader):
             raise AskedWrongly("use_state: the state of rank 0 does not fit other ranks; remove it")
-        if has_ranks and passes.is_indexed and passes.ranks == 1 and loader.generator is None:
+        if has_ranks() and passes.is_indexed and passes.ranks == 1 and loader.generator is None:
             warn("all ranks may read the same batches; give the loader a DistributedSampler")
 
     def _samples_per_place(self) -> int:
@@ -202,10 +211,10 @@ class DealtBatches(ResumableBatches):
     def _next_distinct(self) -> Any:
         slot, learners, run_passes, repeats, stripe = self._deal
         if not self._passes.can_choose:
-            read = super().__next__
+            read, block = super().__next__, self._passes.block
             while borders := stripe():
                 batch, *_ = (read() for _ in range(repeats))
-                if is_in_stripe(self.passes + self._at.batches // repeats, *borders):
+                if is_in_stripe(self.passes + self._at.batches // repeats // block, *borders):
                     return batch
             return [read() for _ in range(learners * repeats)][slot % learners * repeats]
         if run_passes() > self.passes:
@@ -220,6 +229,24 @@ class DealtBatches(ResumableBatches):
         batches = list(islice(self.loader.batch_sampler, 0, None, self._deal.repeats))
         order = dealt_order(self._deal.slot, self._deal.learners, len(batches))
         return self._passes.choose([batches[place] for place in order], self._at.batches)
+
+
+def has_ranks() -> bool:
+    return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
+
+
+@contextmanager
+def seeded_generators(seed: int) -> Iterator[None]:
+    """In this block, the global generators of the CPU draw alike on all learners."""
+    python, numpy = random.getstate(), np.random.get_state()
+    with torch.random.fork_rng(devices=[]):
+        for set_seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
+            set_seed(seed % 2**32)
+        try:
+            yield
+        finally:
+            random.setstate(python)
+            np.random.set_state(numpy)
 
 
 def loader_of(data: DataSource, slot: int) -> Any:
@@ -264,7 +291,8 @@ class LoaderPasses:
         self._loader = loader
         self._parts = list({id(part): part for part in _parts_of(loader)}.values())
         generator = getattr(loader, "generator", None)
-        self._seed = generator.initial_seed() if isinstance(generator, torch.Generator) else 0
+        self._seed = generator.initial_seed() if isinstance(generator, torch.Generator) else None
+        self.script_seed = 0
         self.is_indexed = (
             isinstance(loader, DataLoader)
             and not isinstance(loader.dataset, IterableDataset)
@@ -286,6 +314,21 @@ class LoaderPasses:
         return any(hasattr(s, "generator") or getattr(s, "shuffle", False) for s in samplers)
 
     @property
+    def block(self) -> int:
+        """How many batches in a row go to one learner. A script may carry state between them."""
+        is_fixed = any(isinstance(part, SequentialSampler) for part in self._parts)
+        if not (isinstance(self._loader, Sequence) or (is_fixed and self.has_plain_batches)):
+            return 1
+        return max(1, min(BLOCK_BATCHES_MAX, len(self._loader) // BLOCKS_MIN))
+
+    @property
+    def own_seed(self) -> int:
+        """Of the script, until the first pass replaces the generator of its sampler."""
+        found = (getattr(part, "generator", None) for part in self._parts)
+        own = next((x for x in found if isinstance(x, torch.Generator)), torch.default_generator)
+        return own.initial_seed() % 2**32
+
+    @property
     def has_plain_batches(self) -> bool:
         """A batch sampler of the script may group rows by their shape, or count their tokens."""
         found = (getattr(part, "batch_sampler", None) for part in self._parts)
@@ -305,13 +348,29 @@ class LoaderPasses:
 
     def shuffle(self, number: int) -> None:
         """Sets the order of the next pass."""
+        seed = self.script_seed if self._seed is None else self._seed
         for part in self._parts:
             if hasattr(part, "set_epoch"):
                 part.set_epoch(number)
-            if isinstance(part, Sampler) and hasattr(part, "generator"):
+            takes_one = isinstance(getattr(part, "generator", 0), torch.Generator | None)
+            if isinstance(part, Sampler) and takes_one:
                 is_trl = _package_of(type(part)) == "trl"  # its loader has no generator
-                seed = getattr(part, "seed", 0) or 0 if is_trl else self._seed
-                part.generator = torch.Generator().manual_seed(hash((seed, number)))
+                own = getattr(part, "seed", 0) or 0 if is_trl else seed
+                vars(part)["generator"] = torch.Generator().manual_seed(hash((own, number)))
+
+    def order(self, number: int) -> Iterator[list[int]]:
+        """The indices of a pass, alike on all learners even if a sampler uses global generators."""
+        knows_rank = self.ranks > 1 or any(hasattr(part, "rank") for part in self._parts)
+        key = self.script_seed, number, dist.get_rank() if has_ranks() and not knows_rank else 0
+        with seeded_generators(hash(key)):
+            self.shuffle(number)  # at once, before a loader starts workers with the dataset
+            batches = iter(self._loader.batch_sampler)
+
+        def draw(first: int) -> list[list[int]]:
+            with seeded_generators(hash((key, first))):
+                return [[*each] for each in islice(batches, DRAWN_BATCHES)]
+
+        return chain.from_iterable(takewhile(bool, map(draw, count())))
 
     def read(self, skipped: int) -> Iterator[Any]:
         """One pass without its first batches. They are loaded only if there is no other way."""

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -32,6 +33,7 @@ from decodiloco.connect.run_connection import RunAddress, connect_run
 from decodiloco.errors import ConfigDiffers
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.fragments.untrained import add_shards, untrained_shards
+from decodiloco.health.script_differences import SAME_DATA, data_difference
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.members import join_as_rank
@@ -63,7 +65,7 @@ from decodiloco.session.length import (
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.policy import OwnLength, SharedLength
-from decodiloco.session.schedules import FollowedSchedule, followable
+from decodiloco.session.schedules import FollowedSchedule, PlateauState, followable, step_count
 from decodiloco.session.session import Session
 from decodiloco.store.run.opening import Opening
 from streams.access.key_file import read_key
@@ -100,6 +102,8 @@ def join(
     scheduler: Any = None,
     count_tokens: Callable[[Any], int] = tokens_in,
     split_batches: bool = False,
+    state: dict[str, Any] | None = None,
+    greater_is_better: bool = False,
 ) -> Session:
     """Joins a run as `learner` and overwrites the model with the run's newest parameters.
 
@@ -111,6 +115,8 @@ def join(
     `session.epochs` or `session.steps` divides it. `scheduler`, one or a list, follows the run's
     progress. `count_tokens` gives the size of a batch: by default its token ids, or its samples.
     With `split_batches`, learners keep the script's steps and divide the rows of each batch.
+    `state` is a dict of what else must survive a restart, such as an EMA or the best loss so far.
+    With `greater_is_better`, evaluations return a score, not a loss.
 
     `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
     `here.id`. `places` are open backends in place of the config's addresses; they are left open.
@@ -129,42 +135,53 @@ def join(
     not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
     no syncer admits the learner within `orphan_seconds_max`.
     """
-    if model is None or optimizer is None:
-        raise AskedWrongly("decodiloco.join needs model=... and optimizer=...")
     numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
     _check_length(data, scheduler or split_batches, **numbers)
-    trained = UserModel(model, as_optimizers(optimizer), masters or {}, on_adopt)
+    trained = _user_model(model, optimizer, masters or {}, on_adopt, {} if state is None else state)
     if config is not None and not (epochs or steps):
-        host = REAL_HOST if places is None else places.host
         member = join_member(as_config(config), learner, trained, places, group)
-        return Session(trained, OwnLength(member), host=host)
+        host = REAL_HOST if places is None else places.host
+        return Session(trained, OwnLength(member), None, host, greater_is_better)
     batch = ScriptBatch(limit="rows" if split_batches else "script")
     length = ScriptLength(steps or 0, batch_tokens=tokens_per_step or 0, batch=batch)
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
     if data is not None:
         length = _length_over(measure_data(data, count_tokens, split_batches), epochs, steps)
-    schedules = None if scheduler is None else _schedules_of(scheduler)
-    policy = join_script(config, learner, trained, length, places, group)
+    enter = partial(join_script, config, learner, trained, length, places, group)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
-    return _shared_session(trained, policy, data, count, schedules)
+    return _shared_session(trained, enter, data, count, scheduler, greater_is_better)
 
 
-def _schedules_of(scheduler: Any) -> list[FollowedSchedule]:
-    schedulers = scheduler if isinstance(scheduler, list | tuple) else [scheduler]
-    return [FollowedSchedule(each) for each in followable(schedulers)]
+def _user_model(
+    model: Any, optimizer: Any, masters: Masters, on_adopt: OnAdopt | None, state: Any
+) -> UserModel:
+    if not hasattr(model, "parameters"):
+        raise AskedWrongly("decodiloco.join needs model=...; put several in an nn.ModuleList")
+    if not isinstance(state, dict):
+        raise AskedWrongly('decodiloco.join: `state` must be a dict, such as {"ema": ema}')
+    if optimizer is None:  # the script updates its weights by hand
+        optimizer = torch.optim.Optimizer(model.parameters(), {})
+    return UserModel(model, as_optimizers(optimizer), masters, on_adopt, state)
 
 
 def _shared_session(
     trained: UserModel,
-    policy: SharedLength,
+    enter: Callable[..., SharedLength],
     data: DataSource | None,
     count_tokens: Callable[[Any], int],
-    schedules: list[FollowedSchedule] | None,
+    scheduler: Any,
+    is_score: bool,
 ) -> Session:
+    given = [*filter(None, scheduler if isinstance(scheduler, list | tuple) else [scheduler])]
+    trained.state.plateaus = [PlateauState(each) for each in given if hasattr(each, "patience")]
+    schedules = [*map(FollowedSchedule, followed := followable(given))]
+    counts = [*map(step_count, followed)]
+    policy = enter(defaults={"script.schedules": counts, "evaluates_reward": is_score})
     if not policy.length.batches:  # a launched loop that counts its own tokens, until the run's end
-        return Session(trained, policy)
-    session = Session(trained, policy, loop := SharedLoop(policy, count_tokens, schedules))
+        return Session(trained, policy, greater_is_better=is_score)
+    loop = SharedLoop(policy, count_tokens, None if scheduler is None else schedules)
+    session = Session(trained, policy, loop, greater_is_better=is_score)
     if data is not None:  # only now, so that the session leaves the run if this is refused
         loop.open(data, session.cursor)
     return session
@@ -270,6 +287,7 @@ def join_script(
     member = join_member(config, learner or launch.learner or None, trained, places, group)
     if is_launched:
         _launched[:] = [(member, parameter)]
+    length = _with_resumed_epochs(length, member)
     if is_first_rank and not member.view.has_ended:
         run = changed_settings(member.opened, member.view.changed)
         if member.view.progress is None and length.tokens and not run.is_scripted:
@@ -277,7 +295,10 @@ def join_script(
             run = (
                 run.model_copy(update={"end": EndConfig(tokens=length.tokens)}) if is_sent else run
             )
-        _compare(run, length, InnerRate(trained.optimizers).peak)
+        # After a restart, the rate may be a decayed one from a checkpoint.
+        _compare(run, length, 0 if member.view.is_restart else InnerRate(trained.optimizers).peak)
+        if not config.here.fork_of and (what := data_difference(length.data, run.script.data)):
+            warn(f"this script has other data than run {run.name} began with ({what}); {SAME_DATA}")
     # A join replaces the trained weights, but not a reference model that was copied from them.
     references = {member.opened.reference_digest, (defaults or {}).get("reference_digest")}
     if len(references - {None}) > 1:
@@ -295,6 +316,16 @@ def join_script(
     return SharedLength(
         member, length._replace(batch=batch), trained.optimizers, rows_max, rank_share
     )
+
+
+def _with_resumed_epochs(length: ScriptLength, member: Member) -> ScriptLength:
+    """A script that has loaded its own checkpoint may state only the epochs that are left."""
+    whole = member.opened.script.passes
+    missing, done = whole - length.epochs, whole * (member.view.progress or 0.0)
+    if missing % 1 or not 0 < missing <= math.ceil(done) or length.trainer_steps:
+        return length
+    batches = whole * length.pass_batches
+    return length._replace(batches=batches, epochs=whole, resumed_epochs=int(missing))
 
 
 def _allowed(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> ScriptBatch:
@@ -316,6 +347,7 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     parameters = sum(math.prod(each.shape) for each in specs)
     rate = InnerRate(trained.optimizers).peak or 1.0
     values: dict[str, Any] = {"training.lr": rate, "training.script_lr": rate}
+    values["script"] = {"seed": length.seed, "passes": length.epochs, "data": [*length.data]}
     if length.tokens and run.end == EndConfig():
         values["end.tokens"] = length.tokens
         if run.preset == "none" and "inner_steps" not in run.model_fields_set:

@@ -11,16 +11,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from decodiloco.session.data_order import (
-    DataSource,
-    LoaderPasses,
-    is_mosaic,
-    loader_of,
-)
+from decodiloco.session.data_fingerprint import data_fingerprint
+from decodiloco.session.data_order import DataSource, LoaderPasses, is_mosaic, loader_of
 from decodiloco.session.parts import ScriptBatch
 from streams.errors import AskedWrongly
+from streams.event_parts import DataFingerprint
 
 SAMPLED_BATCHES_MIN, SAMPLED_BATCHES_MAX = 16, 256
+LISTED_ROWS_MAX = 10**7  # of a longer pass, the first batches stand for all
+ENDLESS_BATCHES = 2**40  # for a sampler without a length
 STANDARD_ERROR = 0.005
 SAME_LENGTH_SHARE = 0.05  # estimates differ, and so does the padding of other batch sizes
 
@@ -38,6 +37,9 @@ class ScriptLength(NamedTuple):
     pass_rows: int = 0  # on this rank; 0 unless the loader can give batches of any size
     batch: ScriptBatch = ScriptBatch()
     trainer_steps: int = 0
+    resumed_epochs: int = 0  # that the script had left out, as after loading its own checkpoint
+    seed: int = 0
+    data: DataFingerprint = ()
 
     @property
     def steps(self) -> int:
@@ -82,23 +84,26 @@ def measure_data(
     """One pass on this rank. If batches differ in their padding, its tokens are an estimate."""
     loader = loader_of(data, 0)
     size, passes = size_data(loader), LoaderPasses(loader)
-    passes.shuffle(0)
+    size = size._replace(seed=passes.own_seed, data=data_fingerprint(data))
     with torch.random.fork_rng(devices=[]):
-        measure = _mean_of_sample if passes.can_choose else _mean_of_first
-        tokens = measure(loader, passes, count_tokens)
-        if split_batches and passes.has_plain_batches:
-            rows = [*map(len, loader.batch_sampler)]
-            size = size._replace(pass_rows=sum(rows), batch=ScriptBatch(rows=rows[0], limit="rows"))
-        elif not passes.has_plain_batches:
-            size = size._replace(batch=ScriptBatch(limit="data"))
+        if passes.can_choose:
+            is_long = not 0 < size.pass_batches * passes.samples_per_batch <= LISTED_ROWS_MAX
+            batches = [*islice(passes.order(0), SAMPLED_BATCHES_MAX if is_long else None)]
+            tokens = _mean_of_sample(batches, passes, count_tokens)
+        else:
+            tokens = _mean_of_first(loader, passes, count_tokens)
+    if not passes.has_plain_batches:
+        size = size._replace(batch=ScriptBatch(limit="data"))
+    elif split_batches and tokens:
+        rows = round(fmean(map(len, batches)) * (size.pass_batches or ENDLESS_BATCHES))
+        size = size._replace(pass_rows=rows, batch=ScriptBatch(rows=len(batches[0]), limit="rows"))
     if not tokens:
         raise AskedWrongly("the training data has no batch, or no token in its batches")
     return size._replace(batch_tokens=tokens)
 
 
-def _mean_of_sample(loader: Any, passes: LoaderPasses, count: Callable[[Any], int]) -> float:
+def _mean_of_sample(batches: list[Any], passes: LoaderPasses, count: Callable[[Any], int]) -> float:
     """Counts by sample, since the last batch may be short."""
-    batches = list(loader.batch_sampler)
     chosen = random.Random(0).sample(batches, min(len(batches), SAMPLED_BATCHES_MAX))
     means: list[float] = []
     for indices, batch in zip(chosen, passes.choose(chosen), strict=False):
@@ -112,6 +117,7 @@ def _mean_of_sample(loader: Any, passes: LoaderPasses, count: Callable[[Any], in
 
 def _mean_of_first(loader: Any, passes: LoaderPasses, count: Callable[[Any], int]) -> float:
     """A fixed number of batches, since reading one may be a collective."""
+    passes.shuffle(0)
     start = loader.state_dict() if is_mosaic(loader) else None
     first = islice(passes.read(0), 4 * SAMPLED_BATCHES_MIN)
     tokens = [count(batch) for batch in first if batch is not None]

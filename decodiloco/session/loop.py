@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import threading
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
 import torch
 
+from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.session import warn
-from decodiloco.session.data_order import (
-    DataSource,
-)
+from decodiloco.session.data_order import DataSource
+from decodiloco.session.epoch_batches import EpochBatches
 from decodiloco.session.parts import ScriptBatch
-from decodiloco.session.policy import SharedLength
+from decodiloco.session.policy import OBSERVED_STEPS, SharedLength
 from decodiloco.session.schedules import FollowedSchedule
 from decodiloco.session.step_numbers import ROUND_STEPS, next_step
 from streams.codec import pack
@@ -22,8 +24,10 @@ from streams.errors import AskedWrongly
 
 UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
-# Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
-OBSERVED_STEPS, LATE_PROGRESS = 2, 0.1
+EXTRA_STEPS_MAX = 64  # in a row without a new batch: of further optimizers, or after reading ahead
+LAST_STEPS = 6
+LATE_PROGRESS, SEEN_RATES = 0.1, 8
+DECAYED_SHARE = 0.25  # of the peak; a schedule that is still falling above it was cut short
 USUAL_PERIODS = (5, 8)  # nearly every interval of evaluations or saves is a multiple of one
 NO_BATCH_TAKEN = (
     "session.step: no batch was taken since the last step; write the loop as `for epoch, loader in "
@@ -34,8 +38,12 @@ NO_BATCH_TAKEN = (
 class SharedLoop:
     """Hands a plain loop its batches or steps, counts their tokens and moves its schedules.
 
-    `schedules` is None if the script has passed no scheduler.
+    `schedules` is None if the script has passed no scheduler. A prefetcher may take batches on a
+    thread of its own, which must touch neither the model nor a schedule.
     """
+
+    on_resume: Callable[[bool], None]  # before each epoch (True), batch or step, and after the last
+    is_evaluating: Callable[[], bool]
 
     def __init__(
         self,
@@ -47,6 +55,9 @@ class SharedLoop:
         self.owes_step = False  # the script may evaluate or save at its last number
         self._asked_rows = 0  # the last answer of `batch_size`, which the loop may keep using
         self.tokens = self._unreported = 0  # tokens and batches since the last step
+        self._extra_steps = EXTRA_STEPS_MAX
+        self._thread, self._is_read_beside = threading.current_thread(), False
+        self._rate, self._rates = InnerRate(policy.optimizers), deque[float](maxlen=SEEN_RATES)
         self._policy, self._member, self._count_tokens = policy, policy.member, count_tokens
         self._schedules = schedules or ()
         self._unfollowed = policy.optimizers if schedules is None else ()
@@ -57,24 +68,42 @@ class SharedLoop:
         hook = torch.compiler.disable(self._on_optimizer_step)  # type: ignore[no-untyped-call]  # torch
         for optimizer in self._stepped:
             policy.hooks.enter_context(optimizer.register_step_post_hook(hook))
+        for schedule, origin in zip(
+            self._schedules, self._member.opened.script.schedules, strict=False
+        ):
+            schedule.origin = origin
         if schedules and policy.progress > LATE_PROGRESS:
             policy.slowed_steps = OBSERVED_STEPS
+
+    @property
+    def has_batch(self) -> bool:
+        return bool(self._unreported)
 
     def open(self, data: DataSource, cursor: Any) -> None:
         self._batches = self._policy.deal(data, cursor, use_state=False, repeats=1)
         self.has_data = True
 
     def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
-        policy, done = self._policy, 0
+        policy, done, is_counting = self._policy, 0, False
+        if start < (resumed := policy.length.resumed_epochs):
+            warn(f"this script has {resumed} epochs fewer than the run, whose length holds")
+        start = max(0, start - resumed)
         while not self._member.view.has_ended:
+            self.on_resume(True)
             epoch, steps = policy.next_epoch(done), policy.steps
-            for schedule in self._schedules:
-                schedule.begin_epoch(epoch - done)
-            batches = EpochBatches(self._batches.loader, self._epoch_batches(epoch))
+            for schedule in self._schedules if epoch != done - 1 else ():
+                schedule.begin_epoch(epoch)
+            batches = EpochBatches(self._batches.loader, iter(()), self.is_evaluating)
+            batches.source, self._extra_steps = self._epoch_batches(epoch, batches), EXTRA_STEPS_MAX
+            self._plan(epoch, batches)
+            if is_counting and epoch + 1 >= policy.length.epochs:  # enough for the last merges
+                batches.length += LAST_STEPS * max(policy.taken_batches, self._unreported)
             yield start + epoch, batches
-            if policy.steps and not batches.is_used_up and epoch + 1 >= policy.length.epochs:
+            is_counting = not batches.is_used_up and 0 < batches.promised == batches.taken
+            is_whole = batches.is_used_up or is_counting
+            if policy.steps and not is_whole and epoch + 1 >= policy.length.epochs:
                 return  # the script has left its last epoch by `break`
-            if policy.steps == steps and not self._member.view.has_ended:
+            if policy.steps == steps and not (is_counting or self._member.view.has_ended):
                 raise AskedWrongly(
                     "session.epochs: an epoch had no step; train on the batches that it yields, "
                     "and call session.step(loss=loss) after each optimizer step"
@@ -83,6 +112,7 @@ class SharedLoop:
 
     def steps(self) -> Iterator[int]:
         total, last = int(self._policy.length.batches), -1
+        self._policy.seed_apart()
         while not self._member.view.has_ended:
             last = self._next_number(last, total)
             self.owes_step = last < total - 1 - self._unreported
@@ -108,12 +138,24 @@ class SharedLoop:
         self._asked_rows = policy.division.rows
         return self._asked_rows
 
+    def is_extra_step(self) -> bool:
+        """Whether the run need not hear of this step: its batch is counted, or came too late."""
+        if self._unreported and not self._member.view.is_finished:
+            return False
+        self._extra_steps += 1
+        if self._extra_steps > EXTRA_STEPS_MAX:
+            raise AskedWrongly(NO_BATCH_TAKEN)
+        for schedule in self._schedules:
+            schedule.stay_within_total()
+        return True
+
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         """Checks what the loop reports for a step, and returns the cursor to send."""
-        if not self._unreported:
-            raise AskedWrongly(NO_BATCH_TAKEN)
+        if self._is_read_beside:
+            self._observe_schedules(self._unreported)
+            self._follow_schedules()
         if self.has_data:
-            if cursor or tokens != self.tokens:
+            if cursor or (tokens != self.tokens and not self._is_read_beside):
                 raise AskedWrongly(
                     f"session.step: the session has counted {self.tokens} tokens in `data` and "
                     "keeps its cursor; leave both out, or pass count_tokens to decodiloco.join"
@@ -127,7 +169,8 @@ class SharedLoop:
         elif is_first and self._policy.counter and not self.has_data:
             self._policy.divide(ScriptBatch(limit="data"))
         self._policy.taken_batches = self._unreported
-        self.tokens = self._unreported = 0
+        self.tokens, self._unreported = self.tokens - tokens if self.has_data else 0, 0
+        self._check_own_rate()
         return cursor
 
     def _next_number(self, last: int, total: int) -> int:
@@ -142,30 +185,68 @@ class SharedLoop:
         *_, is_closing = self._member.view.clock  # any step may be the last
         return (total // counter.unit - 1) * counter.unit if is_closing else counter.done
 
-    def _epoch_batches(self, epoch: int) -> Iterator[Any]:
+    def _plan(self, epoch: int, batches: EpochBatches) -> None:
+        """Runs of release 0.4 keep the length of the whole epoch."""
+        if self._policy.length.pass_batches and self._member.view.stripe:
+            left = self._policy.batches_left(epoch) - self._unreported
+            is_promised = batches.is_counted and batches.taken < batches.promised
+            batches.length = batches.promised if is_promised else batches.taken + max(1, left)
+
+    def _epoch_batches(self, epoch: int, batches: EpochBatches) -> Iterator[Any]:
         """At least one step's, and never a part of a step's."""
+        policy = self._policy
         for batch in self._batches:
+            self._plan(epoch, batches)
             self._before_batch(batch)
             yield batch
             self._after_batch()
-            is_over = not self._unreported and self._policy.is_epoch_over(epoch)
-            if is_over or self._member.view.has_ended:
+            is_over = batches.taken == batches.length and epoch + 1 < policy.length.epochs
+            is_over |= policy.is_epoch_over(epoch)
+            is_over &= self._is_read_beside or not self._unreported
+            is_owed = batches.is_counted and batches.taken < batches.promised
+            is_owed &= epoch + 1 <= policy.length.epochs
+            if (is_over or self._member.view.has_ended) and not is_owed:
+                batches.length = batches.length and batches.taken
                 return
 
+    def _check_own_rate(self) -> None:
+        """A rate that goes by a count of own steps is alike on all, but ends too high."""
+        self._rates.append(rate := self._rate.current)
+        is_high = rate > DECAYED_SHARE * self._rate.peak and len({*self._rates}) > SEEN_RATES // 2
+        is_late = self._policy.progress > 1 - LATE_PROGRESS / 2 and self._policy.own_steps < 1
+        if is_high and is_late and self.has_data and not self._schedules:
+            warn(
+                "the learning rate is still high at the end of the run. A learner makes only its "
+                "part of the steps, so compute the rate from session.progress, not from a count"
+            )
+
     def _before_batch(self, batch: Any) -> None:
-        self._unreported += 1
+        self._is_read_beside = threading.current_thread() is not self._thread
+        self._extra_steps = 0
+        self._unreported += not self._member.view.is_finished
         if self._unreported > UNREPORTED_BATCHES_MAX:
             raise AskedWrongly(
                 f"{UNREPORTED_BATCHES_MAX} batches were taken without a step; call "
-                "session.step(loss=loss) after each optimizer step"
+                "session.step(loss=loss) after each optimizer step, and read fewer ahead"
             )
         self.tokens += self._count_tokens(batch)
+        if not self._is_read_beside:
+            self.on_resume(False)
+            self._follow_schedules()
+
+    def _after_batch(self) -> None:
+        if not self._is_read_beside:
+            self._observe_schedules(1)
+            if self._member.view.is_finished:
+                self.on_resume(False)
+
+    def _follow_schedules(self) -> None:
         for schedule in self._schedules:
             schedule.follow(self._policy.progress)
 
-    def _after_batch(self) -> None:
+    def _observe_schedules(self, batches: int) -> None:
         for schedule in self._schedules:
-            schedule.observe(self._policy.length.batches, self._policy.progress)
+            schedule.observe(self._policy.length.batches, self._policy.progress, batches)
 
     def _on_optimizer_step(self, optimizer: Any, *_: object) -> None:
         """Names a forgotten `session.step`. Only a warning: a loop may report every tenth step."""
@@ -179,24 +260,3 @@ class SharedLoop:
                 f"the optimizer has made {UNREPORTED_STEPS_MAX} steps, and the run has heard of "
                 "none; call session.step(loss=loss) after each optimizer step"
             )
-
-
-class EpochBatches:
-    """Stands in for the loader. A second pass, as for a training accuracy, is the loader's own."""
-
-    def __init__(self, loader: Any, batches: Iterator[Any]) -> None:
-        self._loader, self._batches = loader, batches
-        self.is_used_up = False
-
-    def __iter__(self) -> Iterator[Any]:
-        if self.is_used_up:
-            yield from self._loader
-        for batch in self._batches:  # noqa: UP028 (`yield from` would close it at a `break`)
-            yield batch
-        self.is_used_up = True
-
-    def __len__(self) -> int:
-        return len(self._loader)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)

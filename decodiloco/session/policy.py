@@ -20,6 +20,7 @@ import torch
 
 from decodiloco.config.changes import changed_settings
 from decodiloco.learner.device_link import is_gpu
+from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
@@ -39,9 +40,11 @@ from decodiloco.session.schedules import scale_rates
 from decodiloco.session.step_numbers import StepCounter
 from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
 from streams.errors import AskedWrongly, RunForked
-from streams.event_parts import BatchPart, ScriptWork
+from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork
 
-OBSERVED_RATE_SHARE = 0.01
+# Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
+OBSERVED_STEPS, OBSERVED_RATE_SHARE = 2, 0.01
+SAME_STEPS_SHARE = 0.15  # rounded rows leave about this much
 SLACK_CYCLES = 2  # times H: a learner may begin H steps ahead, and hears of the others late
 
 
@@ -75,7 +78,7 @@ class OwnLength:
     def rate_factor(self) -> float:
         return 1.0
 
-    def work(self, tokens: int, loss: float) -> tuple[int, ScriptWork | None]:
+    def work(self, tokens: int, loss: float, draws: int) -> tuple[int, ScriptWork | None]:
         return tokens, None
 
     def stepping(self, leave: LeaveReason | None) -> AbstractContextManager[LeaveReason | None]:
@@ -117,6 +120,8 @@ class SharedLength(OwnLength):
         self.taken_rows: list[int] = []  # of each of them, if rows are divided
         self._owed_tokens = 0.5  # what rounding has left over
         self._losses: deque[tuple[int, float]] = deque(maxlen=2 * TIMED_STEPS + 2)  # with rows
+        self._rate, self._rates = InnerRate(optimizers), (-1, 0.0, 0.0)  # a section, and its range
+        self._is_seeded = False
         self.counter: StepCounter | None = None  # where the batch can be divided
         self.divide(length.batch)
         if length.steps and length.batch.is_divisible:
@@ -131,7 +136,8 @@ class SharedLength(OwnLength):
                 scale_rates(
                     optimizer, self.rate_factor, self.hooks, lambda: self.division.momentum_power
                 )
-            self.scales_rates = member.opened.training.script_lr is not None
+            has_rates = "lr" in optimizers[0].param_groups[0]
+            self.scales_rates = member.opened.training.script_lr is not None and has_rates
         self.handles_sigterm = handle_sigterm(self._on_sigterm)
 
     @property
@@ -168,6 +174,20 @@ class SharedLength(OwnLength):
             return min(1.0, view.run_tokens / self.length.tokens)
         return view.progress or 0.0
 
+    @property
+    def own_steps(self) -> float:
+        """This learner's steps for each one of the script."""
+        part, (low, high) = self.division.part, self._stripe
+        if not self.counter:
+            return high - low
+        return part.steps if part and abs(part.steps - 1) > SAME_STEPS_SHARE else 1.0
+
+    def batches_left(self, epoch: int) -> int:
+        """An estimate of this learner's, after its last step."""
+        epochs = epoch + 1 - self.progress * self.length.epochs
+        stretch = self.run_steps / self.length.steps
+        return math.ceil(epochs * self.length.pass_batches * stretch * self.own_steps - 1e-6)
+
     def next_epoch(self, done: int) -> int:
         """The script's epoch, from 0, for a learner that has ended `done` epochs itself."""
         was_extended, self._was_extended = self._was_extended, False
@@ -183,6 +203,7 @@ class SharedLength(OwnLength):
         """This learner's batches, without end. A function gives each slot its own loader."""
         view, is_shared = self.member.view, isinstance(data, Iterable)
         tokens = round(self.length.pass_batches * self.length.batch_tokens) or math.inf
+        seed = self.member.opened.script.seed
         learners = max(self.member.opened.learners_min, self.member.opened.quorum)
 
         def run_passes() -> float:
@@ -197,13 +218,13 @@ class SharedLength(OwnLength):
         if self.length.batch.rows or (view.stripe and is_shared and LoaderPasses(data).can_choose):
             steps = SLACK_CYCLES * self.member.opened.inner_steps
             source = StripeSource(self.length, stripe, self.taken_rows.append, steps, repeats)
-            return StripedBatches(data, 0 if is_shared else view.slot, cursor, source)
+            return StripedBatches(data, 0 if is_shared else view.slot, cursor, source).seeded(seed)
         if not is_shared:
-            return ResumableBatches(data, view.slot, cursor, use_state)
+            return ResumableBatches(data, view.slot, cursor, use_state).seeded(seed)
         deal = Deal(
             view.slot, learners, lambda: int(run_passes()), repeats, lambda: self.member.view.stripe
         )
-        return DealtBatches(data, deal, cursor, use_state)
+        return DealtBatches(data, deal, cursor, use_state).seeded(seed)
 
     def divide(self, batch: ScriptBatch) -> None:
         """Chooses the part anew, from that of the last incarnation if there is one."""
@@ -217,7 +238,7 @@ class SharedLength(OwnLength):
         self.taken_batches = min(count, self.division.take_batches())
         return self.taken_batches
 
-    def work(self, tokens: int, loss: float) -> tuple[int, ScriptWork | None]:
+    def work(self, tokens: int, loss: float, draws: int) -> tuple[int, ScriptWork | None]:
         """What to report for a step. Fewer rows have less padding, so they count as alone."""
         length, division = self.length, self.division
         if self.taken_rows:
@@ -230,7 +251,20 @@ class SharedLength(OwnLength):
         if not length.steps:
             return tokens, None
         seconds = division.whole_seconds * length.steps * self._stretch
-        return tokens, ScriptWork(speed=division.speed, alone_seconds=seconds, part=division.part)
+        section, rate = int(self.progress * RATE_SECTIONS), self._rate.current
+        rates = [rate, *self._rates[1:]] if section == self._rates[0] else [rate]
+        is_placed = self.steps > OBSERVED_STEPS  # its scheduler
+        self._rates = section if is_placed else -1, min(rates), max(rates)
+        return tokens, ScriptWork(
+            speed=division.speed,
+            alone_seconds=seconds,
+            part=division.part,
+            data=length.data,
+            draws=draws,
+            section=section if is_placed else 0,
+            rate_min=min(rates),
+            rate_max=max(rates),
+        )
 
     def count_step(self) -> None:
         """Also for one that a gradient scaler has skipped."""
@@ -249,12 +283,16 @@ class SharedLength(OwnLength):
         run = changed_settings(opened, changed) if changed else opened
         return run.training.lr / script_lr * factor
 
+    def seed_apart(self) -> None:
+        """Once, when training begins. This late, a random split of the data is the same for all."""
+        view, was_seeded, self._is_seeded = self.member.view, self._is_seeded, True
+        if not was_seeded and (view.slot or view.run_tokens):
+            reseed(view.incarnation, view.clock[0])
+
     @contextmanager
     def stepping(self, leave: LeaveReason | None) -> Iterator[LeaveReason | None]:
         """Put it around the report of a step. Its value is the reason to leave, if any."""
-        if not self.steps and (self.member.view.slot or self.member.view.run_tokens):
-            # This late, a random split of the data is the same for all.
-            reseed(self.member.view.incarnation, self.member.view.clock[0])
+        self.seed_apart()
         self.steps += 1
         if self.steps == 1:
             self._launch.mark("stepped")
@@ -280,8 +318,8 @@ class SharedLength(OwnLength):
         """Put it around the leave. It removes the hooks, also if that fails."""
         if reason == "asked" and not self.member.view.has_ended:
             warn(
-                f"the script stops at {self.progress:.0%} of the run, so its model has this "
-                "learner's own weights; `decodiloco export` writes the merged ones"
+                f"the script stops at {self.progress:.0%} of the run, so its model does not have "
+                "the run's final weights; `decodiloco export` writes those"
             )
         elif reason == "preempted":
             self._launch.mark("preempted")

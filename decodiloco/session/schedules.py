@@ -10,6 +10,8 @@ import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass
+from statistics import median_high
 from typing import Any, NamedTuple
 from warnings import catch_warnings, filterwarnings
 
@@ -19,6 +21,7 @@ from decodiloco.session import warn
 
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
 LEAD_SHARE = 0.02  # of its length; a schedule that is no further ahead is not turned back
+TIMED_CALLS = 32  # reading ahead, and the end of an epoch, shorten some of their intervals
 MISSED_CALLS_MAX = 20  # a gradient scaler skips about 16 steps to find its scale
 
 
@@ -28,7 +31,7 @@ def followable(schedulers: Iterable[Any]) -> list[Any]:
     for each in (getattr(each, "scheduler", each) for each in schedulers):
         if step_count(each) is not None and is_replayable(each):
             found.append(each)
-        elif not hasattr(each, "patience"):
+        elif not (hasattr(each, "patience") or hasattr(each, "t_in_epochs")):  # timm's take a time
             warn(
                 f"{type(each).__name__} cannot be stepped for the other learners; give it the "
                 "epoch or session.progress, not a count of this learner's steps"
@@ -47,53 +50,82 @@ class FollowedSchedule:
 
     def __init__(self, scheduler: Any, total: float = 0) -> None:
         self.total = total
+        self.origin = 0  # its steps when the run began
         self._scheduler = scheduler
         self._built = self._last = self._save()  # a scheduler goes back only by loading a state
         self._seen = self._count()  # so that any further step is known to be the script's
-        self._calls: list[int] = []  # the batches before each of the script's first two
+        self._calls: list[int] = []  # the batches before each of the script's first ones
+        self._period = 0  # their median, once there are two
+        self._rates = getattr(scheduler, "_last_lr", None)  # a new list after each call
+        self._is_given_time = False  # the script calls `step(epoch)`, and so places it by itself
         self._idle_batches = 0  # since its last call
         self._offset = 0  # steps that it lacks, because the script began to step it late
-        self._has_begun = self._has_warned = False
+        self._begun: tuple[int, int] | None = None  # the current epoch, and its steps at the start
+        self._has_paused = self._was_moved = False
 
     def follow(self, progress: float) -> None:
         """Call it before a batch. It ends a step short of the total, as the script would."""
-        if not self.total or (self._calls and self._idle_batches >= self._calls[1]):
+        if not self._idle_batches and not self._calls:
+            self._look()  # a call before an epoch's first batch is one by epochs
+        if not self.total or 0 < self._period <= self._idle_batches:
             return
-        due = int(progress * self.total + 1e-6) - self._offset
+        first = self.origin - self._offset
+        due = first + int(progress * self.total + 1e-6)
         count = self._count() if 0 <= self._count() - due <= LEAD_SHARE * self.total else due
-        self._move_to(min(count, math.ceil(self.total) - 1 - self._offset))
+        self._move_to(min(count, first + math.ceil(self.total) - 1))
 
-    def begin_epoch(self, skipped: int) -> None:
-        """Until it is seen to step within an epoch, it counts as stepping after each."""
-        if not (self.total or self._calls):
-            if self._has_begun and self._count() == self._seen:
-                self._warn_of_pauses()
+    def stay_within_total(self) -> None:
+        """After a step without a batch. OneCycleLR fails beyond its end."""
+        if 0 < self.total <= self._count() - self.origin + self._offset:
+            self._move_to(self._count() - 1)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Until it is seen to step within an epoch, it counts as stepping once in each."""
+        if not (self.total or self._calls or self._is_given_time):
+            if self._begun is None:  # whatever checkpoint the script has loaded into it
+                self._move_to(self.origin + epoch)
+            elif self._count() == self._begun[1]:
+                self._note_pause()
             else:
-                self._move_to(self._count() + skipped)
-        self._seen, self._has_begun = self._count(), True
+                self._move_to(self._count() + epoch - self._begun[0] - 1)
+            self._idle_batches = 0
+        self._begun = epoch, self._count()
+        self._look()
 
-    def observe(self, script_batches: float, progress: float) -> None:
+    def observe(self, script_batches: float, progress: float, batches: int = 1) -> None:
         """Call it after each batch. Two calls of the script tell how often it makes them."""
-        steps, self._seen = self._count() - self._seen, self._count()
-        self._idle_batches += 1
-        if steps > 0 and not self.total:
-            self._calls.append(self._idle_batches)
+        steps, was_called = self._look()
+        self._idle_batches += batches
+        self._is_given_time |= was_called and not (steps or self.total)
+        is_timed = 0 < len(self._calls) < TIMED_CALLS or not self.total
+        if steps > 0 and is_timed and not self._is_given_time:
+            self._calls.append(max(1, self._idle_batches))
             if self._calls[1:]:
-                self._set_total(script_batches * steps / self._idle_batches, progress)
+                self._period = median_high(self._calls[1:])
+                self._set_total(script_batches * steps / self._period, progress)
         if steps > 0:
             self._idle_batches = 0
-        elif self._calls[1:] and self._idle_batches > MISSED_CALLS_MAX * self._calls[1]:
-            self._warn_of_pauses()
+        elif 0 < MISSED_CALLS_MAX * self._period < self._idle_batches:
+            self._note_pause()
+
+    def _look(self) -> tuple[int, bool]:
+        """Its steps since the last look, and whether it was called."""
+        seen, rates = self._seen, self._rates
+        self._seen, self._rates = self._count(), getattr(self._scheduler, "_last_lr", None)
+        return self._seen - seen, rates is not self._rates
 
     def _set_total(self, total: float, progress: float) -> None:
-        if self._has_warned or self._calls[0] > MISSED_CALLS_MAX * self._calls[1]:
-            self._offset = int(progress * total) - self._count()
-            self._warn_of_pauses()
-        self.total = min(total, getattr(self._scheduler, "total_steps", total) + self._offset)
+        began_late = self._has_paused or self._calls[0] > MISSED_CALLS_MAX * self._period
+        if began_late and not self.total:
+            self._offset = self.origin + int(progress * total) - self._count()
+            self._was_moved = True
+            self._note_pause()
+        most = getattr(self._scheduler, "total_steps", math.inf) + self._offset - self.origin
+        self.total = min(total, most)
 
-    def _warn_of_pauses(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+    def _note_pause(self) -> None:
+        self._has_paused = True
+        if self._was_moved:
             warn(
                 f"the script steps {type(self._scheduler).__name__} only some of the time, so a "
                 "learner that restarts or joins late gets a wrong learning rate; combine the "
@@ -101,10 +133,12 @@ class FollowedSchedule:
             )
 
     def _move_to(self, count: int) -> None:
+        self._was_moved |= count != self._count()
         if count < self._count():
             self._load(self._last if self._last.steps <= count else self._built)
         self._advance(count - self._count())
-        self._last, self._seen = self._save(), self._count()
+        self._last = self._save()
+        self._look()
 
     def _count(self) -> int:
         return step_count(self._scheduler) or 0
@@ -125,6 +159,20 @@ class FollowedSchedule:
     def _load(self, saved: _Saved) -> None:
         self._scheduler.load_state_dict(_copied(saved.state))
         load_rates(self._scheduler.optimizer.param_groups, saved.rates)
+
+
+@dataclass
+class PlateauState:
+    """For `state`: a scheduler that follows a metric, and the rates that it has set."""
+
+    scheduler: Any
+
+    def state_dict(self) -> list[Any]:
+        return [self.scheduler.state_dict(), rates_of(self.scheduler.optimizer.param_groups)]
+
+    def load_state_dict(self, state: list[Any]) -> None:
+        self.scheduler.load_state_dict(state[0])
+        load_rates(self.scheduler.optimizer.param_groups, state[1])
 
 
 def step_count(scheduler: Any) -> int | None:

@@ -19,7 +19,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import TracebackType
@@ -31,27 +31,28 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import changed_settings
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, learning_rate
 from decodiloco.config.times import LEAVE_SECONDS_MAX
-from decodiloco.fragments.part import local_tensor
-from decodiloco.learner.device_link import is_gpu
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import StepReport
-from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
+from decodiloco.learner.step_hook import Loss, LossReader, MicroBatches, StepHook
 from decodiloco.learner.tensors.user_model import OutsideWatch, UserModel
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.launch import Launch
 from decodiloco.process.signals import watching_signals
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember
+from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.evaluation import ShownWeights, ValidationResults
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.policy import OwnLength, SharedLength
+from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
+from decodiloco.session.variables import VariableWatch
 from streams.codec import pack, unpack
 from streams.errors import AskedWrongly
 from streams.event_parts import CURSOR_BYTES_MAX
 
 T = TypeVar("T")
-
-LOSS_KEYS = ("val_loss", "eval_loss", "val", "loss")
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +86,7 @@ class Session:
         policy: OwnLength,
         loop: SharedLoop | AloneLoop | None = None,
         host: Host = REAL_HOST,
+        greater_is_better: bool = False,
     ) -> None:
         self.length = policy.length
         self._model, self._policy, self._host = trained.module, policy, host
@@ -94,13 +96,30 @@ class Session:
         self._losses = LossReader()
         self._rate = InnerRate(trained.optimizers)
         is_watched = host is REAL_HOST and not self._is_alone  # a simulation has many learners here
-        self._outside = OutsideWatch(trained.optimizers) if is_watched else None
+        self._outside = OutsideWatch(trained) if is_watched else None
+        self._variables = (
+            VariableWatch(trained, self._member.view.is_restart) if is_watched else None
+        )
+        self._trained = trained
+        self._results = ValidationResults(greater_is_better, policy.progress)
+        self._weights, self._averages = ShownWeights(trained, self._member), AverageHorizon(trained)
+        self._numbers, self._has_paused = list[float](), False  # see `_has_new_state`
         self._hook: StepHook | None = None
         self._knows_settings = policy.scales_rates  # or the loop reads them, or was told to
-        self._shown_losses: list[float] | None = None  # while the model has the merged weights
+        self._report: Callable[[float], None] | None = None  # within `merged_weights`
         self._stays = False  # in the run after its end, to evaluate the final model
         if isinstance(policy, SharedLength):
             self._stay()
+        if isinstance(loop, SharedLoop):
+            loop.on_resume = self.resume_training
+            loop.is_evaluating = lambda: self._report is not None
+        if self.finished:
+            self._weights.finish(may_train=False)
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the first rank of this machine's first learner: the one to save files."""
+        return self._weights.turns.is_main
 
     @property
     def finished(self) -> bool:
@@ -167,7 +186,7 @@ class Session:
         """Yields the number of each epoch, from `start`, and this learner's batches of it.
 
         Epochs that the run has passed are left out. After the last one the model is the run's
-        final one. The batches have the loader's attributes, and the length of the whole epoch.
+        final one. The batches have the loader's attributes, and their own number as length.
         """
         if self._loop is None or not self._loop.has_data:
             raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
@@ -193,7 +212,7 @@ class Session:
             raise AskedWrongly(f"session.batch_size: pass a whole number above 0, not {whole!r}")
         if self._loop is None or self._loop.has_data:
             raise AskedWrongly("session.batch_size: pass `steps` and `tokens_per_step` to join")
-        is_training = self._shown_losses is None and not self._member.view.has_ended
+        is_training = self._report is None and not self._member.view.has_ended
         if is_training and isinstance(self._loop, SharedLoop):
             return self._loop.batch_size(int(whole))
         return whole
@@ -226,6 +245,12 @@ class Session:
         """
         if loss is None:
             raise AskedWrongly("session.step: pass the loss, as in session.step(loss=loss)")
+        is_training = self._report is None and not self.has_left_early
+        if isinstance(self._loop, SharedLoop) and is_training and self._loop.is_extra_step():
+            self._weights.hide(has_stepped=True)
+            if self.finished:
+                self._weights.restore_final()
+            return
         if tokens is None:
             if self._loop is None:
                 raise AskedWrongly("session.step: pass `tokens`, or state a length in `join`")
@@ -241,6 +266,8 @@ class Session:
         The validation loss is its result, the first item of a tuple, or `val_loss`, `eval_loss`,
         `val` or `loss` of a dict; under several ranks, that of rank 0. It runs in evaluation mode
         and without gradients. Meanwhile the host holds a copy of the learner's own weights.
+
+        In `epochs` or `steps`, the merged weights stay until training goes on, to be saved.
         """
         if self._is_alone:
             return function(*args, **kwargs)
@@ -249,7 +276,9 @@ class Session:
             self._model.eval()
             with self.merged_weights() as report, torch.no_grad():
                 result = function(*args, **kwargs)
-                report(_validation_loss(result))
+                name = getattr(function, "__name__", "the evaluation")
+                if (value := self._results.read(result, name, self.finished)) is not None:
+                    report(value)
         finally:
             for module, mode in modes.items():
                 module.training = mode
@@ -262,33 +291,30 @@ class Session:
         Its value is a function that records their validation loss. Only the first loss that a
         learner has for a merge is recorded.
         """
-        member, losses = self._member, list[float]()
         if self._is_alone:
-            yield losses.append
+            yield _ignore
             return
-        if self._shown_losses is not None:  # within another such block
-            yield self._shown_losses.append
+        if self._report is not None:  # within another such block
+            yield self._report
             return
-        if not member.view.has_ended:
-            self._stay()
-            member.show_merged()
-            self._shown_losses = losses
-            try:
-                yield losses.append
-            finally:
-                self._shown_losses = None
-                member.hide_merged(next(map(float, losses), None))
-            return
-        if not self.finished:
+        if self.has_left_early:
             raise AskedWrongly("this learner has left the run, and has no merged weights")
-        yield losses.append
-        if losses and not self._stays:
-            self._host.logger("learner").warning(
-                "this learner has left the run, so the loss is not recorded; a learner stays for "
-                "the final evaluation if it has evaluated before"
-            )
-        elif losses:
-            member.conclude(float(losses[0]))
+        if not self.finished:
+            self._stay()
+            self._weights.show()
+            self._has_paused = True
+        is_replaced = self.finished and self._weights.changed()  # as by the script's best weights
+        self._report = _ignore if is_replaced else self._report_loss
+        try:
+            yield self._report
+        finally:
+            self._report = None
+            if not self.length.batches:  # the session cannot tell when training goes on
+                self._weights.hide()
+            elif not self.finished:
+                self._weights.keep(bool(self._loop and self._loop.has_batch))
+                if self._loop is not None:  # trainers have folders of their own
+                    self._weights.turns.take(AFTER_EVALUATION)
 
     def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
         """Makes `optimizer.step()` do the work of `step`, and raise its errors. See `record`.
@@ -341,7 +367,9 @@ class Session:
                 self._member.leave(reason, within_seconds)
             elif self._stays:
                 self._member.conclude(None)
-        _STAYING.pop(self, None)
+        self._weights.turns.end(AFTER_EVALUATION)
+        if not (self.finished and Launch.read().stage_file):  # otherwise see `_close_at_exit`
+            _STAYING.pop(self, None)
         return self._member.view.has_left
 
     def close(self) -> None:
@@ -353,6 +381,14 @@ class Session:
     @property
     def has_left_early(self) -> bool:
         return self._member.view.has_ended and not self.finished
+
+    def resume_training(self, begins_epoch: bool = False) -> None:
+        if self.finished and not self._weights.changed():
+            self._weights.restore_final()  # the loop has updated its averages once more
+        elif isinstance(self._policy, SharedLength) and not self.finished:
+            self._has_paused |= begins_epoch
+            self._averages.look(self._policy.own_steps, begins_epoch)
+            self._weights.hide()
 
     def next_epoch(self, done: int) -> int:
         return self._policy.next_epoch(done)
@@ -389,12 +425,30 @@ class Session:
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
         if self._member.view.has_ended:
             raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
-        if self._shown_losses is not None:
+        if self._report is not None:
             raise AskedWrongly(f"session.{call}: the merged weights must not be trained")
         if tokens < 0:
             raise AskedWrongly(f"session.{call}: tokens must be >= 0, got {tokens}")
         if leave is not None:
             _check_reason(leave)
+
+    def _report_loss(self, value: float) -> None:
+        loss = self._results.sign * float(value)
+        if not self.finished:
+            self._member.report_loss(loss)
+        elif self._stays:
+            self._member.conclude(loss)
+        else:
+            self._host.logger("learner").warning(
+                "this learner has left the run, so the loss is not recorded; a learner stays for "
+                "the final evaluation if it has evaluated before"
+            )
+
+    def _has_new_state(self) -> bool:
+        """Whether an evaluation or an epoch has changed a registered number, such as the best."""
+        before, has_paused, self._has_paused = self._numbers, self._has_paused, False
+        self._numbers = self._trained.state.numbers() if has_paused else before
+        return self._numbers != before
 
     def _stay(self) -> None:
         if not self._stays and threading.current_thread() is threading.main_thread():
@@ -407,11 +461,18 @@ class Session:
         member, rate = self._member, self._rate
         if self._loop is not None:
             cursor = self._loop.end_step(tokens, cursor)
+        self._weights.hide(has_stepped=True)
+        if isinstance(self._policy, SharedLength):
+            self.resume_training()
         with self._policy.stepping(leave) as leave:
             factor = self._policy.rate_factor()
             rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor
-            tokens, work = self._policy.work(tokens, loss := self._losses.read(loss))
-            member.step(StepReport(tokens, loss, cursor, leave, *rates, self._stays, work))
+            self._results.note_step(loss := self._losses.read(loss))
+            draws = self._variables.after_step(loss) if self._variables else 0
+            is_drawing = self._loop and not self._loop.has_data
+            tokens, work = self._policy.work(tokens, loss, draws if is_drawing else 0)
+            more = self._stays, work, self._has_new_state()
+            member.step(StepReport(tokens, loss, cursor, leave, *rates, *more))
             self._warn_of_unread_rate()
             if self._outside is not None:
                 self._outside.after_step()
@@ -421,6 +482,8 @@ class Session:
                 with watching_signals() as signals:
                     while member.view.is_held:
                         member.hold(bool(signals))
+        if self.finished and self._stays:
+            self._weights.finish(may_train=self._loop is not None)
         if self._policy.handles_sigterm and self.leave_reason == "preempted" and not self.finished:
             self.leave("preempted")
             raise SystemExit(128 + signal.SIGTERM)
@@ -454,18 +517,13 @@ def _close_at_exit() -> None:
     error = getattr(sys, "last_value", None)
     for session in [each for each, pid in _STAYING.items() if pid == os.getpid()]:
         session.__exit__(error and type(error), error, None)
+        if session.finished and session._weights.changed():
+            Launch.read().mark("replaced")
+        session._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
 
 
-def _validation_loss(result: Any) -> float:
-    if isinstance(result, Mapping):
-        result = next((result[key] for key in LOSS_KEYS if key in result), result)
-    try:
-        return float(result[0] if isinstance(result, tuple) else result)
-    except (TypeError, ValueError, IndexError, RuntimeError):
-        raise AskedWrongly(
-            "session.evaluate: the function must return the validation loss, a tuple that begins "
-            f"with it, or a dict with one of the keys {', '.join(LOSS_KEYS)}; got {result!r:.80}"
-        ) from None
+def _ignore(loss: float) -> None:
+    pass
 
 
 def _check_reason(reason: str) -> None:
@@ -485,36 +543,3 @@ def _pack_cursor(call: str, cursor: Any) -> bytes:
             f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
         )
     return packed
-
-
-class LossReader:
-    """Reads the loss of a step without making the CPU wait for the device.
-
-    A loss on an accelerator is reported late: by one step, or more if the CPU is far ahead.
-    """
-
-    def __init__(self) -> None:
-        self._newest: float | None = None
-        self._copying: tuple[torch.Tensor, Any] | None = None
-
-    def read(self, loss: float | torch.Tensor) -> float:
-        """The newest loss that is known on the host."""
-        if not isinstance(loss, torch.Tensor):
-            return float(loss)
-        loss = local_tensor(loss)
-        return self.read_late(loss) if is_gpu(loss.device) else float(loss)
-
-    def read_late(self, loss: torch.Tensor) -> float:
-        """Starts an asynchronous copy, and returns an earlier one. Only the first call waits."""
-        if self._newest is None:
-            self._newest = float(loss)
-        if self._copying is not None:
-            copy, copied = self._copying
-            if not copied.query():
-                return self._newest
-            self._newest = float(copy)
-        backend = torch.get_device_module(loss.device)
-        copy, copied = loss.to("cpu", non_blocking=True, copy=True), backend.Event()
-        copied.record(backend.current_stream(loss.device))
-        self._copying = copy, copied
-        return self._newest

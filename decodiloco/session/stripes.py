@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from decodiloco.session.data_order import DataCursor, DataSource, ResumableBatches, is_in_stripe
-from decodiloco.session.length import ScriptLength
+from decodiloco.session.length import ENDLESS_BATCHES, ScriptLength
 from streams.errors import AskedWrongly
 
 
@@ -44,7 +44,8 @@ class StripedBatches(ResumableBatches):
         length, self._source = source.length, source
         self._rows = length.batch.rows
         super().__init__(data, slot, cursor)
-        self._places = length.pass_rows if self._rows else len(self.loader) // source.repeats
+        batches = (length.pass_batches and len(self.loader)) or ENDLESS_BATCHES
+        self._places = length.pass_rows if self._rows else batches // source.repeats
         self._slack = source.slack_steps * length.step_batches * (self._rows or 1)
         self._ahead: deque[tuple[DataCursor, int]] = deque()  # with rows; workers read ahead
         self._chosen: list[int] = []  # rows that fill no batch wait for the next pass
@@ -57,25 +58,29 @@ class StripedBatches(ResumableBatches):
         return self._passes.ranks if self._rows else self._passes.samples_per_batch
 
     def _read(self, slack: float | None) -> Iterator[Any]:
-        passes, first = self.passes, self._at.batches
+        passes, first, order, drawn = self.passes, self._at.batches, self._passes.order, 0
+        # A sampler may shuffle in place, or keep a generator. Then each pass depends on all before.
+        has_state = [*islice(order(0), 2)] != [*islice(order(0), 2)]
         while True:
             passes, first = divmod(
                 self._caught_up(passes * self._places + first, slack), self._places
             )
-            self._passes.shuffle(passes)
-            for batch in self._passes.choose(self._indices(passes, first)):
+            for missed in range(drawn, passes) if has_state else ():
+                deque(order(missed), maxlen=0)
+            for batch in self._passes.choose(self._indices(order(passes), passes, first)):
                 self._at, rows = self._ahead.popleft()
                 if self._rows:
                     self._source.on_rows(rows)
                 yield from [batch] * self._source.repeats
-            passes, first, slack = passes + 1, 0, None
+            passes, drawn, first, slack = passes + 1, passes + 1, 0, None
 
-    def _indices(self, passes: int, first: int) -> Iterator[list[int]]:
-        batches = islice(self.loader.batch_sampler, 0, None, self._source.repeats)
+    def _indices(self, order: Iterator[list[int]], passes: int, first: int) -> Iterator[list[int]]:
+        batches = islice(order, 0, None, self._source.repeats)
+        block = 1 if self._rows else self._passes.block
         places = ([row] for batch in batches for row in batch) if self._rows else batches
         stripe, start, place = self._source.stripe(), passes * self._places, -1
         for place, rows in enumerate(places):
-            if place >= first and is_in_stripe(start + place, stripe.low, stripe.high):
+            if place >= first and is_in_stripe((start + place) // block, stripe.low, stripe.high):
                 self._chosen += rows
                 if len(self._chosen) >= stripe.rows:
                     yield self._take(passes, place)

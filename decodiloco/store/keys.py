@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from decodiloco.protocol.state import PendingOffer
     from decodiloco.store.run.opening import Opening
 
+AVERAGE_PREFIX = "state/"  # of the arrays in a blob of buffers that are no part of the model
+
 
 def _key(run: str, stem: str, manifest: Manifest) -> str:
     return f"{check_name(run, 'run')}/{stem}{manifest.digest.hex()[:16]}"

@@ -24,7 +24,14 @@ from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors, read_tensors
-from decodiloco.store.keys import global_key, key_of_buffers, opening_key, outer_key, snapshot_key
+from decodiloco.store.keys import (
+    AVERAGE_PREFIX,
+    global_key,
+    key_of_buffers,
+    opening_key,
+    outer_key,
+    snapshot_key,
+)
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
 from decodiloco.store.run.retention import KeptStates
@@ -203,12 +210,13 @@ class StateAt:
         if nearest is None:
             return self.step, {}
         key = key_of_buffers(self.run, nearest)
-        return nearest.step, read_tensors(self._store, key, nearest.manifest)
+        arrays = read_tensors(self._store, key, nearest.manifest)
+        return nearest.step, {x: arrays[x] for x in arrays if not x.startswith(AVERAGE_PREFIX)}
 
     def lazy_statistics(self, note: Notify) -> list[LazyTensor]:
         """The running statistics as a state dict has them."""
         step, arrays = self.running_statistics()
-        if step != self.step:
+        if arrays and step != self.step:
             note(f"the running statistics are those of merge {step}, the nearest that has any")
         tensors = []
         for name, flat in arrays.items():

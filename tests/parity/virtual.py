@@ -3,14 +3,17 @@
 It stands in for the launcher only: the script creates the run, and chooses its H and its parts.
 """
 
+import random
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
 
+import numpy as np
 import pytest
 import torch
+from greenlet import getcurrent, settrace
 
 from decodiloco.config import Config, HereConfig, RunConfig
 from decodiloco.connect.backends import Backends
@@ -29,6 +32,7 @@ from replay.world.store import WorldStore, WorldStoreClient
 from tests.parity.scripts import SCRIPTS
 
 SECONDS_MAX = 100_000
+SETTERS = random.setstate, np.random.set_state, torch.set_rng_state
 
 
 class VirtualRun:
@@ -43,6 +47,7 @@ class VirtualRun:
         self._run, self._seed, self._processes, self._disks = run, seed, [], {}
         self._starting = None  # a script does not block before it joins
         self._is_created = False
+        self._generators, self._drawing = {}, None  # states by script, and whose are in place
 
     def start(self, name, script, after_seconds=0.0, slowness=1.0, **here):
         """The first learner creates the run; start the others a second later."""
@@ -50,6 +55,7 @@ class VirtualRun:
 
         def main():
             self._starting = process, backends, self._config(**here)
+            self._hand_generators_to(getcurrent())
             self.results[name] = script(process)
 
         self.scheduler.call_later(after_seconds, process.start, main)
@@ -72,6 +78,7 @@ class VirtualRun:
             patch.setattr("decodiloco.session.policy.handle_sigterm", lambda _: False)
             patch.setattr("decodiloco.session.session.OutsideWatch", lambda _: None)
             patch.setattr("decodiloco.session.session._STAYING", {})
+            stack.callback(settrace, settrace(self._switch_generators))
             stack.enter_context(torch.enable_grad())  # scripts leave `no_grad` in any order
             stack.callback(self._kill_all)
             while any(x.machine.role == "learner" and not x.loop.is_dead for x in self._processes):
@@ -88,6 +95,17 @@ class VirtualRun:
     def on_exit(self, process, error):
         if error is not None:
             raise error
+
+    def _switch_generators(self, _, threads):
+        """Each script has global generators of its own, as a process would."""
+        if threads[1] in self._generators and threads[1] is not self._drawing:
+            self._hand_generators_to(threads[1])
+            for set_state, state in zip(SETTERS, self._generators[threads[1]], strict=True):
+                set_state(state)
+
+    def _hand_generators_to(self, thread):
+        states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+        self._generators[self._drawing], self._drawing = states, thread
 
     def _ignore(self, *_):
         pass

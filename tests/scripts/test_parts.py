@@ -112,7 +112,7 @@ def test_a_schedule_has_the_rate_of_the_script_alone_wherever_the_run_is(name, a
                     scheduler.step()
                 if follows:
                     schedule.observe(100 * accumulated, place / 100)
-            schedule.begin_epoch(0)  # however short they are
+            schedule.begin_epoch(place + 1)  # however short they are
 
     alone = [*rates(range(100), False)]
     places = [0, 1, 5, 40, 80, 30, 60, 99, 100, 100, 100]  # with a later end, and the last merges
@@ -123,11 +123,11 @@ def test_a_schedule_has_the_rate_of_the_script_alone_wherever_the_run_is(name, a
 def test_a_schedule_by_epochs_makes_up_for_those_that_a_learner_has_missed():
     scheduler = lr_scheduler.StepLR(sgd(), 1, 0.5)
 
-    (schedule := FollowedSchedule(scheduler)).begin_epoch(skipped=3)
+    (schedule := FollowedSchedule(scheduler)).begin_epoch(3)
 
     assert scheduler.get_last_lr() == [0.125]
     scheduler.step()
-    schedule.begin_epoch(skipped=-2)  # the run was extended
+    schedule.begin_epoch(2)  # the run was extended
     assert scheduler.get_last_lr() == [0.25]
 
 

@@ -116,8 +116,8 @@ def test_an_evaluation_that_fails_leaves_the_model_as_it_was():
         loop.model[1].eval()
         own = weights_of(loop.model)
 
-        with pytest.raises(AskedWrongly, match="must return the validation loss"):
-            session.evaluate(lambda: None)
+        with pytest.warns(RuntimeWarning, match="the run records nothing"):
+            session.evaluate(lambda: "good")
         with pytest.raises(AskedWrongly, match="must not be trained"):
             session.evaluate(session.step, 1, 1.0)
 

@@ -315,7 +315,9 @@ def _refuse_malformed() -> Iterator[None]:
 class ModelState:
     """Buffers, extra state and frozen parameters, by name. Each problem is one warning."""
 
-    def __init__(self, model: nn.Module, unchecked: Sequence[str] = ()) -> None:
+    def __init__(self, model: nn.Module, unchecked: Sequence[str] = (), state: Any = None) -> None:
+        has_state = state and (state.entries or state.plateaus)
+        self._registered = {"the `state` of join": state} if has_state else {}
         self.is_late = False  # the run had merges at the join
         self._is_restored = False
         self._model, self._unchecked = model, unchecked
@@ -418,8 +420,8 @@ class ModelState:
                 if type(each) in (torch.Tensor, nn.Parameter) or is_dtensor(each):
                     yield prefix + key, each
 
-    def _with_extra_state(self) -> dict[str, nn.Module]:
-        return {
+    def _with_extra_state(self) -> dict[str, Any]:
+        return self._registered | {
             f"{prefix}get_extra_state()": module
             for prefix, module in unwrapped_modules(self._model)
             if type(module).get_extra_state is not nn.Module.get_extra_state

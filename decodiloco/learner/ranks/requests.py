@@ -71,7 +71,7 @@ class ShowOwn(NamedTuple):
 class WriteStatistics(NamedTuple):
     """Sets the running statistics of norms."""
 
-    values: dict[str, list[float]]
+    values: dict[str, bytes]
 
 
 class ResetOptimizers(NamedTuple):

@@ -35,7 +35,7 @@ from decodiloco.learner.ranks.requests import (
 )
 from decodiloco.learner.ranks.sharding import Sharding
 from decodiloco.learner.ranks.versions import PeerDisk, PeerVersions, RootVersions, SharedDisks
-from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX, Channel, Wire
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.masters import sample_of
 from decodiloco.learner.tensors.model import Bases, Handle, LearnerTensors
@@ -94,8 +94,9 @@ class RootTensors(LearnerTensors):
         self._request(requests.ShowOwn())
         super().show_own()
 
-    def write_statistics(self, values: Mapping[str, Sequence[float]]) -> None:
-        self._request(requests.WriteStatistics({name: list(values[name]) for name in values}))
+    def write_statistics(self, values: Mapping[str, bytes]) -> None:
+        for name in (name for name in values if len(values[name]) < MESSAGE_BYTES_MAX // 2):
+            self._request(requests.WriteStatistics({name: values[name]}))  # rank 0 saves the rest
         super().write_statistics(values)
 
     def reset_optimizers(self) -> None:

@@ -6,9 +6,10 @@ Each optimizer step overwrites a parameter with its master, so a version must be
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import starmap
 
 import torch
 from torch import nn
@@ -16,6 +17,7 @@ from torch.optim import Optimizer
 
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import local_tensor, part_of
+from decodiloco.learner.checkpoint.registered import address
 from decodiloco.learner.tensors.user_model import UserModel
 
 SAMPLE_ELEMENTS = 4096
@@ -70,6 +72,31 @@ def keeping_masters(model: UserModel) -> Iterator[None]:
     for optimizer, held, key, master in entries:
         if fields := optimizer.state.get(held):  # an empty entry asks for initialization
             fields[key] = master
+
+
+class RegisteredCopies:
+    """Keeps the copies of the weights in `state` in step with what the run writes.
+
+    One that equals the script's initial weights begins at the run's. One that an optimizer holds,
+    such as the slow weights of Lookahead, also moves with each merge, which it would undo.
+    """
+
+    def __init__(self, model: UserModel) -> None:
+        self._state, copies = model.state, model.state.copies().values()
+        held = {address(each) for _, each in _tensors_in(model.optimizers)} if copies else set()
+        self._held = [pair for pairs in copies for pair in pairs if address(pair[0]) in held]
+        self._initial = [x for pairs in copies if all(starmap(_is_copy, pairs)) for x in pairs]
+        model.state.left_out |= {address(own) for own, _ in self._held}
+
+    @contextmanager
+    def following(self, parameters: Iterable[torch.Tensor], overwrite: bool) -> Iterator[None]:
+        """Put it around an adoption into these parameters."""
+        written, pairs = {*map(id, parameters)}, self._held + self._initial * self._state.is_fresh
+        local = [[*map(local_tensor, pair)] for pair in pairs if id(pair[1]) in written]
+        offsets = [0 if overwrite else own - weights.to(own) for own, weights in local]
+        yield
+        for (own, weights), offset in zip(local, offsets, strict=True):
+            own.copy_(weights.to(own) + offset)
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 
+import numpy as np
 import torch
 
 from decodiloco.fragments.part import local_piece, local_tensor, part_in_piece, part_of, read_local
@@ -21,10 +22,11 @@ from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState, M
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.residuals import CodedResidual
-from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
+from decodiloco.learner.tensors.anchors import Anchors, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.learner.tensors.masters import (
     HiddenMasterWatch,
+    RegisteredCopies,
     keeping_masters,
     optimized_tensors,
     optimizer_keys,
@@ -87,15 +89,14 @@ class LearnerTensors:
         devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
         # With only some masters on the host, every copy blocks.
         self._link = DeviceLink(devices.pop() if len(devices) == 1 else torch.device("cpu"))
-        self.model_state = state = ModelState(model.module, opening.run.unchecked_tensors)
+        self._others, unchecked = RegisteredCopies(model), opening.run.unchecked_tensors
+        self.model_state = state = ModelState(model.module, unchecked, model.state)
         self._inner_state = InnerState(model.optimizers, keys, rank, self.ranks, self._link, state)
         self._anchors = Anchors(opening.run.adoption, self._link)
         self._sharded_root = sharded_modules(model.module)[:1]
         self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
         self._link.reserve(self._formats)
-        self._guard = ParameterGuard(
-            model.module, self.parameters, model.optimizers, opening.run.unchecked_tensors
-        )
+        self._guard = ParameterGuard(model.module, self.parameters, model.optimizers, unchecked)
         self._watch = HiddenMasterWatch(model, self.parameters)
         self._own: list[HostTensors] = []  # by fragment, while the merged model is shown
 
@@ -108,6 +109,7 @@ class LearnerTensors:
         """
         if self._link.failure is not None:
             raise self._link.failure
+        self.model.state.is_fresh = False
         self._guard.check()
         self._watch.check()
         self._inner_state.after_step()
@@ -129,14 +131,15 @@ class LearnerTensors:
         live = self._own_of(held)
         names = tuple(piece.model_name for piece in pieces)
         self._watch.before_adoption(names)
-        if overwrite:
-            self._anchors.load(live, fragment, version.value)
-        else:
-            self._anchors.adopt(live, fragment, version.value, merged_step)
-        self._spread(held)
-        for name, piece in zip(names, pieces, strict=True):
-            if self._optimized[name] is not self.parameters[name]:
-                local_piece(self.parameters[name], piece).copy_(held[piece.name])
+        with self._others.following((self.parameters[name] for name in names), overwrite):
+            if overwrite:
+                self._anchors.load(live, fragment, version.value)
+            else:
+                self._anchors.adopt(live, fragment, version.value, merged_step)
+            self._spread(held)
+            for name, piece in zip(names, pieces, strict=True):
+                if self._optimized[name] is not self.parameters[name]:
+                    local_piece(self.parameters[name], piece).copy_(held[piece.name])
         self._call_on_adopt(fragment)
         self._watch.after_adoption()
         for module in self._sharded_root:  # its all-gather would wait only for the user's event
@@ -156,14 +159,16 @@ class LearnerTensors:
         while self._own:
             self._show(len(self._own) - 1, self._own.pop())
 
-    def read_statistics(self) -> Arrays:
-        """A flat copy of each running statistic."""
-        found = running_statistics(self.model.module)
-        return {name: read_local(each.reshape(-1)) for name, each in found.items()}
+    def statistics(self, with_averages: bool) -> dict[str, torch.Tensor]:
+        """The live running statistics, and perhaps the averages that the script has registered."""
+        averages = self.model.state.averages() if with_averages else {}
+        return running_statistics(self.model.module) | averages
 
-    def write_statistics(self, values: Mapping[str, Sequence[float]]) -> None:
-        for name, buffer in running_statistics(self.model.module).items():
-            buffer.copy_(torch.tensor(values[name]).view(buffer.shape))
+    def write_statistics(self, values: Mapping[str, bytes]) -> None:
+        """From float32."""
+        live = self.statistics(with_averages=True)
+        for name, each in values.items():
+            live[name].copy_(torch.tensor(np.frombuffer(each, np.float32)).view(live[name].shape))
 
     def reset_optimizers(self) -> None:
         """Gives the optimizers fresh state."""

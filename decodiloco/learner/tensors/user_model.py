@@ -12,6 +12,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import islice
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -37,6 +38,7 @@ from decodiloco.fragments.untrained import (
     is_unchecked,
 )
 from decodiloco.learner.checkpoint.inner_state import fingerprint
+from decodiloco.learner.checkpoint.registered import RegisteredState, address
 from decodiloco.store.run.opening import Opening
 from streams.errors import AskedWrongly
 
@@ -62,7 +64,7 @@ class AdoptedParameters(dict[str, nn.Parameter]):
         self.rows = {each.model_name: each.rows for each in pieces}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class UserModel:
     """See `decodiloco.join`."""
 
@@ -70,6 +72,11 @@ class UserModel:
     optimizers: tuple[Optimizer, ...]
     masters: Masters = field(default_factory=dict)
     on_adopt: OnAdopt | None = None
+    registered: dict[str, Any] = field(default_factory=dict)
+
+    @cached_property
+    def state(self) -> RegisteredState:
+        return RegisteredState(self.module, self.registered)
 
     def warn_of_split_rows(self, layout: Layout) -> None:
         """A hook that copies whole parameters to masters would round these at nearly every step."""
@@ -255,8 +262,8 @@ def mark_kept(model: nn.Module, masters: Iterable[torch.Tensor] = ()) -> None:
 class OutsideWatch:
     """Warns once for each model or tensor whose values differ between two looks."""
 
-    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self._optimizers, self._named = optimizers, set[int]()
+    def __init__(self, trained: UserModel) -> None:
+        self._optimizers, self._state, self._named = trained.optimizers, trained.state, set[int]()
         self._steps, self._next_look = 0, 1
         self._seen: dict[tuple[int, torch.Size], object] = {}
 
@@ -271,7 +278,8 @@ class OutsideWatch:
         found = {id(x): x for x in gc.get_referrers(nn.Parameter) if type(x) is nn.Parameter} | held
         inside = {x for m, more in list(_KEPT.items()) for x in (*map(id, m.parameters()), *more)}
         outside = (x for key, x in found.items() if key not in inside and _has_memory(x))
-        tensors = {(id(each), each.shape): each for each in outside}
+        kept = self._state.addresses()
+        tensors = {(id(each), each.shape): each for each in outside if address(each) not in kept}
         before, self._seen = self._seen, {key: fingerprint(x) for key, x in tensors.items()}
         changed = (tensors[key] for key, now in self._seen.items() if before.get(key, now) != now)
         for tensor in islice((x for x in changed if id(x) not in self._named), NAMES_PER_LOOK):
@@ -292,8 +300,8 @@ class OutsideWatch:
         if root is not None or is_optimized:  # others are a framework's working copies
             warnings.warn(
                 f"{what} changes in training, but is not part of the joined model, so it is not "
-                "merged, and a restart loses it. Save it yourself, or open a run with it as a "
-                "submodule: trainable to be merged, or frozen to be in this learner's checkpoints",
+                "merged, and a restart loses it. Pass an average to join in `state`; make what is "
+                "trained a submodule of the model, and create a new run",
                 RuntimeWarning,
                 stacklevel=1,
             )

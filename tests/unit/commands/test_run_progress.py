@@ -243,7 +243,7 @@ def test_a_negative_loss_that_fell_and_a_noisy_reward_are_not_said_to_diverge():
     noisy = summary | {"evaluates_reward": True, "loss_best": -0.45}
 
     assert "ROSE" not in "".join(summary_lines(summary) + summary_lines(noisy))
-    assert "validation reward of the merged model: 0.200 -> 0.400" in summary_lines(noisy)
+    assert "validation score of the merged model: 0.200 -> 0.400" in summary_lines(noisy)
 
 
 def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():

@@ -9,7 +9,7 @@ from torch import nn
 
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.checkpoint.inner_state import SMALL_ELEMENTS, InnerState, ModelState
-from decodiloco.learner.tensors.user_model import STEPS_FACTOR, OutsideWatch, mark_kept
+from decodiloco.learner.tensors.user_model import STEPS_FACTOR, OutsideWatch, UserModel, mark_kept
 from decodiloco.store.backends.memory import MemoryStore
 
 
@@ -153,7 +153,7 @@ def test_what_changes_beside_the_model_is_named_once_and_what_does_not_is_not(me
     mark_kept(model, [master])
     mark_kept(other_learner)
     optimizer = torch.optim.SGD([model.weight, master, scale, *head.parameters()])
-    watch = OutsideWatch([optimizer])
+    watch = OutsideWatch(UserModel(model, (optimizer,)))
 
     for _ in range(STEPS_FACTOR**2):
         for each in (*optimizer.param_groups[0]["params"], other_learner.bias):

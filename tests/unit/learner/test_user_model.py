@@ -8,10 +8,10 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import decodiloco
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.learner.step_hook import LossReader
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import ParameterGuard, UserModel, as_optimizers
 from decodiloco.open_run import store_opening
-from decodiloco.session.session import LossReader
 from decodiloco.store.backends.memory import MemoryStore
 from streams.errors import AskedWrongly
 from streams.events import LearnerLeft

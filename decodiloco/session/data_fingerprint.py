@@ -1,0 +1,60 @@
+"""A few numbers that differ if a learner has another split, order or labels than the others."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Any
+
+import torch
+from torch.utils.data import Subset
+
+from decodiloco.learner.checkpoint.registered import leaves
+from decodiloco.session.data_order import DataSource, LoaderPasses, has_ranks, seeded_generators
+from streams.event_parts import DataFingerprint
+
+SAMPLES, FIELDS_MAX, VALUES_MAX = 32, 5, 4096
+
+
+def data_fingerprint(loader: DataSource) -> DataFingerprint:
+    """Empty for a stream, and for a function of the slot. It does not depend on the batch size."""
+    passes = LoaderPasses(loader)
+    if not (passes.can_choose or isinstance(loader, Sequence)):
+        return ()
+    dataset: Any = getattr(loader, "dataset", loader)
+    size, order, items = 0, 0.0, list[float]()
+    if passes.can_choose and not has_ranks():
+        order = _checksum(islice(chain.from_iterable(passes.order(0)), SAMPLES))
+    split = _checksum(dataset.indices[:SAMPLES]) if isinstance(dataset, Subset) else 0.0
+    # Its keys may be no numbers, or its batches may need several samples.
+    with suppress(Exception), seeded_generators(0):
+        size = len(dataset)
+        chosen = [at * size // SAMPLES for at in range(SAMPLES)] * 2
+        read = passes.choose([[x] for x in chosen]) if passes.can_choose else None
+        samples = [*map(_fields, map(dataset.__getitem__, chosen) if read is None else read)]
+        for field in islice(zip(*samples, strict=False), FIELDS_MAX):
+            values = torch.cat(field[:SAMPLES])
+            is_augmented = not values.equal(torch.cat(field[SAMPLES:]))
+            items.append(0.0 if is_augmented else _summary(values))
+    return float(size), order, split, *items
+
+
+def _fields(batch: Any) -> list[torch.Tensor]:
+    tensors = (each.detach().flatten() for each in leaves(batch) if torch.is_tensor(each))
+    return [each[:: len(each) // VALUES_MAX + 1].to("cpu", copy=True) for each in tensors]
+
+
+def _summary(values: torch.Tensor) -> float:
+    """Floats depend a little on the CPU, so they get a projection of about size 1."""
+    if not values.is_floating_point():
+        return _checksum(values.tolist())
+    values = values.float().nan_to_num(0, 0, 0).double()
+    direction = torch.arange(len(values), device="cpu").double().square().sin()
+    return float(values @ direction / values.norm().clamp_min(1e-30))
+
+
+def _checksum(keys: Iterable[Any]) -> float:
+    plain = [int(each) if hasattr(each, "__index__") else None for each in keys]
+    return float(zlib.crc32(repr(plain).encode()))

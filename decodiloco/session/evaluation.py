@@ -1,0 +1,152 @@
+"""Which weights a script's model holds, so that it saves those that it has evaluated.
+
+Where the session hands out batches or steps, the merged weights stay after an evaluation until
+training goes on. After the run's end, the model holds the final weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from decodiloco.fragments.part import local_tensor
+from decodiloco.fragments.trained_tensors import reshard
+from decodiloco.fragments.untrained import running_statistics
+from decodiloco.learner.checkpoint.inner_state import fingerprint
+from decodiloco.learner.checkpoint.registered import Pairs
+from decodiloco.learner.membership import Member
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.session import warn
+from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
+
+LOSS_KEYS = ("val_loss", "eval_loss", "val", "loss")
+SCORE_KEYS = ("score", "accuracy", "val_acc", "acc", "acc1")
+STALE_STEPS_MIN, STALE_SHARE_MAX = 16, 0.25  # of steps whose gradient is at the merged weights
+EARLY_PROGRESS = 0.1  # from a later start, a true loss may only rise
+RISING_EVALUATIONS, SERIES_MAX, TRAINING_GAIN_MIN = 3, 64, 0.05
+
+
+class ShownWeights:
+    """Every rank must make the same calls."""
+
+    def __init__(self, trained: UserModel, member: Member) -> None:
+        self.turns = FileTurns()
+        self._trained, self._member = trained, member
+        self._is_shown = False
+        self._marked: list[object] = []  # fingerprints, as the script got the weights
+        self._copies: Pairs = []  # live tensors and their values, if the script may train them
+        self._steps = self._stale_steps = 0
+
+    def show(self) -> None:
+        if self.changed():
+            self.hide()
+        self.turns.end(AFTER_EVALUATION)
+        if not self._is_shown:
+            self._member.show_merged()
+            self._is_shown = True
+
+    def keep(self, has_batch: bool) -> None:
+        """Until `hide`. A loop that `has_batch` makes its next step from the merged weights."""
+        if has_batch and self._stale_steps > STALE_STEPS_MIN + STALE_SHARE_MAX * self._steps:
+            warn("the evaluated weights cannot stay for a save this often; evaluate after the step")
+            self.hide()
+            return
+        self._marked = [*map(fingerprint, parameters := self._parameters())]
+        self._copies = _copies_of(parameters if has_batch else [])
+
+    def hide(self, has_stepped: bool = False) -> None:
+        """Gives the learner its own weights back, with what the script has done since `keep`."""
+        self._steps += has_stepped
+        if not self._is_shown or self._member.view.has_ended:
+            return
+        replaced = [] if has_stepped else _copies_of(self.changed())
+        moves = [(live, old.sub_(live.cpu())) for live, old in self._copies if has_stepped]
+        self._is_shown, self._marked, self._copies = False, [], []
+        self._stale_steps += has_stepped
+        self.turns.end(AFTER_EVALUATION)
+        self._member.hide_merged()
+        for live, back in moves:
+            live.sub_(back.to(live.device))
+        for live, values in replaced:
+            live.copy_(values)
+        if replaced:
+            warn(
+                "the script changed the weights after an evaluation, which was of the merged ones; "
+                "to evaluate others, such as an EMA, swap them in and out within that function"
+            )
+
+    def changed(self) -> list[torch.Tensor]:
+        """The parameters that are no longer as the script got them."""
+        marked = zip(self._parameters() if self._marked else (), self._marked, strict=False)
+        return [each for each, mark in marked if fingerprint(each) != mark]
+
+    def finish(self, may_train: bool) -> None:
+        """When the model has the final weights. A loop `may_train` on batches read ahead."""
+        self._marked = [*map(fingerprint, self._parameters())]
+        self._copies = _copies_of(self._final_tensors() if may_train else [])
+        self.turns.take(LAST_LINES)
+
+    def restore_final(self) -> None:
+        """Undoes what the loop has done to the model and its averages since `finish`."""
+        for live, (_, values) in zip(self._final_tensors(), self._copies, strict=False):
+            live.data.copy_(values)
+
+    def _final_tensors(self) -> list[torch.Tensor]:
+        others = running_statistics(self._trained.module) | self._trained.state.averages()
+        return [*self._parameters(), *others.values()]
+
+    def _parameters(self) -> list[torch.Tensor]:
+        reshard(self._trained.module)
+        return [*map(local_tensor, self._trained.state.trained)]
+
+
+def _copies_of(tensors: list[torch.Tensor]) -> Pairs:
+    return [(each, each.to("cpu", copy=True)) for each in tensors]
+
+
+class ValidationResults:
+    """Takes the loss from what an evaluation returns, and notices if that is a score."""
+
+    def __init__(self, greater_is_better: bool, progress: float) -> None:
+        self._may_be_score = not greater_is_better and progress < EARLY_PROGRESS
+        self.sign = -1 if greater_is_better else 1
+        self._sum, self._steps = 0.0, 0  # of the training loss, since the last evaluation
+        self._series: list[tuple[float, float]] = []  # results, and mean training losses
+
+    def note_step(self, loss: float) -> None:
+        self._sum, self._steps = self._sum + loss, self._steps + 1
+
+    def read(self, result: Any, name: str, is_final: bool) -> float | None:
+        """`name` is that of the function. One that returns nothing has nothing to record."""
+        keys = LOSS_KEYS if self.sign > 0 else SCORE_KEYS
+        if isinstance(result, Mapping):
+            name, result = next(((x, result[x]) for x in keys if x in result), (name, result))
+        try:
+            value = float(result[0] if isinstance(result, tuple) else result)
+        except (TypeError, ValueError, IndexError, RuntimeError):
+            if result is not None:
+                warn(
+                    f"the run records nothing of `{name}`; return a number, a tuple that begins "
+                    f"with it, or a dict with one of the keys {', '.join(keys)}"
+                )
+            return None
+        if self._steps and self._may_be_score and "loss" not in name:
+            self._series.append((value, self._sum / self._steps))
+            self._sum, self._steps = 0.0, 0
+            self._warn_of_score(name, is_final)
+        return value
+
+    def _warn_of_score(self, name: str, is_final: bool) -> None:
+        del self._series[SERIES_MAX:-1]
+        (first, trained), *later = self._series
+        if (
+            len(later) >= (1 if is_final else RISING_EVALUATIONS)
+            and later[-1][1] < trained - TRAINING_GAIN_MIN * abs(trained)
+            and min(later)[0] >= first < later[-1][0]
+        ):
+            warn(
+                f"the result of `{name}` rises while the training loss falls. If it is not a loss, "
+                "pass greater_is_better=True to join, or `export --best` takes the worst model"
+            )

@@ -1,0 +1,55 @@
+"""Lets the learners of one machine, which share the script's files, take turns at them.
+
+A turn is a POSIX lock on one byte of a file: it ends with its process, and no worker of a loader
+inherits it. Only a learner's first rank takes turns; the others wait for it in their collectives.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+from pathlib import Path
+
+import torch.distributed as dist
+
+from decodiloco.config.times import LAST_LINES_SECONDS_MAX, SAVE_SECONDS_MAX, TURN_POLL_SECONDS
+from decodiloco.process.launch import Launch
+from decodiloco.session import warn
+
+LAST_LINES, AFTER_EVALUATION = 0, 1
+
+
+class FileTurns:
+    """The main learner has LAST_LINES from its join on, so the others find what it has saved."""
+
+    def __init__(self) -> None:
+        launch = Launch.read()
+        is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
+        self.is_main = is_first_rank and launch.role != "sibling"
+        path = Path(launch.stage_file).parent / "turns.lock"
+        has_turns = launch.stage_file and is_first_rank
+        self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if has_turns else None
+        if self.is_main:
+            self.take(LAST_LINES)
+
+    def take(self, turn: int) -> None:
+        seconds = LAST_LINES_SECONDS_MAX if turn == LAST_LINES else SAVE_SECONDS_MAX
+        for _ in range(int(seconds / TURN_POLL_SECONDS)):
+            try:
+                self._lock(fcntl.LOCK_EX | fcntl.LOCK_NB, turn)
+                return
+            except (BlockingIOError, PermissionError):
+                time.sleep(TURN_POLL_SECONDS)
+        if turn == LAST_LINES:
+            warn(
+                f"another script of this machine has not ended in {seconds:.0f} s, and this one "
+                "goes on beside it; write files only `if session.is_main`"
+            )
+
+    def end(self, turn: int) -> None:
+        self._lock(fcntl.LOCK_UN, turn)
+
+    def _lock(self, command: int, turn: int) -> None:
+        if self._file is not None:
+            fcntl.lockf(self._file, command, 1, turn)

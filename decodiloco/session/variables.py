@@ -1,0 +1,125 @@
+"""Names the variables of a script that matter to its result, and that `join` was not given."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import nn
+
+from decodiloco.learner.checkpoint.inner_state import fingerprint
+from decodiloco.learner.checkpoint.registered import BEST_NAME, address
+from decodiloco.learner.tensors.masters import sample_of
+from decodiloco.learner.tensors.user_model import STEPS_FACTOR, UserModel
+from decodiloco.session import warn
+
+LOOKED_STEPS = frozenset(STEPS_FACTOR**power for power in range(9))
+DEPTH_MAX, MEMBERS_MAX, VALUES_MAX = 2, 2000, 50_000
+OPAQUE_PACKAGES = ("builtins", "torch", "decodiloco")  # their objects hold nothing of the script
+FIRST_LOSSES = 3  # they come before any merge
+SAMPLE_MIN = 32  # fewer values are similar by chance
+SIMILARITY_MIN = 0.5  # of an average and the weights; moments and gradients have next to none
+
+
+class VariableWatch:
+    """`OutsideWatch` finds parameters wherever they are; this finds plain tensors and numbers."""
+
+    def __init__(self, trained: UserModel, is_restart: bool) -> None:
+        self._trained, self._is_restart, self._steps = trained, is_restart, 0
+        self._seen: dict[str, tuple[torch.Tensor, Any]] = {}
+        self._first_rows: dict[str, int] = {}
+        self._batch_checksum, self._losses = 0, list[float]()
+
+    def after_step(self, loss: float) -> int:
+        """Returns a checksum of the first batches, or else of their losses; 0 if it has none."""
+        self._steps += 1
+        self._losses = [*self._losses, loss][:FIRST_LOSSES]
+        if self._steps in LOOKED_STEPS:
+            self._look()
+        is_telling = len({*filter(math.isfinite, self._losses)}) == FIRST_LOSSES
+        return self._batch_checksum or zlib.crc32(repr(self._losses).encode()) * is_telling
+
+    def _look(self) -> None:
+        trained, entries = self._trained, self._trained.state.entries
+        given = [entries, *(x for x in entries.values() if not isinstance(x, int | float))]
+        found = dict(islice(_variables({*map(id, given)} - {id(None)}), VALUES_MAX))
+        lost = [x for x in found if BEST_NAME.search(x) and _is_initial(found[x])]
+        if self._is_restart and self._steps == 1 and lost:
+            warn(
+                f"`{lost[0]}` starts over after this restart, so a worse model may replace the "
+                "best file; keep it in a dict, and pass that to join as `state`"
+            )
+        idle = [x for x in found if issubclass(type(found[x]), torch.optim.Optimizer)]
+        if self._steps == 1 and idle and type(trained.optimizers[0]) is torch.optim.Optimizer:
+            warn(f"a restart loses the state of `{idle[0]}`; pass it to join as `optimizer`")
+        tensors = {x: found[x] for x in found if type(found[x]) is torch.Tensor}
+        self._name_averages(tensors)
+        if self._steps <= STEPS_FACTOR:
+            self._find_batch(tensors)
+
+    def _find_batch(self, tensors: dict[str, torch.Tensor]) -> None:
+        """The first variable with rows and without a gradient that changes between two looks."""
+        for name, each in tensors.items():
+            if name.isidentifier() and each.ndim > 1 and address(each) and not each.requires_grad:
+                mark = zlib.crc32(fingerprint(each[:1])[1])
+                if self._first_rows.setdefault(name, mark) != mark:
+                    self._batch_checksum = self._batch_checksum or mark ^ self._first_rows[name]
+
+    def _name_averages(self, tensors: dict[str, torch.Tensor]) -> None:
+        trained = self._trained
+        weights = max(trained.module.parameters(), key=lambda x: (x.requires_grad, x.numel()))
+        kept = *trained.masters.values(), *trained.module.buffers()
+        known = {*trained.state.addresses(), *map(address, kept)}
+        before, self._seen = self._seen, {}
+        for name, each in tensors.items() if type(weights) is nn.Parameter else ():
+            if each.shape != weights.shape or address(each) in known or BEST_NAME.search(name):
+                continue
+            now, _ = self._seen[name] = sample_of(each), weakref.ref(each)
+            old, same = before.get(name, self._seen[name])
+            if same() is not each and self._steps > STEPS_FACTOR:
+                continue  # a snapshot, as for a save
+            is_near = torch.cosine_similarity(now, sample_of(weights), 0) > SIMILARITY_MIN
+            if is_near and len(now) >= SAMPLE_MIN and not now.equal(old):
+                warn(
+                    f"`{name.partition('[')[0]}` is an average or a copy of the weights, which a "
+                    "restart loses and which differs between learners; pass it to join in `state`"
+                )
+
+
+def _is_initial(value: Any) -> bool:
+    """A best value that the script has loaded by itself is none of these."""
+    return type(value) in (int, float) and (value in (0, -1) or abs(value) >= 100)
+
+
+def _variables(seen: set[int]) -> Iterator[tuple[str, Any]]:
+    """Those of the calling functions outside libraries, and their members, nearest first."""
+    queue, frame = deque[tuple[str, Any, int]](), inspect.currentframe()
+    while frame := frame and frame.f_back:
+        is_ours = frame.f_globals.get("__name__", "").startswith("decodiloco.")
+        if not (is_ours or "/lib/python" in frame.f_code.co_filename):
+            own = frame.f_locals
+            queue.extend((*each, 0) for each in [*own.items(), *frame.f_globals.items()])
+            if type(own) is dict and own is not frame.f_globals:  # a snapshot, which would stay
+                own.update({name: None for name in own if torch.is_tensor(own[name])})
+    while queue:
+        name, value, depth = queue.popleft()
+        if id(value) in seen or name.startswith("__"):
+            continue
+        yield name, value
+        kind = type(value)
+        members: Iterable[tuple[str, Any]] = ()
+        if issubclass(kind, dict | list | tuple):
+            items = dict.items(value) if issubclass(kind, dict) else enumerate(value)
+            members = ((f"{name}[{k if type(k) in (str, int) else id(k)!r}]", v) for k, v in items)
+        elif kind.__dictoffset__ and kind.__module__.partition(".")[0] not in OPAQUE_PACKAGES:
+            members = ((f"{name}.{key}", each) for key, each in vars(value).items())
+        if depth < DEPTH_MAX and (listed := [*islice(members, MEMBERS_MAX)]):
+            seen.add(id(value))
+            queue.extend((*each, depth + 1) for each in listed)

@@ -1,0 +1,1 @@
+"""Scripts that are built from parts, and compared with themselves alone."""

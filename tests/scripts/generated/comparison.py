@@ -1,0 +1,122 @@
+"""Runs a recipe alone, and as learners with a kill in virtual time; says how the two differ."""
+
+import math
+import warnings
+from collections import Counter
+from functools import partial
+from itertools import accumulate, pairwise
+
+import torch
+
+from decodiloco.health.activity import RunActivity
+from tests.parity.virtual import VirtualRun
+from tests.scripts.generated.parts import (
+    BATCH,
+    BATCHES,
+    EPOCHS,
+    MISTAKES,
+    PEAK,
+    ROWS,
+    Outcome,
+    Script,
+)
+
+STEPS = EPOCHS * BATCHES
+H = 8  # at least what a run of this length chooses
+
+
+def run_shared(recipe):
+    """The outcome, and all that a user is warned of."""
+    run, outcome, killed = VirtualRun(recipe.learners, recipe.seed), Outcome(), []
+    names = "abc"[: recipe.learners]
+
+    def pace(process, fraction):
+        name, rows = process.machine.name, sum(len(each.rows) for each in outcome.batches)
+        is_due = name == names[recipe.seed % len(names)] and rows >= recipe.kill * STEPS * BATCH
+        if is_due and not killed:
+            killed.append(run.scheduler.call_later(0, process.kill))
+            start(name, 2)
+        process.compute("step", fraction)
+
+    def script(process):
+        Script(recipe, outcome, process.machine.name, partial(pace, process)).run()
+
+    def start(name, seconds):
+        run.start(name, script, seconds, recipe.slowness if name == names[-1] else 1)
+
+    for slot, name in enumerate(names):
+        start(name, min(slot, 1))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        run.play()
+    assert killed and len(outcome.file_losses) == len(names)
+    return outcome, warnings_of(run, caught)
+
+
+def warnings_of(run, caught):
+    activity = RunActivity()
+    for each in run.records:
+        activity.apply(each)
+    raised = [str(each.message) for each in caught if each.category is RuntimeWarning]
+    logged = [text for who, level, text in run.log if level == "warning" and who != "syncer"]
+    return [*dict.fromkeys([*raised, *logged, *activity.differences.found.values()])]
+
+
+def faults_of(recipe):
+    """Empty if a sound script agrees without a warning, or if a script's mistake is named."""
+    shared, said = run_shared(recipe)
+    if recipe.mistake:
+        is_named = any(MISTAKES[recipe.mistake] in each for each in said)
+        return [] if is_named else [f"silent about: {recipe.mistake}"]
+    with warnings.catch_warnings(action="ignore"):
+        Script(recipe, alone := Outcome()).run()
+    checks = (_samples, _rates, _files, _averages)
+    found = [fault for check in checks for fault in check(recipe, alone, shared)]
+    return [*found, *(f"false alarm: {each}" for each in said)]
+
+
+def _samples(recipe, alone, shared):
+    rows = [row for each in shared.batches for row in each.rows]
+    # Learners are up to H batches apart, and a killed one repeats or misses as many.
+    if (twice := ROWS - len({*rows[:ROWS]})) > (recipe.learners - 1) * H * BATCH:
+        yield f"samples: {twice} rows are repeated in the first epoch"
+    counts = Counter(rows)
+    wrong = sum(abs(counts[row] - EPOCHS) for x in alone.batches[:BATCHES] for row in x.rows)
+    if wrong > 2 * recipe.learners * H * BATCH:
+        yield f"samples: {wrong} rows are seen too often or too rarely"
+    if recipe.sampler == "fixed":
+        places = {row: at for at, x in enumerate(alone.batches[:BATCHES]) for row in x.rows}
+        own = [places[x.rows[0]] for x in shared.batches if x.learner == "a"]
+        if sum(one > next_ for one, next_ in pairwise(own)) > EPOCHS + 1:
+            yield "samples: the order is lost"
+    if any(length != count for length, count in shared.lengths):
+        yield f"length: {shared.lengths}"
+
+
+def _rates(recipe, alone, shared):
+    rates, places = [x.rate for x in alone.batches], accumulate(len(x.rows) for x in shared.batches)
+    wrong = []
+    for each, rows in zip(shared.batches, places, strict=True):
+        at = min(STEPS - 1, rows // BATCH)
+        near = rates[max(0, at - 3 * H) : at + 3 * H]
+        is_placed = each.age >= 3 * recipe.accumulated  # the steps before are slowed down
+        if is_placed and not min(near) - 0.05 * PEAK <= each.rate <= max(near) + 0.05 * PEAK:
+            wrong.append(f"{each.learner} has {each.rate:.4f} for {rates[at]:.4f} at step {at}")
+    if wrong:
+        yield f"rate: {wrong[0]} ({len(wrong)} in all)"
+
+
+def _files(recipe, alone, shared):
+    for learner, loss in shared.file_losses.items():
+        if loss != min(shared.losses[learner]):
+            yield f"file: that of {learner} has {loss}, for {min(shared.losses[learner])}"
+        if loss > 1.25 * alone.file_losses["a"]:
+            yield f"loss: the file of {learner} has {loss:.3f}, alone {alone.file_losses['a']:.3f}"
+
+
+def _averages(recipe, alone, shared):
+    first, *others = shared.averages.values()
+    if not all(all(map(torch.equal, first, each)) for each in others):
+        yield "average: it differs between learners"
+    if first and not 0.8 < (share := math.log(first[0], alone.averages["a"][0])) < 1.25:
+        yield f"average: it has had {share:.2f} of its updates"
