@@ -21,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import changed_settings
@@ -174,7 +175,9 @@ def _shared_session(
     is_score: bool,
 ) -> Session:
     given = [*filter(None, scheduler if isinstance(scheduler, list | tuple) else [scheduler])]
-    trained.state.plateaus = [PlateauState(each) for each in given if hasattr(each, "patience")]
+    trained.state.plateaus = [
+        PlateauState(each) for each in given if isinstance(each, ReduceLROnPlateau)
+    ]
     schedules = [*map(FollowedSchedule, followed := followable(given))]
     counts = [*map(step_count, followed)]
     policy = enter(defaults={"script.schedules": counts, "evaluates_reward": is_score})

@@ -84,10 +84,10 @@ class SharedLoop:
         self.has_data = True
 
     def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
-        policy, done, is_counting = self._policy, 0, False
-        if start < (resumed := policy.length.resumed_epochs):
-            warn(f"this script has {resumed} epochs fewer than the run, whose length holds")
-        start = max(0, start - resumed)
+        policy, done, is_counting = self._policy, self._policy.length.resumed_epochs, False
+        if start < done:
+            warn(f"this script has {done} epochs fewer than the run, whose length holds")
+        start = max(0, start - done)
         while not self._member.view.has_ended:
             self.on_resume(True)
             epoch, steps = policy.next_epoch(done), policy.steps
@@ -97,7 +97,8 @@ class SharedLoop:
             batches.source, self._extra_steps = self._epoch_batches(epoch, batches), EXTRA_STEPS_MAX
             self._plan(epoch, batches)
             if is_counting and epoch + 1 >= policy.length.epochs:  # enough for the last merges
-                batches.length += LAST_STEPS * max(policy.taken_batches, self._unreported)
+                size = max(policy.taken_batches, self._unreported)
+                batches.length = (batches.length // size + LAST_STEPS) * size
             yield start + epoch, batches
             is_counting = not batches.is_used_up and 0 < batches.promised == batches.taken
             is_whole = batches.is_used_up or is_counting

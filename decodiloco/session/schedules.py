@@ -61,6 +61,7 @@ class FollowedSchedule:
         self._idle_batches = 0  # since its last call
         self._offset = 0  # steps that it lacks, because the script began to step it late
         self._begun: tuple[int, int] | None = None  # the current epoch, and its steps at the start
+        self._due = 0  # its steps for that epoch; it has more if it was loaded further on
         self._has_paused = self._was_moved = False
 
     def follow(self, progress: float) -> None:
@@ -83,11 +84,13 @@ class FollowedSchedule:
         """Until it is seen to step within an epoch, it counts as stepping once in each."""
         if not (self.total or self._calls or self._is_given_time):
             if self._begun is None:  # whatever checkpoint the script has loaded into it
-                self._move_to(self.origin + epoch)
-            elif self._count() == self._begun[1]:
-                self._note_pause()
+                self._due = self.origin + epoch
+            elif steps := self._count() - self._begun[1]:
+                self._due += steps + epoch - self._begun[0] - 1
             else:
-                self._move_to(self._count() + epoch - self._begun[0] - 1)
+                self._note_pause()
+            if self._due != self._count():
+                self._move_to(self._due)
             self._idle_batches = 0
         self._begun = epoch, self._count()
         self._look()
@@ -171,8 +174,9 @@ class PlateauState:
         return [self.scheduler.state_dict(), rates_of(self.scheduler.optimizer.param_groups)]
 
     def load_state_dict(self, state: list[Any]) -> None:
-        self.scheduler.load_state_dict(state[0])
-        load_rates(self.scheduler.optimizer.param_groups, state[1])
+        if state[0]["last_epoch"] > self.scheduler.last_epoch:  # the script may load a newer one
+            self.scheduler.load_state_dict(state[0])
+            load_rates(self.scheduler.optimizer.param_groups, state[1])
 
 
 def step_count(scheduler: Any) -> int | None:

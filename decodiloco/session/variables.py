@@ -23,7 +23,7 @@ from decodiloco.session import warn
 LOOKED_STEPS = frozenset(STEPS_FACTOR**power for power in range(9))
 DEPTH_MAX, MEMBERS_MAX, VALUES_MAX = 2, 2000, 50_000
 OPAQUE_PACKAGES = ("builtins", "torch", "decodiloco")  # their objects hold nothing of the script
-FIRST_LOSSES = 3  # they come before any merge
+FIRST_STEPS = 3  # they come before any merge
 SAMPLE_MIN = 32  # fewer values are similar by chance
 SIMILARITY_MIN = 0.5  # of an average and the weights; moments and gradients have next to none
 
@@ -33,17 +33,17 @@ class VariableWatch:
 
     def __init__(self, trained: UserModel, is_restart: bool) -> None:
         self._trained, self._is_restart, self._steps = trained, is_restart, 0
-        self._seen: dict[str, tuple[torch.Tensor, Any]] = {}
+        self._seen: dict[str, tuple[torch.Tensor, Any, int]] = {}
         self._first_rows: dict[str, int] = {}
         self._batch_checksum, self._losses = 0, list[float]()
 
     def after_step(self, loss: float) -> int:
         """Returns a checksum of the first batches, or else of their losses; 0 if it has none."""
         self._steps += 1
-        self._losses = [*self._losses, loss][:FIRST_LOSSES]
-        if self._steps in LOOKED_STEPS:
+        self._losses = [*self._losses, loss][:FIRST_STEPS]
+        if self._steps <= FIRST_STEPS or self._steps in LOOKED_STEPS:
             self._look()
-        is_telling = len({*filter(math.isfinite, self._losses)}) == FIRST_LOSSES
+        is_telling = len({*filter(math.isfinite, self._losses)}) == FIRST_STEPS
         return self._batch_checksum or zlib.crc32(repr(self._losses).encode()) * is_telling
 
     def _look(self) -> None:
@@ -61,7 +61,7 @@ class VariableWatch:
             warn(f"a restart loses the state of `{idle[0]}`; pass it to join as `optimizer`")
         tensors = {x: found[x] for x in found if type(found[x]) is torch.Tensor}
         self._name_averages(tensors)
-        if self._steps <= STEPS_FACTOR:
+        if self._steps <= FIRST_STEPS:
             self._find_batch(tensors)
 
     def _find_batch(self, tensors: dict[str, torch.Tensor]) -> None:
@@ -81,10 +81,10 @@ class VariableWatch:
         for name, each in tensors.items() if type(weights) is nn.Parameter else ():
             if each.shape != weights.shape or address(each) in known or BEST_NAME.search(name):
                 continue
-            now, _ = self._seen[name] = sample_of(each), weakref.ref(each)
-            old, same = before.get(name, self._seen[name])
-            if same() is not each and self._steps > STEPS_FACTOR:
-                continue  # a snapshot, as for a save
+            old, same, changes = before.get(name, (now := sample_of(each), weakref.ref(each), 0))
+            self._seen[name] = now, weakref.ref(each), (changes := changes + (not now.equal(old)))
+            if same() is not each and not changes + 1 == self._steps == FIRST_STEPS:
+                continue  # it is replaced, but not in every step: a snapshot, as for a save
             is_near = torch.cosine_similarity(now, sample_of(weights), 0) > SIMILARITY_MIN
             if is_near and len(now) >= SAMPLE_MIN and not now.equal(old):
                 warn(

@@ -1,18 +1,19 @@
 """python -m tests.scripts.generated FIRST STOP: compares the scripts of these seeds."""
 
 import sys
+from collections import Counter
 
-from tests.scripts.generated.comparison import faults_of
+from tests.scripts.generated.comparison import compare
 from tests.scripts.generated.parts import Recipe
 
-seeds, failed = range(*map(int, sys.argv[1:])), 0
-for recipe in map(Recipe.drawn, seeds):
+counts = Counter()
+for recipe in map(Recipe.drawn, range(*map(int, sys.argv[1:]))):
     try:
-        faults = faults_of(recipe)
+        named, faults = compare(recipe)
     except Exception as error:
-        faults = [repr(error)]
+        named, faults = [], [repr(error)]
+    counts["fail" if faults else f"name a {named[0]}" if named else "agree"] += 1
     if faults:
-        failed += 1
         print(recipe, *faults, sep="\n  ", flush=True)
-print(f"{len(seeds) - failed} of {len(seeds)} agree with themselves alone, or name the difference")
-sys.exit(bool(failed))
+print(", ".join(f"{count} {verdict}" for verdict, count in counts.most_common()))
+sys.exit("fail" in counts)

@@ -22,6 +22,7 @@ from tests.scripts.generated.parts import (
 )
 
 STEPS = EPOCHS * BATCHES
+FEWER_STEPS = "Fewer steps can raise the loss"  # a line of the launcher, and no warning
 H = 8  # at least what a run of this length chooses
 
 
@@ -50,7 +51,7 @@ def run_shared(recipe):
         warnings.simplefilter("always")
         run.play()
     assert killed and len(outcome.file_losses) == len(names)
-    return outcome, warnings_of(run, caught)
+    return outcome, [*warnings_of(run, caught), *(x for *_, x in run.log if FEWER_STEPS in x)]
 
 
 def warnings_of(run, caught):
@@ -62,17 +63,26 @@ def warnings_of(run, caught):
     return [*dict.fromkeys([*raised, *logged, *activity.differences.found.values()])]
 
 
-def faults_of(recipe):
-    """Empty if a sound script agrees without a warning, or if a script's mistake is named."""
+def compare(recipe):
+    """The differences that the user is told of, and the faults: silence, or a false alarm."""
     shared, said = run_shared(recipe)
     if recipe.mistake:
         is_named = any(MISTAKES[recipe.mistake] in each for each in said)
-        return [] if is_named else [f"silent about: {recipe.mistake}"]
+        return (["mistake"], []) if is_named else ([], [f"silent about: {recipe.mistake}"])
     with warnings.catch_warnings(action="ignore"):
         Script(recipe, alone := Outcome()).run()
     checks = (_samples, _rates, _files, _averages)
-    found = [fault for check in checks for fault in check(recipe, alone, shared)]
-    return [*found, *(f"false alarm: {each}" for each in said)]
+    found = {x: x.partition(":")[0] for check in checks for x in check(recipe, alone, shared)}
+    # A learner that is down at the end of an epoch misses a verdict of its plateau scheduler.
+    words = {"loss": FEWER_STEPS} | (
+        {"rate": MISTAKES["rate"]} if recipe.schedule == "plateau" else {}
+    )
+    named = [x for x in words if x in found.values() and any(words[x] in each for each in said)]
+    alarms = [x for x in said if not any(words[kind] in x for kind in ("loss", *named))]
+    return named, [
+        *(x for x in found if found[x] not in named),
+        *map("false alarm: {}".format, alarms),
+    ]
 
 
 def _samples(recipe, alone, shared):
