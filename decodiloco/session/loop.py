@@ -208,6 +208,8 @@ class SharedLoop:
             is_owed &= epoch + 1 <= policy.length.epochs
             if (is_over or self._member.view.has_ended) and not is_owed:
                 batches.length = batches.length and batches.taken
+                for schedule in self._schedules if batches.is_counted else ():  # it may read ahead
+                    schedule.stay_within_total()
                 return
 
     def _check_own_rate(self) -> None:

@@ -76,7 +76,7 @@ class FollowedSchedule:
         self._move_to(min(count, first + math.ceil(self.total) - 1))
 
     def stay_within_total(self) -> None:
-        """After a step without a batch. OneCycleLR fails beyond its end."""
+        """Before a step without a new batch. OneCycleLR fails beyond its end."""
         if 0 < self.total <= self._count() - self.origin + self._offset:
             self._move_to(self._count() - 1)
 
