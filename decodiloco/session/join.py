@@ -82,6 +82,7 @@ CPU_INNER_STEPS = 96  # without a GPU, each merge takes its time from the traini
 INNER_STEPS_MAX = 384  # a divided batch has shorter steps, and so needs more bandwidth
 # A round costs a round trip and a merge however small it is, and a small model has short steps.
 FRAGMENTS_MIN, FRAGMENT_PARAMETERS_MIN = 4, 10**6
+FRAGMENT_ELEMENTS_MIN = 16  # fewer may all shrink at once, which the gates take for weight decay
 
 _launched: list[tuple[Member, Any]] = []  # this process's last join, and a parameter of its model
 
@@ -358,7 +359,8 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
             values["inner_steps"] = min(most, _fitted_inner_steps(run, trained, length))
     if run.partition == "balanced" and run.preset == "none":
         wanted = max(FRAGMENTS_MIN, parameters // FRAGMENT_PARAMETERS_MIN)
-        values["fragments"] = min(wanted, run.fragments, len(specs))
+        tensors = sum(math.prod(each.shape) >= FRAGMENT_ELEMENTS_MIN for each in specs)
+        values["fragments"] = min(wanted, run.fragments, max(1, tensors))
     return with_defaults(run, values)
 
 
