@@ -231,12 +231,12 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
     for id_ in summary.get("given_up", ()):  # not in older summaries
         log = f"{summary['dir']}/logs/learner-{id_}.log"
         lines.append(f"WARNING: learner {id_} kept failing and was given up; see {log}")
-    if others := ", ".join(summary.get("other_weights", ())):
-        lines.append(f"the script of {others} replaced the final weights, as by its best or an EMA")
     if summary["digests_equal"]:
         who = "the other learners" if early else "all learners"
-        return [*lines, f"{who} ended with the same model: {summary['digest'][:16]}"]
-    if summary["digests_equal"] is None:
+        lines.append(f"{who} ended with the same model: {summary['digest'][:16]}")
+    if ids := ", ".join(summary.get("other_weights", ())):
+        lines.append(f"  the script of {ids} then replaced it, as by its best weights or an EMA")
+    if summary["digests_equal"] is not False:
         return lines
     return [*lines, "ALARM: the learners ended with different models"]
 

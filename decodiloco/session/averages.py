@@ -10,6 +10,7 @@ from __future__ import annotations
 import torch
 
 from decodiloco.fragments.part import local_tensor
+from decodiloco.learner.checkpoint.registered import largest
 from decodiloco.learner.tensors.masters import sample_of
 from decodiloco.learner.tensors.user_model import UserModel
 
@@ -30,7 +31,7 @@ class AverageHorizon:
         # An update between two epochs is made as often as alone.
         before, self._samples = {} if begins_epoch else self._samples, {}
         for name, pairs in self._trained.state.copies().items() if own_steps != 1 else ():
-            average, weights = max(pairs, key=lambda x: (x[1].requires_grad, x[1].numel()))
+            average, weights = largest(pairs)
             if name in before and (rate := self._rate(name, before[name], average, weights)):
                 for own, model in ([*map(local_tensor, pair)] for pair in pairs):
                     own.data.lerp_(model.to(own), 1 - (1 - rate) ** (1 / own_steps - 1))

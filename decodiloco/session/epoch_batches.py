@@ -1,11 +1,22 @@
-"""What `session.epochs` hands out in place of the script's loader."""
+"""What `session.epochs` hands out in place of the script's loader.
+
+Where steps are divided, `len(loader)` has two meanings. In `total / len(loader)` it counts this
+learner's batches, and in `epoch * len(loader)` the steps of the script alone, on which a schedule
+depends. Only the calling instructions tell them apart, and a `for` from a `next`.
+"""
 
 from __future__ import annotations
 
 import dis
 import sys
 from collections.abc import Callable, Iterator
+from functools import lru_cache
+from itertools import islice
+from traceback import walk_stack
+from types import CodeType, FrameType
 from typing import Any
+
+SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
 
 
 class EpochBatches:
@@ -20,6 +31,7 @@ class EpochBatches:
     ) -> None:
         self._loader, self.source, self._is_evaluating = loader, source, is_evaluating
         self.length = self.taken = self.promised = 0
+        self.step_size = 0  # in batches; only in the last epoch of a loop that stops at the length
         self.is_used_up = self.is_counted = False
 
     def __iter__(self) -> Iterator[Any]:
@@ -29,7 +41,7 @@ class EpochBatches:
         return _EpochIterator(self)
 
     def __len__(self) -> int:
-        if self._is_evaluating() or not self.length:
+        if self._is_evaluating() or not self.length or _is_for_schedule(sys._getframe(1)):
             return len(self._loader)
         self.promised = self.promised if self.taken else self.length
         return self.length
@@ -46,12 +58,29 @@ class _EpochIterator(Iterator[Any]):
         return len(self._batches)
 
     def __next__(self) -> Any:
-        # A progress bar asks for the length too, and must not keep a learner in its epoch. Only
-        # the calling instruction tells its `for` from a `next`, which an early end would break.
+        # A progress bar asks for the length too, and must not keep a learner in its epoch.
         batches, caller = self._batches, sys._getframe(1)
         batches.is_counted = "CALL" in dis.opname[caller.f_code.co_code[caller.f_lasti]]
         for batch in batches.source:
             batches.taken += 1
             return batch
         batches.is_used_up = True
-        raise StopIteration
+        raise StopIteration("this learner has had its share of the epoch")
+
+
+def _is_for_schedule(caller: FrameType) -> bool:
+    frames = (each for each, _ in islice(walk_stack(caller), SCHEDULER_DEPTH_MAX))
+    in_scheduler = any(each.f_code.co_filename.endswith("lr_scheduler.py") for each in frames)
+    return in_scheduler or _is_multiplied(caller.f_code, caller.f_lasti)
+
+
+@lru_cache
+def _is_multiplied(code: CodeType, offset: int) -> bool:
+    """Whether the result of the call at `offset` is a factor, at once or through a variable."""
+    ops = [x for x in dis.get_instructions(code) if x.opname not in ("LOAD_ATTR", "EXTENDED_ARG")]
+    call = sum(each.offset <= offset for each in ops) - 1
+    uses = [call + (ops[call].opname == "PRECALL")]
+    if (stored := ops[uses[0] + 1]).opname.startswith("STORE"):
+        uses = [at for at, x in enumerate(ops) if "LOAD" in x.opname and x.argval == stored.argval]
+    following = (ops[at + 1 + ("LOAD" in ops[at + 1].opname)] for at in uses if ops[at + 2 :])
+    return any(each.argrepr == "*" for each in following)

@@ -95,12 +95,14 @@ class SharedLoop:
                 schedule.begin_epoch(epoch)
             batches = EpochBatches(self._batches.loader, iter(()), self.is_evaluating)
             batches.source, self._extra_steps = self._epoch_batches(epoch, batches), EXTRA_STEPS_MAX
+            if is_counting and epoch + 1 >= policy.length.epochs:
+                batches.step_size = max(policy.taken_batches, self._unreported)
             self._plan(epoch, batches)
-            if is_counting and epoch + 1 >= policy.length.epochs:  # enough for the last merges
-                size = max(policy.taken_batches, self._unreported)
-                batches.length = (batches.length // size + LAST_STEPS) * size
             yield start + epoch, batches
-            is_counting = not batches.is_used_up and 0 < batches.promised == batches.taken
+            is_at_length = 0 < batches.taken in (batches.promised, batches.length)
+            is_counting = is_at_length and not batches.is_used_up
+            if batches.is_counted and self._extra_steps > self._member.opened.inner_steps + 1:
+                warn("the loop reads over H batches ahead, which raises the loss; read fewer ahead")
             is_whole = batches.is_used_up or is_counting
             if policy.steps and not is_whole and epoch + 1 >= policy.length.epochs:
                 return  # the script has left its last epoch by `break`
@@ -190,6 +192,10 @@ class SharedLoop:
         """Runs of release 0.4 keep the length of the whole epoch."""
         if self._policy.length.pass_batches and self._member.view.stripe:
             left = self._policy.batches_left(epoch) - self._unreported
+            if (
+                size := batches.step_size
+            ):  # it stops by itself, and the last merges need a few steps
+                left = (max(0, left) // size + LAST_STEPS) * size
             is_promised = batches.is_counted and batches.taken < batches.promised
             batches.length = batches.promised if is_promised else batches.taken + max(1, left)
 

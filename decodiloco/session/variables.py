@@ -8,6 +8,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from typing import Any
 
@@ -42,7 +43,9 @@ class VariableWatch:
         self._steps += 1
         self._losses = [*self._losses, loss][:FIRST_STEPS]
         if self._steps <= FIRST_STEPS or self._steps in LOOKED_STEPS:
-            self._look()
+            # The objects of a script may be anything, and another thread may change them.
+            with suppress(AttributeError, RuntimeError, TypeError):
+                self._look()
         is_telling = len({*filter(math.isfinite, self._losses)}) == FIRST_STEPS
         return self._batch_checksum or zlib.crc32(repr(self._losses).encode()) * is_telling
 
@@ -59,7 +62,7 @@ class VariableWatch:
         idle = [x for x in found if issubclass(type(found[x]), torch.optim.Optimizer)]
         if self._steps == 1 and idle and type(trained.optimizers[0]) is torch.optim.Optimizer:
             warn(f"a restart loses the state of `{idle[0]}`; pass it to join as `optimizer`")
-        tensors = {x: found[x] for x in found if type(found[x]) is torch.Tensor}
+        tensors = {name: x for name, x in found.items() if type(x) is torch.Tensor and address(x)}
         self._name_averages(tensors)
         if self._steps <= FIRST_STEPS:
             self._find_batch(tensors)
@@ -67,7 +70,7 @@ class VariableWatch:
     def _find_batch(self, tensors: dict[str, torch.Tensor]) -> None:
         """The first variable with rows and without a gradient that changes between two looks."""
         for name, each in tensors.items():
-            if name.isidentifier() and each.ndim > 1 and address(each) and not each.requires_grad:
+            if name.isidentifier() and each.ndim > 1 and not each.requires_grad:
                 mark = zlib.crc32(fingerprint(each[:1])[1])
                 if self._first_rows.setdefault(name, mark) != mark:
                     self._batch_checksum = self._batch_checksum or mark ^ self._first_rows[name]

@@ -248,3 +248,12 @@ def test_a_failure_that_a_shell_hides_leaves_the_run_open():
 
     assert done.returncode == 3 and "although its command ended with exit code 0" in done.stderr
     assert not events_of(RunClosed)
+
+
+def test_learners_run_their_last_lines_in_turn_and_other_final_weights_are_named():
+    command = sys.executable, "-m", "tests.scripts.last_lines"
+
+    output = succeeded(decodiloco("up", "--learners", 2, *QUICK, "--", *command, timeout=300))
+
+    assert re.fullmatch("m+s+", Path("turns.txt").read_text())
+    assert "the script of a then replaced it" in output

@@ -7,19 +7,29 @@ have the shapes of the model's, in their order, is a *copy* of the weights.
 from __future__ import annotations
 
 import re
+import warnings
+from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping
+from enum import Enum
+from logging import Logger
+from types import ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, Dataset
 
 from decodiloco.fragments.part import is_dtensor, local_tensor, part_of
 from decodiloco.fragments.trained_tensors import reshard
 from decodiloco.learner.checkpoint.format import NESTING_MAX, SCALARS
 from decodiloco.store.keys import AVERAGE_PREFIX
+from streams.errors import AskedWrongly
 
-BEST_NAME = re.compile(r"best|lowest|min_?(val|loss)|loss_min|max_?acc", re.IGNORECASE)
+BEST_NAME = re.compile(r"(?i)(?<!save_)best|lowest|min_?(val(?!ue)|loss)|loss_min|max_?acc")
+DEPTH_MAX = NESTING_MAX - 2
+CONSTANTS = (type, Enum, Logger, ModuleType, DataLoader, Dataset)  # that an object may refer to
+KIND = "__class__"  # the key of an object's class name, among those of its members
 Pairs = list[tuple[torch.Tensor, torch.Tensor]]  # each a copy, and the model's tensor
 
 
@@ -27,20 +37,23 @@ class RegisteredState:
     """Tensors and objects are restored in place; a number is replaced in the script's dict."""
 
     def __init__(self, model: nn.Module, entries: dict[str, Any]) -> None:
-        self.entries, self.is_fresh = entries, True  # neither restored nor trained yet
+        self.entries, self.is_restored = entries, False
         self.plateaus: list[Any] = []  # schedulers, which the session registers itself
         self._model = model
         reshard(model)
         self.trained = trained = [each for each in model.parameters() if each.requires_grad]
         self.left_out = {*map(address, trained)} - {0}  # these come from the run
         whole = model.state_dict(keep_vars=True) if entries else {}
-        self._orders = [_weights(each) for each in (trained, [*model.parameters()], whole)]
+        self._orders = [_weights(each) for each in (whole, [*model.parameters()], trained)]
+        for name, each in entries.items():
+            if self._read(each) is None and hasattr(each, "__slots__"):
+                raise AskedWrongly(f"join: state[{name!r}] cannot be read; give it a state_dict")
 
     def get_extra_state(self) -> Any:
         return [self._read(self.entries), self._read(self.plateaus)]
 
     def set_extra_state(self, stored: Any) -> None:
-        self.is_fresh = False
+        self.is_restored = True
         _write([self.entries, self.plateaus], stored)
 
     def addresses(self) -> set[int]:
@@ -54,66 +67,74 @@ class RegisteredState:
 
     def copies(self) -> dict[str, Pairs]:
         """By entry. Best weights are left out: they belong to this learner's best loss."""
-        found = {x: self._pairs(x) for x in self.entries if not BEST_NAME.search(str(x))}
-        return {name: pairs for name, pairs in found.items() if pairs}
+        return {name: pairs for name in self.entries if (pairs := self._pairs(name))}
 
     def averages(self) -> dict[str, torch.Tensor]:
-        """The tensors of those entries, counters included. All learners end with the same."""
-        return {
-            f"{AVERAGE_PREFIX}{name}/{index}": each.detach()
-            for name in self.copies()
-            for index, each in enumerate(filter(torch.is_tensor, leaves(self._entry(name))))
-            if not is_dtensor(each)
-        }
+        """Those copies, and the counters beside them. All learners end with the same."""
+        found = {}
+        for name, pairs in self.copies().items():
+            counters = (each for each in self._leaves(name) if _shape(each) == ())
+            for index, each in enumerate([*(own for own, _ in pairs), *counters]):
+                found[f"{AVERAGE_PREFIX}{name}/{index}"] = each.detach()
+        return {name: each for name, each in found.items() if not is_dtensor(each)}
 
     def _pairs(self, name: str) -> Pairs:
-        own = _weights(self._entry(name))
-        shapes = [each.shape for each in own]
-        for order in self._orders if len(own) >= min(2, len(self._orders[0])) else ():
-            for first in range(len(order) - len(own) + 1):  # it may be of a part of the model
-                if [each.shape for each in order[first : first + len(own)]] == shapes:
+        own = _weights(self._leaves(name))
+        for order in self._orders if len(own) >= min(2, len(self._orders[-1])) else ():
+            shapes = [each.shape for each in own[: len(order)]]  # a backup may follow
+            for first in range(len(order) - len(shapes) + 1):  # it may be of a part of the model
+                if [each.shape for each in order[first : first + len(shapes)]] == shapes:
                     return [*zip(own, order[first:], strict=False)]
         return []
 
-    def _entry(self, name: str) -> Any:
-        return self._read(self.entries[name], 1)
+    def _leaves(self, name: str) -> list[Any]:
+        return [*leaves(self._read({name: self.entries[name]}), without=BEST_NAME)]
 
     def _read(self, value: Any, depth: int = 0) -> Any:
         """As lists and dicts of live tensors and numbers, with None for all else."""
+        is_joined = value is self._model or (isinstance(value, torch.optim.Optimizer) and depth > 1)
+        if depth > DEPTH_MAX or is_joined or isinstance(value, CONSTANTS):
+            return None
         if isinstance(value, torch.Tensor):
             return None if address(value) in self.left_out else value
-        if isinstance(value, (*SCALARS, np.generic)):
-            return value.item() if isinstance(value, np.generic) else value
-        if isinstance(value, np.ndarray):
-            return value.tolist()
-        is_joined = value is self._model or isinstance(value, torch.optim.Optimizer)
-        if depth == NESTING_MAX or (is_joined and depth > 1):
-            return None
+        if isinstance(value, (*SCALARS, np.generic, np.ndarray)):
+            return value.tolist() if isinstance(value, np.generic | np.ndarray) else value
         members = value.state_dict() if hasattr(value, "load_state_dict") else value
         read = {key: self._read(each, depth + 1) for key, each in _members(members)}
-        return [*read.values()] if isinstance(members, list | tuple) else read or None
+        if isinstance(members, list | tuple | deque | set):
+            return (tuple if isinstance(members, tuple) else list)(read.values())
+        if isinstance(value, Mapping):
+            return read
+        return read | {KIND: type(value).__name__} if read else None
 
 
 def _members(value: Any) -> list[tuple[Any, Any]]:
     """Items or attributes. A key that cannot be stored, such as a parameter, becomes its index."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | deque | set):
         return [*enumerate(value)]
     items = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
     return [(k if isinstance(k, SCALARS) else at, v) for at, (k, v) in enumerate(items.items())]
 
 
-def leaves(value: Any) -> Iterator[Any]:
-    """Of nested dicts and lists."""
-    if isinstance(value, Mapping | list | tuple):
-        for _, each in _members(value):
-            yield from leaves(each)
-    else:
+def leaves(value: Any, without: re.Pattern[str] | None = None) -> Iterator[Any]:
+    """Of nested dicts and lists, `without` those below such a key."""
+    if not isinstance(value, Mapping | list | tuple):
         yield value
+        return
+    for key, each in _members(value):
+        if not (without and without.search(str(key))):
+            yield from leaves(each, without)
+
+
+def largest(pairs: Pairs) -> tuple[torch.Tensor, torch.Tensor]:
+    """The pair that stands for all: that of the largest trained tensor."""
+    return max(pairs, key=lambda pair: (pair[1].requires_grad, pair[1].numel()))
 
 
 def address(tensor: torch.Tensor) -> int:
     """Of its memory, which a detached tensor shares; 0 if it has none."""
-    return local_tensor(tensor).data_ptr() if tensor.layout is torch.strided else 0
+    is_plain = tensor.layout is torch.strided and not tensor.is_nested
+    return local_tensor(tensor).data_ptr() if is_plain else 0
 
 
 def _weights(value: Any) -> list[torch.Tensor]:
@@ -134,16 +155,21 @@ def _write(live: Any, stored: Any) -> Any:
         live.load_state_dict(_write(live.state_dict(), stored))
     elif isinstance(live, np.ndarray):
         return np.array(stored, live.dtype)
-    elif isinstance(live, list | tuple) and isinstance(stored, list):
+    elif isinstance(live, list | tuple | deque | set) and isinstance(stored, list | tuple):
         items = [*map(_write, live, stored), *stored[len(live) :]]
         if isinstance(live, tuple):
-            return tuple(items)
-        live[:] = items
-    elif isinstance(live, SCALARS) or not isinstance(stored, dict):
+            return type(live)(*items) if hasattr(live, "_fields") else tuple(items)
+        live.clear()
+        (live.update if isinstance(live, set) else live.extend)(items)
+    elif not isinstance(stored, dict) or (isinstance(live, SCALARS) and KIND not in stored):
         return stored
+    elif isinstance(live, SCALARS):
+        message = f"a {stored[KIND]} in `state` cannot be rebuilt; create it before the join"
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
     else:
         members = live if isinstance(live, MutableMapping) else vars(live)
         keys = {short: key for (short, _), key in zip(_members(live), members, strict=True)}
-        for key, each in ((keys.get(short, short), each) for short, each in stored.items()):
-            members[key] = _write(members.get(key), each)
+        for short in (each for each in stored if each != KIND):
+            key = keys.get(short, short)
+            members[key] = _write(members.get(key), stored[short])
     return live

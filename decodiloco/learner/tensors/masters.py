@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import local_tensor, part_of
-from decodiloco.learner.checkpoint.registered import address
+from decodiloco.learner.checkpoint.registered import address, largest
 from decodiloco.learner.tensors.user_model import UserModel
 
 SAMPLE_ELEMENTS = 4096
@@ -77,24 +77,41 @@ def keeping_masters(model: UserModel) -> Iterator[None]:
 class RegisteredCopies:
     """Keeps the copies of the weights in `state` in step with what the run writes.
 
-    One that equals the script's initial weights begins at the run's. One that an optimizer holds,
-    such as the slow weights of Lookahead, also moves with each merge, which it would undo.
+    One that an optimizer holds, such as the slow weights of Lookahead, moves with each merge, which
+    it would undo. One of the script's initial weights takes the run's once it is seen to change:
+    until then it may be a frozen reference.
     """
 
     def __init__(self, model: UserModel) -> None:
         self._state, copies = model.state, model.state.copies().values()
         held = {address(each) for _, each in _tensors_in(model.optimizers)} if copies else set()
         self._held = [pair for pairs in copies for pair in pairs if address(pair[0]) in held]
-        self._initial = [x for pairs in copies if all(starmap(_is_copy, pairs)) for x in pairs]
         model.state.left_out |= {address(own) for own, _ in self._held}
+        initial = (x for x in model.state.copies().items() if all(starmap(_is_copy, x[1])))
+        self._initial = {name: sample_of(largest(pairs)[0]) for name, pairs in initial}
+        self._steps, self._was_replaced = 0, False  # the script's weights, by others of the run
+
+    def after_step(self) -> None:
+        self._steps += 1
+        if self._steps.bit_count() > 1 or self._state.is_restored or not self._was_replaced:
+            return  # a look waits for the device
+        for name, pairs in self._state.copies().items():
+            if name in self._initial and not sample_of(largest(pairs)[0]).equal(
+                self._initial[name]
+            ):
+                del self._initial[name]
+                for own, weights in pairs:
+                    local_tensor(own).copy_(local_tensor(weights))
 
     @contextmanager
     def following(self, parameters: Iterable[torch.Tensor], overwrite: bool) -> Iterator[None]:
         """Put it around an adoption into these parameters."""
-        written, pairs = {*map(id, parameters)}, self._held + self._initial * self._state.is_fresh
-        local = [[*map(local_tensor, pair)] for pair in pairs if id(pair[1]) in written]
+        written = {id(each): each for each in parameters}
+        local = [[*map(local_tensor, pair)] for pair in self._held if id(pair[1]) in written]
+        first = [(x, sample_of(x)) for x in written.values() if self._initial and not self._steps]
         offsets = [0 if overwrite else own - weights.to(own) for own, weights in local]
         yield
+        self._was_replaced |= any(not sample_of(each).equal(old) for each, old in first)
         for (own, weights), offset in zip(local, offsets, strict=True):
             own.copy_(weights.to(own) + offset)
 

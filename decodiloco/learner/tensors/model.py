@@ -109,7 +109,7 @@ class LearnerTensors:
         """
         if self._link.failure is not None:
             raise self._link.failure
-        self.model.state.is_fresh = False
+        self._others.after_step()
         self._guard.check()
         self._watch.check()
         self._inner_state.after_step()

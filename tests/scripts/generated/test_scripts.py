@@ -1,0 +1,69 @@
+"""A few generated scripts in each run; `python -m tests.scripts.generated` compares any number."""
+
+import pytest
+
+from decodiloco.learner.checkpoint.registered import RegisteredState
+from decodiloco.session.averages import AverageHorizon
+from decodiloco.session.data_order import LoaderPasses
+from decodiloco.session.evaluation import ShownWeights
+from decodiloco.session.loop import SharedLoop
+from decodiloco.session.schedules import FollowedSchedule
+from tests.scripts.generated.comparison import compare
+from tests.scripts.generated.parts import MISTAKES, Recipe
+
+pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 47, 66, 147, 206])
+def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
+    assert compare(Recipe.drawn(seed)) == ([], [])
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_of_a_script_is_named(mistake):
+    assert compare(Recipe().with_mistake(mistake)) == (["mistake"], [])
+
+
+def nothing(*_):
+    pass
+
+
+def unseeded_order(passes, number):
+    passes.shuffle(number)
+    return iter(passes._loader.batch_sampler)
+
+
+def stepped_on_from_its_checkpoint(schedule, epoch, begin=FollowedSchedule.begin_epoch):
+    schedule.origin = schedule._built.steps
+    begin(schedule, epoch)
+
+
+# Faults of release 0.4: what is replaced and by what, and the difference that must be found.
+PLANTED = {
+    "own weights are saved": (ShownWeights, "keep", lambda self, _: self.hide(), "file"),
+    "an EMA lags": (AverageHorizon, "look", nothing, "average"),
+    "a restart loses state": (RegisteredState, "set_extra_state", nothing, "average"),
+    "each learner has its order": (LoaderPasses, "order", unseeded_order, "samples"),
+    "a resume counts twice": (
+        FollowedSchedule,
+        "begin_epoch",
+        stepped_on_from_its_checkpoint,
+        "rate",
+    ),
+    "the length is the whole epoch's": (SharedLoop, "_plan", nothing, "length"),
+}
+EXPOSED = Recipe(sampler="numpy", schedule="epoch", average="tensors", resume="all epochs")
+
+
+def test_the_script_for_planted_faults_has_none_without_them():
+    assert compare(EXPOSED) == ([], [])
+
+
+@pytest.mark.parametrize("fault", PLANTED)
+def test_a_planted_fault_is_found(monkeypatch, fault):
+    *replaced, difference = PLANTED[fault]
+    monkeypatch.setattr(*replaced)
+
+    _, faults = compare(EXPOSED)
+
+    assert any(each.startswith(difference) for each in faults), faults
