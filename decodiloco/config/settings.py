@@ -305,6 +305,7 @@ class ScriptConfig(ConfigTable):
     )
     passes: float = Field(0.0, allow_inf_nan=False, description="Its epochs.")
     data: tuple[float, ...] = Field((), description="The fingerprint of its data.")
+    has_average: bool = Field(False, description="Whether its `state` has one of the weights.")
     schedules: tuple[int, ...] = Field((), description="The steps that its schedulers had made.")
 
 

@@ -25,7 +25,7 @@ def data_difference(own: DataFingerprint, other: DataFingerprint) -> str:
 
 
 @dataclass(slots=True)
-class _Incarnation:
+class _Reports:
     learner: str
     data: tuple[float, ...]
     draws: int = 0
@@ -37,7 +37,7 @@ class ScriptDifferences:
     """`found` has one text for each learner and subject. It stays, as the harm does."""
 
     found: dict[str, str] = field(default_factory=dict)
-    incarnations: dict[int, _Incarnation] = field(default_factory=dict)
+    incarnations: dict[int, _Reports] = field(default_factory=dict)
     losses: dict[int, tuple[str, float]] = field(default_factory=dict)  # the first, by merge
     has_own_statistics: bool = False  # of BatchNorm; they differ until the run has ended
     is_sampled: bool = False  # its trainer evaluates by generating
@@ -58,7 +58,7 @@ class ScriptDifferences:
                 del kept[min(kept)]
 
     def _on_work(self, learner: str, number: int, work: ScriptWork) -> None:
-        own = self.incarnations.setdefault(number, _Incarnation(learner, work.data))
+        own = self.incarnations.setdefault(number, _Reports(learner, work.data))
         earlier = [each for at, each in sorted(self.incarnations.items()) if at < number]
         self.is_sampled = bool(work.part and work.part.limit == "groups")
         own.draws, is_new = work.draws, work.section not in own.rates
@@ -75,7 +75,7 @@ class ScriptDifferences:
         for section in (each for each in own.rates if each < work.section - 1):
             self._compare_rates(own, earlier, section)
 
-    def _compare_rates(self, own: _Incarnation, earlier: list[_Incarnation], at: int) -> None:
+    def _compare_rates(self, own: _Reports, earlier: list[_Reports], at: int) -> None:
         known = [item for each in earlier for item in each.rates.items()]
         if not (before := max((section for section, _ in known if section < at), default=0)):
             return

@@ -20,7 +20,7 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import SessionView, StepReport
 from decodiloco.process.launch import Launch
-from decodiloco.session.epoch_batches import EpochBatches
+from decodiloco.session.handed_loader import EpochBatches
 from decodiloco.session.length import ScriptLength
 from decodiloco.session.loop import NO_BATCH_TAKEN
 from streams.errors import AskedWrongly

@@ -148,5 +148,5 @@ class ValidationResults:
         ):
             warn(
                 f"the result of `{name}` rises while the training loss falls. If it is not a loss, "
-                "pass greater_is_better=True to join, or `export --best` takes the worst model"
+                "pass greater_is_better=True to join, or the worst model counts as the best"
             )

@@ -326,7 +326,8 @@ def _with_resumed_epochs(length: ScriptLength, member: Member) -> ScriptLength:
     """A script that has loaded its own checkpoint may state only the epochs that are left."""
     whole = member.opened.script.passes
     missing, done = whole - length.epochs, whole * (member.view.progress or 0.0)
-    if missing % 1 or not 0 < missing <= math.ceil(done) or length.trainer_steps:
+    is_by_epochs = length.pass_batches and not (length.trainer_steps or missing % 1)
+    if not (is_by_epochs and 0 < missing <= math.ceil(done)):
         return length
     batches = whole * length.pass_batches
     return length._replace(batches=batches, epochs=whole, resumed_epochs=int(missing))
@@ -352,6 +353,7 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     rate = InnerRate(trained.optimizers).peak or 1.0
     values: dict[str, Any] = {"training.lr": rate, "training.script_lr": rate}
     values["script"] = {"seed": length.seed, "passes": length.epochs, "data": [*length.data]}
+    values["script"]["has_average"] = bool(trained.state.copies())
     if length.tokens and run.end == EndConfig():
         values["end.tokens"] = length.tokens
         if run.preset == "none" and "inner_steps" not in run.model_fields_set:

@@ -14,7 +14,7 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.session import warn
 from decodiloco.session.data_order import DataSource
-from decodiloco.session.epoch_batches import EpochBatches
+from decodiloco.session.handed_loader import EpochBatches
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.policy import OBSERVED_STEPS, SharedLength
 from decodiloco.session.schedules import FollowedSchedule
@@ -25,7 +25,7 @@ from streams.errors import AskedWrongly
 UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
 EXTRA_STEPS_MAX = 64  # in a row without a new batch: of further optimizers, or after reading ahead
-LAST_STEPS = 6
+LAST_STEPS = 6  # for the last merges, added to the length of a loop that stops at it
 LATE_PROGRESS, SEEN_RATES = 0.1, 8
 DECAYED_SHARE = 0.25  # of the peak; a schedule that is still falling above it was cut short
 USUAL_PERIODS = (5, 8)  # nearly every interval of evaluations or saves is a multiple of one
@@ -55,7 +55,7 @@ class SharedLoop:
         self.owes_step = False  # the script may evaluate or save at its last number
         self._asked_rows = 0  # the last answer of `batch_size`, which the loop may keep using
         self.tokens = self._unreported = 0  # tokens and batches since the last step
-        self._extra_steps = EXTRA_STEPS_MAX
+        self._extra_steps = EXTRA_STEPS_MAX  # none is allowed before the first batch
         self._thread, self._is_read_beside = threading.current_thread(), False
         self._rate, self._rates = InnerRate(policy.optimizers), deque[float](maxlen=SEEN_RATES)
         self._policy, self._member, self._count_tokens = policy, policy.member, count_tokens
@@ -68,9 +68,8 @@ class SharedLoop:
         hook = torch.compiler.disable(self._on_optimizer_step)  # type: ignore[no-untyped-call]  # torch
         for optimizer in self._stepped:
             policy.hooks.enter_context(optimizer.register_step_post_hook(hook))
-        for schedule, origin in zip(
-            self._schedules, self._member.opened.script.schedules, strict=False
-        ):
+        origins = self._member.opened.script.schedules
+        for schedule, origin in zip(self._schedules, origins, strict=False):
             schedule.origin = origin
         if schedules and policy.progress > LATE_PROGRESS:
             policy.slowed_steps = OBSERVED_STEPS
@@ -100,10 +99,10 @@ class SharedLoop:
             self._plan(epoch, batches)
             yield start + epoch, batches
             is_at_length = 0 < batches.taken in (batches.promised, batches.length)
-            is_counting = is_at_length and not batches.is_used_up
-            if batches.is_counted and self._extra_steps > self._member.opened.inner_steps + 1:
+            is_counting |= is_at_length and not batches.is_used_up
+            if batches.is_used_up and self._extra_steps > self._member.opened.inner_steps + 1:
                 warn("the loop reads over H batches ahead, which raises the loss; read fewer ahead")
-            is_whole = batches.is_used_up or is_counting
+            is_whole = batches.is_used_up or is_at_length
             if policy.steps and not is_whole and epoch + 1 >= policy.length.epochs:
                 return  # the script has left its last epoch by `break`
             if policy.steps == steps and not (is_counting or self._member.view.has_ended):
@@ -192,9 +191,7 @@ class SharedLoop:
         """Runs of release 0.4 keep the length of the whole epoch."""
         if self._policy.length.pass_batches and self._member.view.stripe:
             left = self._policy.batches_left(epoch) - self._unreported
-            if (
-                size := batches.step_size
-            ):  # it stops by itself, and the last merges need a few steps
+            if size := batches.step_size:
                 left = (max(0, left) // size + LAST_STEPS) * size
             is_promised = batches.is_counted and batches.taken < batches.promised
             batches.length = batches.promised if is_promised else batches.taken + max(1, left)
@@ -207,14 +204,15 @@ class SharedLoop:
             self._before_batch(batch)
             yield batch
             self._after_batch()
+            # An epoch ends at its length, but the last one only with the run.
             is_over = batches.taken == batches.length and epoch + 1 < policy.length.epochs
             is_over |= policy.is_epoch_over(epoch)
             is_over &= self._is_read_beside or not self._unreported
             is_owed = batches.is_counted and batches.taken < batches.promised
-            is_owed &= epoch + 1 <= policy.length.epochs
+            is_owed &= epoch + 1 <= policy.length.epochs  # `steps` may end within a pass
             if (is_over or self._member.view.has_ended) and not is_owed:
                 batches.length = batches.length and batches.taken
-                for schedule in self._schedules if batches.is_counted else ():  # it may read ahead
+                for schedule in self._schedules:  # the loop may have read ahead
                     schedule.stay_within_total()
                 return
 

@@ -77,7 +77,7 @@ class FollowedSchedule:
 
     def stay_within_total(self) -> None:
         """Before a step without a new batch. OneCycleLR fails beyond its end."""
-        if 0 < self.total <= self._count() - self.origin + self._offset:
+        if self._count() >= getattr(self._scheduler, "total_steps", math.inf):
             self._move_to(self._count() - 1)
 
     def begin_epoch(self, epoch: int) -> None:

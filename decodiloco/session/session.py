@@ -97,10 +97,8 @@ class Session:
         self._rate = InnerRate(trained.optimizers)
         is_watched = host is REAL_HOST and not self._is_alone  # a simulation has many learners here
         self._outside = OutsideWatch(trained) if is_watched else None
-        self._variables = (
-            VariableWatch(trained, self._member.view.is_restart) if is_watched else None
-        )
-        self._trained = trained
+        self._trained, is_restart = trained, self._member.view.is_restart
+        self._variables = VariableWatch(trained, is_restart) if is_watched else None
         self._results = ValidationResults(greater_is_better, policy.progress)
         self._weights, self._averages = ShownWeights(trained, self._member), AverageHorizon(trained)
         self._numbers, self._has_paused = list[float](), False  # see `_has_new_state`
@@ -383,6 +381,7 @@ class Session:
         return self._member.view.has_ended and not self.finished
 
     def resume_training(self, begins_epoch: bool = False) -> None:
+        # The learner gets its own weights back, and its averages what the others' steps add.
         if self.finished and not self._weights.changed():
             self._weights.restore_final()  # the loop has updated its averages once more
         elif isinstance(self._policy, SharedLength) and not self.finished:
@@ -462,8 +461,7 @@ class Session:
         if self._loop is not None:
             cursor = self._loop.end_step(tokens, cursor)
         self._weights.hide(has_stepped=True)
-        if isinstance(self._policy, SharedLength):
-            self.resume_training()
+        self.resume_training()
         with self._policy.stepping(leave) as leave:
             factor = self._policy.rate_factor()
             rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor

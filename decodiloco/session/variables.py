@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import sys
 import weakref
 import zlib
 from collections import deque
@@ -109,8 +110,11 @@ def _variables(seen: set[int]) -> Iterator[tuple[str, Any]]:
         if not (is_ours or "/lib/python" in frame.f_code.co_filename):
             own = frame.f_locals
             queue.extend((*each, 0) for each in [*own.items(), *frame.f_globals.items()])
-            if type(own) is dict and own is not frame.f_globals:  # a snapshot, which would stay
-                own.update({name: None for name in own if torch.is_tensor(own[name])})
+            # A function's are a snapshot, which would keep its tensors alive. Unless the script or
+            # a debugger holds it, only the frame, `own` and the count refer to it.
+            is_snapshot = type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+            if is_snapshot and sys.getrefcount(own) <= 3:
+                own.clear()
     while queue:
         name, value, depth = queue.popleft()
         if id(value) in seen or name.startswith("__"):

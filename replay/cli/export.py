@@ -95,6 +95,8 @@ def export(
         model = exported_model(state, like, print_note, merged).as_dtype(dtype.value)
         with progress("writing") as report_progress:
             files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
+    if state.opening.run.script.has_average:
+        print_note("these are the merged weights; the script's average is only in its own files")
     if not model.config:
         print_note("this is a state dict; read it with safetensors.torch.load_file")
     elif not any(re.search("token|vocab|processor", name) for name in files):
@@ -108,6 +110,8 @@ def export(
         )
         return
     loss = f", lowest held-out loss {lowest.loss:.4f}" if lowest else ""
+    if lowest and state.opening.run.evaluates_reward:
+        loss = f", highest validation score {-lowest.loss:.4f}"
     print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained{loss}")
     what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
     print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")

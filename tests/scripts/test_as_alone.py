@@ -22,7 +22,7 @@ from decodiloco.learner.tensors.masters import RegisteredCopies
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_fingerprint import data_fingerprint
-from decodiloco.session.epoch_batches import EpochBatches
+from decodiloco.session.handed_loader import EpochBatches
 from streams.events import EvaluationReported
 from tests.parity.virtual import VirtualRun
 from tests.scripts.generated.comparison import warnings_of
