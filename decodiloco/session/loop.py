@@ -56,6 +56,7 @@ class SharedLoop:
         self._asked_rows = 0  # the last answer of `batch_size`, which the loop may keep using
         self.tokens = self._unreported = 0  # tokens and batches since the last step
         self._extra_steps = EXTRA_STEPS_MAX  # none is allowed before the first batch
+        self._unobserved = 0  # batches that the schedules have not been told of
         self._thread, self._is_read_beside = threading.current_thread(), False
         self._rate, self._rates = InnerRate(policy.optimizers), deque[float](maxlen=SEEN_RATES)
         self._policy, self._member, self._count_tokens = policy, policy.member, count_tokens
@@ -147,14 +148,15 @@ class SharedLoop:
         self._extra_steps += 1
         if self._extra_steps > EXTRA_STEPS_MAX:
             raise AskedWrongly(NO_BATCH_TAKEN)
+        self._observe_schedules()
         for schedule in self._schedules:
             schedule.stay_within_total()
         return True
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         """Checks what the loop reports for a step, and returns the cursor to send."""
+        self._observe_schedules()  # a loop may not come back after the last batch of an epoch
         if self._is_read_beside:
-            self._observe_schedules(self._unreported)
             self._follow_schedules()
         if self.has_data:
             if cursor or (tokens != self.tokens and not self._is_read_beside):
@@ -229,7 +231,7 @@ class SharedLoop:
 
     def _before_batch(self, batch: Any) -> None:
         self._is_read_beside = threading.current_thread() is not self._thread
-        self._extra_steps = 0
+        self._extra_steps, self._unobserved = 0, self._unobserved + 1
         self._unreported += not self._member.view.is_finished
         if self._unreported > UNREPORTED_BATCHES_MAX:
             raise AskedWrongly(
@@ -243,7 +245,7 @@ class SharedLoop:
 
     def _after_batch(self) -> None:
         if not self._is_read_beside:
-            self._observe_schedules(1)
+            self._observe_schedules()
             if self._member.view.is_finished:
                 self.on_resume(False)
 
@@ -251,7 +253,8 @@ class SharedLoop:
         for schedule in self._schedules:
             schedule.follow(self._policy.progress)
 
-    def _observe_schedules(self, batches: int) -> None:
+    def _observe_schedules(self) -> None:
+        batches, self._unobserved = self._unobserved, 0
         for schedule in self._schedules:
             schedule.observe(self._policy.length.batches, self._policy.progress, batches)
 

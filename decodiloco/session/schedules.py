@@ -96,7 +96,7 @@ class FollowedSchedule:
         self._look()
 
     def observe(self, script_batches: float, progress: float, batches: int = 1) -> None:
-        """Call it after each batch. Two calls of the script tell how often it makes them."""
+        """Call it after `batches` more. Two calls of the script tell how often it makes them."""
         steps, was_called = self._look()
         self._idle_batches += batches
         self._is_given_time |= was_called and not (steps or self.total)

@@ -14,7 +14,7 @@ from tests.scripts.generated.parts import MISTAKES, Recipe
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 47, 66, 147, 206])
+@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 47, 66, 147, 151, 180, 206])
 def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
     assert compare(Recipe.drawn(seed)) == ([], [])
 
