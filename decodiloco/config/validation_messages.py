@@ -41,6 +41,8 @@ def _message(fault: Any, root: type[BaseModel]) -> str:
     kind, given = fault["type"], _format_value(fault["input"])
     if kind == "extra_forbidden":
         return _unknown_setting_message(fault["loc"], root, isinstance(fault["input"], dict))
+    if kind == "missing" and isinstance(fault["loc"][-1], int):
+        return f"{given} has too few values"
     if kind == "missing":
         hint = _UP_HINT if fault["loc"] in (("here",), ("here", "store")) else ""
         return _missing_setting_message(fault["loc"], root) + hint

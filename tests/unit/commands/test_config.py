@@ -225,3 +225,10 @@ def test_no_setting_takes_a_number_that_is_not_finite(tmp_path, value):
         if not takes_text(Config, keys):
             with pytest.raises(ConfigInvalid, match=re.escape(".".join(keys))):
                 load_config(path, [f"{'.'.join(keys)}={value}"])
+
+
+def test_a_pair_with_one_value_is_refused_by_name(tmp_path):
+    (path := tmp_path / "run.toml").write_text('[run]\nname = "r"\ntraining.betas = [0.9]\n')
+
+    with pytest.raises(ConfigInvalid, match=r"training\.betas: .* has too few values"):
+        load_config(path)
