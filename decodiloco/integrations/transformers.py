@@ -449,7 +449,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         for path in stage_file.parent.glob("*.best"):
             with suppress(ValueError):  # it is being written
                 found.append(json.loads(path.read_bytes()))
-        stage_file.with_suffix(".best").write_text(json.dumps(own))
+        with suppress(OSError):  # a script in a container may not have that folder
+            stage_file.with_suffix(".best").write_text(json.dumps(own))
         kept = [each for each in found if Path(each[1]).is_dir()]
         state.best_metric, state.best_model_checkpoint = choose(kept, default=own)
         load()

@@ -14,6 +14,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from decodiloco.config.times import LAST_LINES_SECONDS_MAX, SAVE_SECONDS_MAX, TURN_POLL_SECONDS
+from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.session import warn
 
@@ -28,18 +29,21 @@ class FileTurns:
         is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
         self.is_main = is_first_rank and launch.role != "sibling"
         path = Path(launch.stage_file).parent / "turns.lock"
-        has_turns = launch.stage_file and is_first_rank
+        # A script in a container may not have the launcher's folder.
+        has_turns = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if has_turns else None
         if self.is_main:
             self.take(LAST_LINES)
 
     def take(self, turn: int) -> None:
         seconds = LAST_LINES_SECONDS_MAX if turn == LAST_LINES else SAVE_SECONDS_MAX
-        for _ in range(int(seconds / TURN_POLL_SECONDS)):
+        for look in range(int(seconds / TURN_POLL_SECONDS)):
             try:
                 self._lock(fcntl.LOCK_EX | fcntl.LOCK_NB, turn)
                 return
             except (BlockingIOError, PermissionError):
+                if not look:
+                    REAL_HOST.logger("learner").info("waits for its turn at the script's files")
                 time.sleep(TURN_POLL_SECONDS)
         if turn == LAST_LINES:
             warn(

@@ -265,3 +265,11 @@ def test_the_length_is_the_learners_for_a_mean_and_the_scripts_for_a_schedule():
     assert torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: len(loader)).get_last_lr() == [
         100
     ]
+
+
+def test_a_script_trains_without_the_launchers_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("DECODILOCO_STAGE_FILE", str(tmp_path / "missing" / "a.stage"))
+
+    run, said = played(1, by_steps)
+
+    assert len(run.results["a"]) >= 60 and not said
