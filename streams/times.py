@@ -48,6 +48,7 @@ WEBSOCKET_CONNECT_SECONDS = Timeout(
     8.0, "a link over a WebSocket, which takes seven round trips", "the next attempt, or an error"
 )
 FIRST_CONNECT_SECONDS = Timeout(2.0, "the first link, with retries", "server unreachable: exit 3")
+REFUSED_PAUSE_SECONDS = Timeout(0.1, "a server that starts or reloads", "the next attempt")
 CLOSE_SECONDS = Timeout(1.0, "a link to close", "its socket is dropped")
 PING_SECONDS = Timeout(0.5, "the time between two pings", "the server is pinged")
 HEALTHY_SECONDS = Timeout(1.5, "the reply to a ping", "the silence of others is ignored")

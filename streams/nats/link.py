@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import nats.errors
@@ -38,6 +39,7 @@ from streams.times import (
     API_SECONDS,
     CLOSE_SECONDS,
     CONNECT_SECONDS,
+    REFUSED_PAUSE_SECONDS,
     WEBSOCKET_CONNECT_SECONDS,
 )
 
@@ -50,6 +52,7 @@ VERSION_MIN = (2, 12)
 _VERSION = re.compile(r"v?([0-9]{1,9})\.([0-9]{1,9})")
 
 PENDING_BYTES_MAX = 256 * 1024
+RELOAD_RETRIES = 3  # each `invite` and `revoke` makes the server reload, once or twice
 STREAM_NOT_FOUND = 10059
 # Errors of a cluster in which a server is down; the request may succeed later.
 UNAVAILABLE_CODES = (10008, 10118, 10119)  # no leader; stream offline; consumer offline
@@ -83,6 +86,10 @@ def check_version(address: str, version: str, needed: tuple[int, int], feature: 
 
 class HandshakeCut(ServerUnreachable):
     """A server accepted the socket and closed it in the handshake: it is being restarted."""
+
+
+class KeyRefused(PermissionDenied):
+    """The server does not know our key, or has reloaded its accounts before it had the key."""
 
 
 class NoAnswer(ServerUnreachable):
@@ -210,7 +217,7 @@ class Link:
             if self._websocket is not None and self._websocket.refusal is not None:
                 raise self._websocket.refusal from None
             if _AUTH_ERROR.search(f"{reason} {error}".lower()):
-                raise PermissionDenied(self.endpoint.unknown_key_message()) from None
+                raise KeyRefused(self.endpoint.unknown_key_message()) from None
             advice = f"start one there, or correct the address{_tls_hint(error, reason)}"
             kind = HandshakeCut if _is_cut(error) else ServerUnreachable
             if invitation := self.endpoint.invitation:
@@ -307,8 +314,13 @@ class Link:
         """A JetStream API request and its reply. Raises ApiError, NoAnswer, PermissionDenied."""
         subject = f"{self.api_prefix_for(region)}.{call}"
         message = Message(subject, b"" if body is None else json.dumps(body).encode())
+        send = partial(self.request, message, seconds=seconds, again_seconds=again_seconds)
+        for _ in range(RELOAD_RETRIES):  # during a reload, an account briefly has no JetStream
+            with suppress(NoResponders):  # nobody got the request, so it is safe to repeat
+                return parse_api_reply(subject, await send())
+            await asyncio.sleep(REFUSED_PAUSE_SECONDS)
         try:
-            reply = await self.request(message, seconds=seconds, again_seconds=again_seconds)
+            reply = await send()
         except NoResponders:
             if invitation := self.endpoint.invitation:
                 raise NoAnswer(invitation.describe_silence("it is starting or stopping")) from None

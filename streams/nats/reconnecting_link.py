@@ -11,7 +11,7 @@ from typing import Any
 
 from streams.errors import InvitationRevoked, RunForked, ServerUnreachable, StreamMissing, Trouble
 from streams.nats.endpoint import Endpoint
-from streams.nats.link import HandshakeCut, Link, NoAnswer
+from streams.nats.link import RELOAD_RETRIES, HandshakeCut, KeyRefused, Link, NoAnswer
 from streams.times import (
     API_SECONDS,
     FIRST_CONNECT_SECONDS,
@@ -19,6 +19,7 @@ from streams.times import (
     PING_SECONDS,
     PONG_SECONDS_MAX,
     RECONNECT_PAUSE_SECONDS_MAX,
+    REFUSED_PAUSE_SECONDS,
     doubling_pauses,
 )
 
@@ -48,15 +49,20 @@ class ReconnectingLink:
         deadline = time.monotonic() + FIRST_CONNECT_SECONDS
         attempts_min = max(2, len(self.endpoint.address.servers))
         cut: HandshakeCut | None = None
+        refusals = 0
         for attempts in itertools.count(1):
             try:
                 self._use_link(await self._open_link())
                 break
+            except KeyRefused:  # a reload refuses every client that is in its handshake
+                refusals += 1
+                if refusals > RELOAD_RETRIES:
+                    raise
             except ServerUnreachable as error:
                 cut = error if isinstance(error, HandshakeCut) else cut
                 if attempts >= attempts_min and time.monotonic() > deadline:
                     raise cut or error from None
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(REFUSED_PAUSE_SECONDS)
         self._reconnect_task = asyncio.create_task(
             self._keep_connected(), name=f"nats link of {self.name}"
         )
