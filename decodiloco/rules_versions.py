@@ -108,6 +108,10 @@ class RuleSet:
     """Scripts report their speed, and rounds name the shares of batch and data that follow from it.
     Otherwise each learner takes whole batches, from its own place in the data."""
 
+    allows_for_hidden_work: bool = _since(5)
+    """A window of idle deltas is compared with the history at full activity, since a gradient may
+    shrink all of a few elements. Otherwise such a delta is left out after faint ones."""
+
 
 def _rule_set(version: int) -> RuleSet:
     return RuleSet(**{each.name: version in each.metadata["versions"] for each in fields(RuleSet)})

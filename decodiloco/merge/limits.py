@@ -312,6 +312,8 @@ def measure_window(
     """
     norms = tuple(length / count for length, count in zip(lengths, steps, strict=True))
     history, highest = report.step_norms if report else (), max(activities)
+    if not highest and rules_of(order.rules).allows_for_hidden_work:
+        highest = 1.0
     if report and report.activities:
         past = zip(history, report.activities, strict=True)
         history = tuple(each and norm * max(1.0, highest / each) for norm, each in past)

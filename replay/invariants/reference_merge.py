@@ -81,7 +81,8 @@ class ReferenceWindow:
         whole = self._activities[WHOLE]
         self.working = {at: self.norms[at] * max(whole) / a for at, a in enumerate(whole) if a}
         past = zip(history.medians.get(WHOLE, ()), history.activities.get(WHOLE, ()), strict=True)
-        self._past = [norm * max(1, max(whole) / a) for norm, a in past if norm or rules < 4]
+        highest = max(whole) or (1.0 if rules >= 5 else 0.0)
+        self._past = [norm * max(1, highest / a) for norm, a in past if norm or rules < 4]
 
     def reference(self, index: int) -> float:
         """The norm per step that a delta is compared with; 0 if there is none."""

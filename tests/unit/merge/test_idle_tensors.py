@@ -38,9 +38,9 @@ def encoded(base, live):
     return encode_delta(copy_of(base, live), "bf16", with_activity=True)[0]
 
 
-def trained(size=0.01, experts=slice(None), shared=1.0):
+def trained(size=0.01, experts=slice(None), shared=1.0, decayed=0.9999):
     """Weight decay everywhere, and a gradient for these experts."""
-    live, step = {name: 0.9999 * each for name, each in BASE.items()}, noise(1, size)
+    live, step = {name: decayed * each for name, each in BASE.items()}, noise(1, size)
     live["experts"][experts] += step["experts"][experts]
     live["shared"] += shared * step["shared"]
     return live
@@ -53,7 +53,7 @@ def delta(*arguments, **options):
 WORK, IDLE, NO_EXPERT = delta(), delta(0.0), delta(experts=slice(0))
 
 
-def merges(*windows):
+def merges(*windows, rules=4):
     """A window lists deltas, or pairs of a delta and fields of its offer."""
     bench, order, results = FragmentBench("idle", TENSORS), None, []
     for window in windows:
@@ -64,7 +64,7 @@ def merges(*windows):
             replace(c, **fields) for c, (_, fields) in zip(order.contributions, pairs, strict=True)
         )
         results.append(
-            merge_fragment(replace(order, rules=4, contributions=tuple(offers)), bench.store)
+            merge_fragment(replace(order, rules=rules, contributions=tuple(offers)), bench.store)
         )
     return results
 
@@ -117,6 +117,18 @@ def test_a_learner_at_thirty_times_the_rate_stays_clipped_and_is_named(others):
         r"the delta of learner l0 is 1[45][.\d]* times the limit in experts, clipped for 4 versions"
     )
     assert re.fullmatch(named, results[3].clipped)
+
+
+@pytest.mark.parametrize(
+    ("rules", "kept", "left_out"), [(5, 0.99, 0), (5, 0.0, 1), (4, 0.99, 1)], ids=str
+)
+def test_a_delta_that_only_shrinks_is_compared_with_full_work(rules, kept, left_out):
+    faint = delta(5e-7, decayed=1), {"low_rate": 0.001}
+    shrunk = encoded(BASE, {name: kept * each for name, each in BASE.items()})
+
+    *_, merged = merges(*[[faint]] * 9, [shrunk], rules=rules)
+
+    assert len(merged.left_out) == left_out
 
 
 def test_a_long_delta_beside_an_idle_one_does_not_become_the_peak():
