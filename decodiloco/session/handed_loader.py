@@ -8,6 +8,7 @@ depends. Only the calling instructions tell them apart, and a `for` from a `next
 from __future__ import annotations
 
 import dis
+import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import lru_cache
@@ -77,10 +78,20 @@ def _is_for_schedule(caller: FrameType) -> bool:
 @lru_cache
 def _is_multiplied(code: CodeType, offset: int) -> bool:
     """Whether the result of the call at `offset` is a factor, at once or through a variable."""
-    ops = [x for x in dis.get_instructions(code) if x.opname not in ("LOAD_ATTR", "EXTENDED_ARG")]
+    ops = [*_single_instructions(code)]
     call = sum(each.offset <= offset for each in ops) - 1
     uses = [call + (ops[call].opname == "PRECALL")]
     if (stored := ops[uses[0] + 1]).opname.startswith("STORE"):
         uses = [at for at, x in enumerate(ops) if "LOAD" in x.opname and x.argval == stored.argval]
     following = (ops[at + 1 + ("LOAD" in ops[at + 1].opname)] for at in uses if ops[at + 2 :])
     return any(each.argrepr == "*" for each in following)
+
+
+def _single_instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    """From Python 3.13 on, one instruction such as STORE_FAST_LOAD_FAST may stand for two."""
+    for each in dis.get_instructions(code):
+        if len(names := re.findall("(?:LOAD|STORE)_FAST", each.opname)) == 2:
+            for name, variable in zip(names, each.argval, strict=True):
+                yield each._replace(opname=name, argval=variable)
+        elif each.opname not in ("LOAD_ATTR", "EXTENDED_ARG"):
+            yield each
