@@ -12,6 +12,7 @@ from streams.event_parts import RATE_SECTIONS, DataFingerprint, ScriptWork
 
 DATA_TOLERANCE = 0.005
 RATE_FACTOR, RATE_SLACK = 1.25, 0.05  # the slack is a fraction of the peak
+DRIFT_SECTIONS = 2  # sound learners are up to 2 H steps apart, and in a short run H is a section
 LOSS_SHARE, LOSS_SLACK = 0.25, 0.05  # a script may evaluate on random batches
 KEPT_MAX = 32  # incarnations, and merges
 SAME_DATA = "give all learners the same files, and seed any random split or sampler"
@@ -72,14 +73,14 @@ class ScriptDifferences:
         if same := [each.learner for each in earlier if own.draws == each.draws != 0]:
             advice = "seed the script's own generator or loader with session.incarnation"
             self._note(learner, "repeats the batches", f"that {same[0]} began with; {advice}")
-        for section in (each for each in own.rates if each < work.section - 1):
+        for section in (each for each in own.rates if each < work.section - DRIFT_SECTIONS):
             self._compare_rates(own, earlier, section)
 
     def _compare_rates(self, own: _Reports, earlier: list[_Reports], at: int) -> None:
         known = [item for each in earlier for item in each.rates.items()]
-        if not (before := max((section for section, _ in known if section < at), default=0)):
+        if not (before := max((x for x, _ in known if x <= at - DRIFT_SECTIONS), default=0)):
             return
-        after = min((section for section, _ in known if section > at), default=RATE_SECTIONS)
+        after = min((x for x, _ in known if x >= at + DRIFT_SECTIONS), default=RATE_SECTIONS)
         near = [rate for section, rates in known if before <= section <= after for rate in rates]
         (low, high), peak = own.rates[at], max(rates[1] for _, rates in known)
         is_high = low > RATE_FACTOR * max(near) + RATE_SLACK * peak

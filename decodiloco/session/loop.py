@@ -217,6 +217,9 @@ class SharedLoop:
                 for schedule in self._schedules:  # the loop may have read ahead
                     schedule.stay_within_total()
                 return
+            if is_over and not self._is_read_beside:  # a slow learner was promised too many
+                for schedule in self._schedules:
+                    schedule.pass_epochs(policy.epochs_beyond(epoch))
 
     def _check_own_rate(self) -> None:
         """A rate that goes by a count of own steps is alike on all, but ends too high."""

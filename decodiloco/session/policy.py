@@ -188,6 +188,11 @@ class SharedLength(OwnLength):
         stretch = self.run_steps / self.length.steps
         return math.ceil(epochs * self.length.pass_batches * stretch * self.own_steps - 1e-6)
 
+    def epochs_beyond(self, epoch: int) -> int:
+        """How many later ones the run had begun H steps ago. Any learner may lag that much."""
+        progress = self.progress - self.member.opened.inner_steps / self.run_steps
+        return int(progress * self.length.epochs) - epoch
+
     def next_epoch(self, done: int) -> int:
         """The script's epoch, from 0, for a learner that has ended `done` epochs itself."""
         was_extended, self._was_extended = self._was_extended, False

@@ -59,9 +59,11 @@ class FollowedSchedule:
         self._rates = getattr(scheduler, "_last_lr", None)  # a new list after each call
         self._is_given_time = False  # the script calls `step(epoch)`, and so places it by itself
         self._idle_batches = 0  # since its last call
+        self._early_calls = 0  # without a new batch; the next epoch reads as many ahead again
         self._offset = 0  # steps that it lacks, because the script began to step it late
         self._begun: tuple[int, int] | None = None  # the current epoch, and its steps at the start
         self._due = 0  # its steps for that epoch; it has more if it was loaded further on
+        self._passed_epochs = 0  # steps within that epoch that are not the script's
         self._has_paused = self._was_moved = False
 
     def follow(self, progress: float) -> None:
@@ -81,19 +83,24 @@ class FollowedSchedule:
             self._move_to(self._count() - 1)
 
     def begin_epoch(self, epoch: int) -> None:
-        """Until it is seen to step within an epoch, it counts as stepping once in each."""
-        if not (self.total or self._calls or self._is_given_time):
+        if self._is_by_epochs:
             if self._begun is None:  # whatever checkpoint the script has loaded into it
                 self._due = self.origin + epoch
-            elif steps := self._count() - self._begun[1]:
+            elif steps := self._count() - self._begun[1] - self._passed_epochs:
                 self._due += steps + epoch - self._begun[0] - 1
             else:
                 self._note_pause()
             if self._due != self._count():
                 self._move_to(self._due)
             self._idle_batches = 0
-        self._begun = epoch, self._count()
+        self._begun, self._passed_epochs = (epoch, self._count()), 0
         self._look()
+
+    def pass_epochs(self, count: int) -> None:
+        """The run is so many epochs beyond the one that the loop has to finish."""
+        if self._is_by_epochs and not self._has_paused and count > self._passed_epochs:
+            self._move_to(self._count() + count - self._passed_epochs)
+            self._passed_epochs = count
 
     def observe(self, script_batches: float, progress: float, batches: int = 1) -> None:
         """Call it after `batches` more. Two calls of the script tell how often it makes them."""
@@ -102,7 +109,9 @@ class FollowedSchedule:
         self._is_given_time |= was_called and not (steps or self.total)
         is_timed = 0 < len(self._calls) < TIMED_CALLS or not self.total
         if steps > 0 and is_timed and not self._is_given_time:
-            self._calls.append(max(1, self._idle_batches))
+            interval = self._idle_batches - self._early_calls
+            self._calls.append(max(1, interval))
+            self._early_calls = max(0, 1 - interval)
             if self._calls[1:]:
                 self._period = median_high(self._calls[1:])
                 self._set_total(script_batches * steps / self._period, progress)
@@ -110,6 +119,11 @@ class FollowedSchedule:
             self._idle_batches = 0
         elif 0 < MISSED_CALLS_MAX * self._period < self._idle_batches:
             self._note_pause()
+
+    @property
+    def _is_by_epochs(self) -> bool:
+        """Until it is seen to step within an epoch, it counts as stepping once in each."""
+        return not (self.total or self._calls or self._is_given_time)
 
     def _look(self) -> tuple[int, bool]:
         """Its steps since the last look, and whether it was called."""

@@ -45,6 +45,7 @@ from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches
 from decodiloco.session.evaluation import ShownWeights, ValidationResults
 from decodiloco.session.loop import SharedLoop
+from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
 from decodiloco.session.variables import VariableWatch
@@ -101,6 +102,7 @@ class Session:
         self._variables = VariableWatch(trained, is_restart) if is_watched else None
         self._results = ValidationResults(greater_is_better, policy.progress)
         self._weights, self._averages = ShownWeights(trained, self._member), AverageHorizon(trained)
+        self._best = LostBestWatch(trained.state, self._weights.turns.stage_file, is_restart)
         self._numbers, self._has_paused = list[float](), False  # see `_has_new_state`
         self._hook: StepHook | None = None
         self._knows_settings = policy.scales_rates  # or the loop reads them, or was told to
@@ -366,6 +368,7 @@ class Session:
             elif self._stays:
                 self._member.conclude(None)
         self._weights.turns.end(AFTER_EVALUATION)
+        self._best.warn_if_replaced(self._results.sign)
         if not (self.finished and Launch.read().stage_file):  # otherwise see `_close_at_exit`
             _STAYING.pop(self, None)
         return self._member.view.has_left
@@ -433,6 +436,7 @@ class Session:
 
     def _report_loss(self, value: float) -> None:
         loss = self._results.sign * float(value)
+        self._best.note(loss)
         if not self.finished:
             self._member.report_loss(loss)
         elif self._stays:

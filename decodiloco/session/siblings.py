@@ -31,6 +31,7 @@ class FileTurns:
         path = Path(launch.stage_file).parent / "turns.lock"
         # A script in a container may not have the launcher's folder.
         has_turns = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
+        self.stage_file = launch.stage_file if has_turns else ""
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if has_turns else None
         if self.is_main:
             self.take(LAST_LINES)

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import append_opening
 from decodiloco.process import kernel_loading
 from decodiloco.session.join import join_script
+from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from replay.world import ports
@@ -47,6 +49,7 @@ class VirtualRun:
         self._run, self._seed, self._processes, self._disks = run, seed, [], {}
         self._starting = None  # a script does not block before it joins
         self._is_created = False
+        self._names = {}  # of the learners, by their scripts' threads
         self._generators, self._drawing = {}, None  # states by script, and whose are in place
 
     def start(self, name, script, after_seconds=0.0, slowness=1.0, **here):
@@ -78,6 +81,8 @@ class VirtualRun:
             patch.setattr("decodiloco.session.policy.handle_sigterm", lambda _: False)
             patch.setattr("decodiloco.session.session.OutsideWatch", lambda _: None)
             patch.setattr("decodiloco.session.session._STAYING", {})
+            watch = partial(self._watch_best, stack.enter_context(TemporaryDirectory()))
+            patch.setattr("decodiloco.session.session.LostBestWatch", watch)
             stack.callback(settrace, settrace(self._switch_generators))
             stack.enter_context(torch.enable_grad())  # scripts leave `no_grad` in any order
             stack.callback(self._kill_all)
@@ -114,7 +119,11 @@ class VirtualRun:
 
     def _join(self, config, learner, trained, length, *_, **options):
         process, backends, config = self._starting
-        return join_script(config, process.machine.name, trained, length, backends, **options)
+        self._names[getcurrent()] = name = process.machine.name
+        return join_script(config, name, trained, length, backends, **options)
+
+    def _watch_best(self, folder, state, _, is_restart):
+        return LostBestWatch(state, f"{folder}/{self._names[getcurrent()]}.stage", is_restart)
 
     def _create(self, config, model, backends, **_):
         if not self._is_created:

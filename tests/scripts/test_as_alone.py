@@ -7,6 +7,7 @@ from copy import deepcopy
 from functools import partial
 from http import HTTPStatus
 from itertools import islice
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -222,6 +223,16 @@ def test_a_late_learners_average_begins_at_the_runs_weights_and_its_reference_st
     assert [each[0].item() for each in state.values()] == [5, 0]
 
 
+def test_paths_that_were_put_into_the_state_after_the_join_come_back():
+    model, path = torch.nn.Linear(1, 1), Path("epoch-3.pt")
+    old = {"best": path, "top": [(0.5, path)], "files": {"last": path}}
+    new = {"best": None, "top": []}
+
+    RegisteredState(model, new).set_extra_state(RegisteredState(model, old).get_extra_state())
+
+    assert new == old
+
+
 def test_state_that_cannot_be_rebuilt_is_named():
     model = torch.nn.Linear(1, 1)
     stored = RegisteredState(model, {"best": deepcopy(model)}).get_extra_state()
@@ -261,7 +272,10 @@ def test_the_length_is_the_learners_for_a_mean_and_the_scripts_for_a_schedule():
         count = len(loader)
         own = [80 / len(loader) * 20, len(range(len(loader))), 1600 / count]
         whole = [3 * len(loader), len(loader) * args.epochs, args.epochs * steps]
-        assert (own, whole) == ([40] * 3, [300] * 3)
+        two, three = 2, 3  # Python 3.13 loads two variables with one instruction
+        batches = len(loader)
+        own, whole = [*own, len(loader) + two * three - 6], [*whole, three * batches]
+        assert (own, whole) == ([40] * 4, [300] * 4)
     assert torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: len(loader)).get_last_lr() == [
         100
     ]

@@ -6,12 +6,14 @@ have the shapes of the model's, in their order, is a *copy* of the weights.
 
 from __future__ import annotations
 
+import math
 import re
 import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from enum import Enum
 from logging import Logger
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -30,6 +32,7 @@ BEST_NAME = re.compile(r"(?i)(?<!save_)best|lowest|min_?(val(?!ue)|loss)|loss_mi
 DEPTH_MAX = NESTING_MAX - 2
 CONSTANTS = (type, Enum, Logger, ModuleType, DataLoader, Dataset)  # that an object may refer to
 KIND = "__class__"  # the key of an object's class name, among those of its members
+PATH = "__path__"  # the only key of a stored `Path`
 Pairs = list[tuple[torch.Tensor, torch.Tensor]]  # each a copy, and the model's tensor
 
 
@@ -39,6 +42,7 @@ class RegisteredState:
     def __init__(self, model: nn.Module, entries: dict[str, Any]) -> None:
         self.entries, self.is_restored = entries, False
         self.plateaus: list[Any] = []  # schedulers, which the session registers itself
+        self.lowest_loss = math.inf  # of the evaluations that these entries have seen
         self._model = model
         reshard(model)
         self.trained = trained = [each for each in model.parameters() if each.requires_grad]
@@ -50,10 +54,10 @@ class RegisteredState:
                 raise AskedWrongly(f"join: state[{name!r}] cannot be read; give it a state_dict")
 
     def get_extra_state(self) -> Any:
-        return [self._read(self.entries), self._read(self.plateaus)]
+        return [self._read(self.entries), self._read(self.plateaus), self.lowest_loss]
 
     def set_extra_state(self, stored: Any) -> None:
-        self.is_restored = True
+        self.is_restored, self.lowest_loss = True, stored[-1]
         _write([self.entries, self.plateaus], stored)
 
     def addresses(self) -> set[int]:
@@ -62,8 +66,12 @@ class RegisteredState:
         return {0, *self.left_out, *map(address, tensors)}
 
     def numbers(self) -> list[float]:
-        found = leaves(self.get_extra_state())
+        found = leaves(self.get_extra_state()[:-1])
         return [float(x) for x in found if isinstance(x, int | float) or _shape(x) == ()]
+
+    def has_best(self) -> bool:
+        read = self._read(self.entries)
+        return len([*leaves(read, without=BEST_NAME)]) < len([*leaves(read)])
 
     def copies(self) -> dict[str, Pairs]:
         """By entry. Best weights are left out: they belong to this learner's best loss."""
@@ -99,6 +107,8 @@ class RegisteredState:
             return None if address(value) in self.left_out else value
         if isinstance(value, (*SCALARS, np.generic, np.ndarray)):
             return value.tolist() if isinstance(value, np.generic | np.ndarray) else value
+        if isinstance(value, Path):  # as of the best file
+            return {PATH: str(value)}
         members = value.state_dict() if hasattr(value, "load_state_dict") else value
         read = {key: self._read(each, depth + 1) for key, each in _members(members)}
         if isinstance(members, list | tuple | deque | set):
@@ -145,10 +155,18 @@ def _shape(value: Any) -> torch.Size | None:
     return value.shape if isinstance(value, torch.Tensor) else None
 
 
+def _is_object(stored: Any) -> bool:
+    return isinstance(stored, dict) and KIND in stored
+
+
 def _write(live: Any, stored: Any) -> Any:
     """Returns what takes the place of `live`."""
     if stored is None:
         return live
+    if isinstance(stored, dict) and PATH in stored:
+        return Path(stored[PATH])
+    if live is None and isinstance(stored, list | tuple | dict) and not _is_object(stored):
+        live = type(stored)()  # it was created after the join, and may hold paths or objects
     if isinstance(live, torch.Tensor) and live.shape == _shape(stored):
         local_tensor(live).copy_(stored[part_of(live).slices])
     elif hasattr(live, "load_state_dict"):
@@ -156,12 +174,12 @@ def _write(live: Any, stored: Any) -> Any:
     elif isinstance(live, np.ndarray):
         return np.array(stored, live.dtype)
     elif isinstance(live, list | tuple | deque | set) and isinstance(stored, list | tuple):
-        items = [*map(_write, live, stored), *stored[len(live) :]]
+        items = [*map(_write, live, stored), *(_write(None, x) for x in stored[len(live) :])]
         if isinstance(live, tuple):
             return type(live)(*items) if hasattr(live, "_fields") else tuple(items)
         live.clear()
         (live.update if isinstance(live, set) else live.extend)(items)
-    elif not isinstance(stored, dict) or (isinstance(live, SCALARS) and KIND not in stored):
+    elif not isinstance(stored, dict) or (isinstance(live, SCALARS) and not _is_object(stored)):
         return stored
     elif isinstance(live, SCALARS):
         message = f"a {stored[KIND]} in `state` cannot be rebuilt; create it before the join"

@@ -25,6 +25,7 @@ from tests.scripts.generated.parts import (
 
 STEPS = EPOCHS * BATCHES
 FEWER_STEPS = "Fewer steps can raise the loss"  # a line of the launcher, and no warning
+LOST_BEST = "a kill came before `state` had kept the best"
 H = 8  # at least what a run of this length chooses
 
 
@@ -77,7 +78,7 @@ def compare(recipe):
     checks = (_samples, _rates, _files, _averages)
     found = {x: x.partition(":")[0] for check in checks for x in check(recipe, alone, shared)}
     # A learner that is down at the end of an epoch misses a verdict of its plateau scheduler.
-    words = {"loss": FEWER_STEPS} | (
+    words = {"loss": FEWER_STEPS, "file": LOST_BEST} | (
         {"rate": MISTAKES["rate"]} if recipe.schedule == "plateau" else {}
     )
     named = [x for x in words if x in found.values() and any(words[x] in each for each in said)]

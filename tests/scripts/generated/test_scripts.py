@@ -14,7 +14,7 @@ from tests.scripts.generated.parts import MISTAKES, Recipe
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 47, 66, 147, 151, 180, 206])
+@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 346])
 def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
     assert compare(Recipe.drawn(seed)) == ([], [])
 
@@ -22,6 +22,10 @@ def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_of_a_script_is_named(mistake):
     assert compare(Recipe().with_mistake(mistake)) == (["mistake"], [])
+
+
+def test_a_best_file_that_a_kill_has_cost_is_named():
+    assert compare(Recipe.drawn(373)) == (["file"], [])
 
 
 def nothing(*_):

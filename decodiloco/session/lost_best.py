@@ -1,0 +1,45 @@
+"""Notices that a kill came between a script's best evaluation and the checkpoint of its `state`.
+
+The restart then has an older best loss, and a model between the two replaces the best file.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from pathlib import Path
+
+from decodiloco.learner.checkpoint.registered import RegisteredState
+from decodiloco.session import warn
+
+
+class LostBestWatch:
+    """A file beside the launcher's `stage_file` has the lowest loss before the script hears it."""
+
+    def __init__(self, state: RegisteredState, stage_file: str, is_restart: bool) -> None:
+        self._state, self._lowest = state, math.inf  # of all incarnations
+        self._path = Path(stage_file).with_suffix(".lowest") if stage_file else None
+        self._is_replaced = False
+        with suppress(OSError, ValueError):
+            if self._path and is_restart:
+                self._lowest = float(self._path.read_text("ascii"))
+            elif self._path:
+                self._path.unlink()  # of another run
+
+    def note(self, loss: float) -> None:
+        if loss < self._state.lowest_loss:
+            self._state.lowest_loss, self._is_replaced = loss, loss > self._lowest
+        if self._path and loss < self._lowest:
+            self._lowest = loss
+            with suppress(OSError):  # a full disk must not end the training
+                self._path.write_text(repr(loss), "ascii")
+
+    def warn_if_replaced(self, sign: int) -> None:
+        """At the end, since a better model may yet have come. `sign` is -1 for a score."""
+        was_replaced, self._is_replaced = self._is_replaced, False
+        if was_replaced and self._state.has_best():
+            warn(
+                f"a kill came before `state` had kept the best result, {sign * self._lowest:.6g}, "
+                f"so the best file may have {sign * self._state.lowest_loss:.6g}; compare it with "
+                "`decodiloco export --best -o best`"
+            )
