@@ -91,7 +91,8 @@ class SharedLoop:
         while not self._member.view.has_ended:
             self.on_resume(True)
             epoch, steps = policy.next_epoch(done), policy.steps
-            for schedule in self._schedules if epoch != done - 1 else ():
+            is_repeated = epoch == done - 1
+            for schedule in self._sole_schedules() if is_repeated else self._schedules:
                 schedule.begin_epoch(epoch)
             batches = EpochBatches(self._batches.loader, iter(()), self.is_evaluating)
             batches.source, self._extra_steps = self._epoch_batches(epoch, batches), EXTRA_STEPS_MAX
@@ -218,7 +219,7 @@ class SharedLoop:
                     schedule.stay_within_total()
                 return
             if is_over and not self._is_read_beside:  # a slow learner was promised too many
-                for schedule in self._schedules:
+                for schedule in self._sole_schedules():
                     schedule.pass_epochs(policy.epochs_beyond(epoch))
 
     def _check_own_rate(self) -> None:
@@ -251,6 +252,9 @@ class SharedLoop:
             self._observe_schedules()
             if self._member.view.is_finished:
                 self.on_resume(False)
+
+    def _sole_schedules(self) -> list[FollowedSchedule]:
+        return [each for each in self._schedules if each.acts_alone(self._schedules)]
 
     def _follow_schedules(self) -> None:
         for schedule in self._schedules:

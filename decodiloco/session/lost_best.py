@@ -20,6 +20,7 @@ class LostBestWatch:
         self._state, self._lowest = state, math.inf  # of all incarnations
         self._path = Path(stage_file).with_suffix(".lowest") if stage_file else None
         self._is_replaced = False
+        self.may_save = True  # until the script hears that another learner is the main one
         with suppress(OSError, ValueError):
             if self._path and is_restart:
                 self._lowest = float(self._path.read_text("ascii"))
@@ -37,9 +38,9 @@ class LostBestWatch:
     def warn_if_replaced(self, sign: int) -> None:
         """At the end, since a better model may yet have come. `sign` is -1 for a score."""
         was_replaced, self._is_replaced = self._is_replaced, False
-        if was_replaced and self._state.has_best():
+        if was_replaced and self.may_save and self._state.has_best():
             warn(
                 f"a kill came before `state` had kept the best result, {sign * self._lowest:.6g}, "
                 f"so the best file may have {sign * self._state.lowest_loss:.6g}; compare it with "
-                "`decodiloco export --best -o best`"
+                "`decodiloco export RUN --best -o best`"
             )

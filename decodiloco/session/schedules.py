@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from warnings import catch_warnings, filterwarnings
 
 import torch
+from torch.optim.swa_utils import SWALR
 
 from decodiloco.session import warn
 
@@ -92,13 +93,19 @@ class FollowedSchedule:
                 self._note_pause()
             if self._due != self._count():
                 self._move_to(self._due)
-            self._idle_batches = 0
+            self._idle_batches, self._last = 0, self._save()
         self._begun, self._passed_epochs = (epoch, self._count()), 0
         self._look()
 
+    def acts_alone(self, schedules: Sequence[FollowedSchedule]) -> bool:
+        """Whether it can go ahead and back without undoing another phase of the rate."""
+        own = self._scheduler
+        sharing = sum(each._scheduler.optimizer is own.optimizer for each in schedules)
+        return sharing == 1 and not (self._has_paused or isinstance(own, SWALR))
+
     def pass_epochs(self, count: int) -> None:
         """The run is so many epochs beyond the one that the loop has to finish."""
-        if self._is_by_epochs and not self._has_paused and count > self._passed_epochs:
+        if self._is_by_epochs and count > self._passed_epochs:
             self._move_to(self._count() + count - self._passed_epochs)
             self._passed_epochs = count
 

@@ -119,7 +119,8 @@ class Session:
     @property
     def is_main(self) -> bool:
         """Whether this is the first rank of this machine's first learner: the one to save files."""
-        return self._weights.turns.is_main
+        self._best.may_save = is_main = self._weights.turns.is_main
+        return is_main
 
     @property
     def finished(self) -> bool:

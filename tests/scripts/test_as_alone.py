@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from torch.optim.swa_utils import AveragedModel
+from torch.optim.swa_utils import SWALR, AveragedModel
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import decodiloco
@@ -225,7 +225,7 @@ def test_a_late_learners_average_begins_at_the_runs_weights_and_its_reference_st
 
 def test_paths_that_were_put_into_the_state_after_the_join_come_back():
     model, path = torch.nn.Linear(1, 1), Path("epoch-3.pt")
-    old = {"best": path, "top": [(0.5, path)], "files": {"last": path}}
+    old = {"best": path, "top": [(0.5, path)], "files": {"last": path, path: 0.5}}
     new = {"best": None, "top": []}
 
     RegisteredState(model, new).set_extra_state(RegisteredState(model, old).get_extra_state())
@@ -233,12 +233,56 @@ def test_paths_that_were_put_into_the_state_after_the_join_come_back():
     assert new == old
 
 
-def test_state_that_cannot_be_rebuilt_is_named():
+@pytest.mark.parametrize(
+    ("best", "kind"), [(torch.nn.Linear(1, 1), "Linear"), ({("val", 1): 0.5}, "key of a dict")]
+)
+def test_state_that_cannot_be_rebuilt_is_named(best, kind):
     model = torch.nn.Linear(1, 1)
-    stored = RegisteredState(model, {"best": deepcopy(model)}).get_extra_state()
+    stored = RegisteredState(model, {"best": best}).get_extra_state()
 
-    with pytest.warns(RuntimeWarning, match="a Linear in `state` cannot be rebuilt"):
+    with pytest.warns(RuntimeWarning, match=f"a {kind} in `state` cannot be rebuilt"):
         RegisteredState(model, {"best": None}).set_extra_state(stored)
+
+
+def rates_of_counted_loops(has_swa):
+    """The epoch and rate of each step, by learner. The rate halves in each epoch, and b is slow."""
+
+    def script(process):
+        optimizer = torch.optim.SGD((model := torch.nn.Linear(1, 1)).parameters(), 1)
+        halving, rates = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5), []
+        schedulers = [halving, SWALR(optimizer, 0.001)] if has_swa else [halving]
+        loader = DataLoader(range(48))
+        session = decodiloco.join(
+            model=model, optimizer=optimizer, scheduler=schedulers, data=loader, epochs=3
+        )
+        for epoch, loader in session.epochs():
+            batches = iter(loader)
+            for _ in range(len(loader)):
+                next(batches)
+                process.compute("step", 1)
+                rates.append((epoch, optimizer.param_groups[0]["lr"]))
+                optimizer.step()
+                session.step(loss=1.0)
+            halving.step()
+        return rates
+
+    run = VirtualRun(2)
+    run.start("a", script)
+    run.start("b", script, 1, slowness=3)
+    return run.play().results
+
+
+def test_a_slow_learner_takes_the_runs_rate_and_a_repeated_epoch_keeps_its_own():
+    rates = rates_of_counted_loops(has_swa=False)
+
+    assert {*rates["a"]} == {(0, 1), (1, 0.5), (2, 0.25)}
+    assert (0, 0.5) in rates["b"]
+
+
+def test_a_slow_learner_does_not_begin_a_later_phase_of_the_schedule():
+    rates = rates_of_counted_loops(has_swa=True)
+
+    assert {rate for epoch, rate in rates["b"] if not epoch} == {1}
 
 
 def until_the_last(loader):

@@ -32,7 +32,8 @@ BEST_NAME = re.compile(r"(?i)(?<!save_)best|lowest|min_?(val(?!ue)|loss)|loss_mi
 DEPTH_MAX = NESTING_MAX - 2
 CONSTANTS = (type, Enum, Logger, ModuleType, DataLoader, Dataset)  # that an object may refer to
 KIND = "__class__"  # the key of an object's class name, among those of its members
-PATH = "__path__"  # the only key of a stored `Path`
+PATH = "__path__"  # the only key of a stored `Path`, and the prefix of one that is a key
+INDEX = "__index__"  # the prefix of any other key that cannot be stored, such as a parameter
 Pairs = list[tuple[torch.Tensor, torch.Tensor]]  # each a copy, and the model's tensor
 
 
@@ -70,8 +71,11 @@ class RegisteredState:
         return [float(x) for x in found if isinstance(x, int | float) or _shape(x) == ()]
 
     def has_best(self) -> bool:
+        """Whether an entry keeps the best result, by its name or its value."""
         read = self._read(self.entries)
-        return len([*leaves(read, without=BEST_NAME)]) < len([*leaves(read)])
+        others = [*leaves(read, without=BEST_NAME)]
+        values = (abs(each) for each in others if isinstance(each, float))
+        return len(others) < len([*leaves(read)]) or abs(self.lowest_loss) in values
 
     def copies(self) -> dict[str, Pairs]:
         """By entry. Best weights are left out: they belong to this learner's best loss."""
@@ -119,11 +123,17 @@ class RegisteredState:
 
 
 def _members(value: Any) -> list[tuple[Any, Any]]:
-    """Items or attributes. A key that cannot be stored, such as a parameter, becomes its index."""
+    """Items or attributes, with keys that can be stored."""
     if isinstance(value, list | tuple | deque | set):
         return [*enumerate(value)]
     items = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
-    return [(k if isinstance(k, SCALARS) else at, v) for at, (k, v) in enumerate(items.items())]
+    return [(_stored_key(key, at), each) for at, (key, each) in enumerate(items.items())]
+
+
+def _stored_key(key: Any, index: int) -> Any:
+    if isinstance(key, Path):
+        return f"{PATH}{key}"
+    return key if isinstance(key, SCALARS) else f"{INDEX}{index}"
 
 
 def leaves(value: Any, without: re.Pattern[str] | None = None) -> Iterator[Any]:
@@ -182,12 +192,23 @@ def _write(live: Any, stored: Any) -> Any:
     elif not isinstance(stored, dict) or (isinstance(live, SCALARS) and not _is_object(stored)):
         return stored
     elif isinstance(live, SCALARS):
-        message = f"a {stored[KIND]} in `state` cannot be rebuilt; create it before the join"
-        warnings.warn(message, RuntimeWarning, stacklevel=1)
+        _warn_of_loss(stored[KIND])
     else:
-        members = live if isinstance(live, MutableMapping) else vars(live)
-        keys = {short: key for (short, _), key in zip(_members(live), members, strict=True)}
-        for short in (each for each in stored if each != KIND):
-            key = keys.get(short, short)
-            members[key] = _write(members.get(key), stored[short])
+        _write_members(live if isinstance(live, MutableMapping) else vars(live), stored)
     return live
+
+
+def _write_members(members: MutableMapping[Any, Any], stored: dict[Any, Any]) -> None:
+    keys = {_stored_key(key, at): key for at, key in enumerate(members)}
+    for short in (each for each in stored if each != KIND):
+        if short not in keys and str(short).startswith(INDEX):
+            _warn_of_loss("key of a dict")
+            continue
+        is_path = str(short).startswith(PATH)
+        key = Path(short.removeprefix(PATH)) if is_path else keys.get(short, short)
+        members[key] = _write(members.get(key), stored[short])
+
+
+def _warn_of_loss(kind: str) -> None:
+    advice = "create it before the join, or use plain numbers, text, lists and dicts"
+    warnings.warn(f"a {kind} in `state` cannot be rebuilt; {advice}", RuntimeWarning, stacklevel=1)
