@@ -13,6 +13,7 @@
         ├── StreamExists
         ├── StreamUnfit         a stream whose settings would lose or alter events
         └── PermissionDenied
+            ├── KeyRefused
             ├── InvitationRevoked
             └── RunForked       an invitation's host has gone on to a fork of the run
 
@@ -96,6 +97,10 @@ class StreamUnfit(Trouble):
 
 class PermissionDenied(Trouble):
     """The server does not allow this action to our key."""
+
+
+class KeyRefused(PermissionDenied):
+    """The server does not know our key, or has reloaded its accounts before it had the key."""
 
 
 class InvitationRevoked(PermissionDenied):

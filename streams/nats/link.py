@@ -30,7 +30,7 @@ from nats.errors import UnexpectedEOF
 from nats.protocol import parser
 
 from streams.access.permissions import API, domain_api_prefix
-from streams.errors import PermissionDenied, ServerUnreachable, Trouble
+from streams.errors import KeyRefused, PermissionDenied, ServerUnreachable, Trouble
 from streams.nats.endpoint import Endpoint, describe_error
 from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
 from streams.tape import INSUFFICIENT_RESOURCES, explain_full
@@ -86,10 +86,6 @@ def check_version(address: str, version: str, needed: tuple[int, int], feature: 
 
 class HandshakeCut(ServerUnreachable):
     """A server accepted the socket and closed it in the handshake: it is being restarted."""
-
-
-class KeyRefused(PermissionDenied):
-    """The server does not know our key, or has reloaded its accounts before it had the key."""
 
 
 class NoAnswer(ServerUnreachable):

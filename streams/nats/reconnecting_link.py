@@ -9,9 +9,16 @@ from collections.abc import Mapping
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
 from typing import Any
 
-from streams.errors import InvitationRevoked, RunForked, ServerUnreachable, StreamMissing, Trouble
+from streams.errors import (
+    InvitationRevoked,
+    KeyRefused,
+    RunForked,
+    ServerUnreachable,
+    StreamMissing,
+    Trouble,
+)
 from streams.nats.endpoint import Endpoint
-from streams.nats.link import RELOAD_RETRIES, HandshakeCut, KeyRefused, Link, NoAnswer
+from streams.nats.link import RELOAD_RETRIES, HandshakeCut, Link, NoAnswer
 from streams.times import (
     API_SECONDS,
     FIRST_CONNECT_SECONDS,
