@@ -98,7 +98,7 @@ class RankFailed(Trouble):
 
 
 class DeviceFailed(Trouble):
-    """A copy to or from the GPU failed, as all calls do after a CUDA error."""
+    """A copy to or from the GPU failed, as all do after a CUDA error, or memory ran out."""
 
 
 class TapeLost(StreamMissing):

@@ -179,7 +179,11 @@ def _check_one_device(parameters: dict[str, nn.Parameter]) -> None:
         devices.setdefault(str(parameters[name].device), name)
     if len(devices) > 1:
         locations = ", ".join(f"{name} on {device}" for device, name in devices.items())
-        raise ModelUnfit(f"the model is on several devices ({locations}); put it on one")
+        raise ModelUnfit(
+            f"the model is on several devices ({locations}); put it on one. If a trainer has "
+            "spread it (device_map), show each process one GPU: start as many --learners as "
+            "there are GPUs, add `--set here.device=cuda:0`, or use torchrun"
+        )
 
 
 def layout_difference(ours: Layout, theirs: Layout) -> str | None:

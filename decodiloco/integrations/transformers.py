@@ -434,7 +434,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         folder = self._output_dir() / f"checkpoint-{state.global_step}"
         is_kept = [folder.name in self._kept and folder.is_dir()]
         if dist.is_available() and dist.is_initialized():
-            dist.broadcast_object_list(is_kept)  # saving is a collective
+            # Saving is a collective. Without a device, NCCL would take the current one.
+            dist.broadcast_object_list(is_kept, device=self._trainer.args.device)
         if not is_kept[0]:
             save(*args, **kwargs)
             return

@@ -36,7 +36,7 @@ class Generations:
     def begin(self, session: Session) -> None:
         """Starts a whole generation, with other samples than any learner has drawn."""
         self._trainer._step, self._trainer._buffered_inputs = 0, []  # with None, TRL sets `_step`
-        reseed(session.incarnation, session.clock.step)
+        reseed(session.incarnation, session.clock.step, self._args.device)
 
     def used(self, prompts: Any) -> int:
         """The completion tokens of the slice that was trained last."""

@@ -10,7 +10,8 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 
@@ -18,8 +19,11 @@ from decodiloco.config import Config
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.settings import HereConfig
 from decodiloco.config.training import HF_CPU_SEQUENCES
+from decodiloco.process.launch import GPU_MARK
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
+VISIBLE_ROCM_GPUS = "HIP_VISIBLE_DEVICES"  # where it is set, ROCm ignores CUDA's
+VISIBLE_XPUS = "ZE_AFFINITY_MASK"
 # Every GPU needs one of these: NVIDIA, a Jetson, AMD, Intel, and any GPU under WSL.
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dri", "/dev/dxg")
 NVIDIA_DRIVER = "/proc/driver/nvidia"  # it creates its device files at their first use
@@ -68,19 +72,40 @@ def script_variables(
     if "threads" in here.model_fields_set or (learners > 1 and "OMP_NUM_THREADS" not in os.environ):
         threads["OMP_NUM_THREADS"] = str(here.threads)  # as torchrun does
     setting = here.device if "device" in here.model_fields_set else "auto"
+    names = [VISIBLE_ROCM_GPUS, VISIBLE_GPUS] if VISIBLE_ROCM_GPUS in os.environ else [VISIBLE_GPUS]
     if setting == "cpu":
-        return [{**threads, VISIBLE_GPUS: ""}] * learners
+        return [threads | dict.fromkeys(names, "")] * learners
     has_driver = any(Path(each).exists() for each in (*GPU_DRIVER_FILES, NVIDIA_DRIVER))
     if setting == "auto" and (learners == 1 or not has_driver):
         return [threads] * learners
     from decodiloco.learner.device_link import is_gpu  # torch takes seconds to load
     from decodiloco.training.devices import allowed_devices
 
-    numbers = [each.index for each in allowed_devices(setting) if is_gpu(each)]
-    if not numbers:
+    if not (gpus := [each for each in allowed_devices(setting) if is_gpu(each)]):
         return [threads] * learners
-    shares = share_gpus(numbers, os.environ.get(VISIBLE_GPUS, ""), learners, note)
-    return [{**threads, VISIBLE_GPUS: each} for each in shares]
+    names = [VISIBLE_XPUS] if gpus[0].type == "xpu" else names
+    shares = share_gpus([each.index for each in gpus], os.environ.get(names[0], ""), learners, note)
+    return [threads | dict.fromkeys(names, each) for each in shares]
+
+
+class GpuWatch:
+    """Compares the GPUs that learners report from inside with those that they were given."""
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        self._note = cache(note)  # each warning once
+        self._first_users: dict[str, tuple[str, str | None]] = {}  # by GPU, with their shares
+
+    def look(self, learner: str, variables: Mapping[str, str], stages: Iterable[str]) -> None:
+        share = variables.get(VISIBLE_GPUS, variables.get(VISIBLE_XPUS))
+        for gpu in (each for each in stages if each.startswith(GPU_MARK)):
+            first, their_share = self._first_users.setdefault(gpu, (learner, share))
+            if share != "" and (first == learner or (share and share == their_share)):
+                continue  # with too few GPUs, `share_gpus` has warned
+            whose = "a GPU despite here.device=cpu" if share == "" else f"learner {first}'s GPU"
+            self._note(
+                f"WARNING: learner {learner} trains on {whose}; let neither the script nor a tool "
+                f"set {VISIBLE_GPUS} or its like, as `gpu_ids` in Accelerate's config does"
+            )
 
 
 def share_gpus(

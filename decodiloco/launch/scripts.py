@@ -36,6 +36,7 @@ from decodiloco.config.times import (
 )
 from decodiloco.launch.display import Display
 from decodiloco.launch.logs import ScriptOutput
+from decodiloco.launch.placement import GpuWatch
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
 from decodiloco.process.launch import Launch
@@ -43,6 +44,7 @@ from decodiloco.process.threads import ChangeNotifier
 from streams.errors import AskedWrongly, Failure
 
 EARLY_START = Path(__file__).with_name("early_start")
+PORT_ADVICE = "fix no port in the command or the script, since each learner gets a free MASTER_PORT"
 
 Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 """How an attempt ended.
@@ -81,6 +83,14 @@ def check_command(command: Sequence[str]) -> None:
         elif "=" in program and " " not in program:
             advice = f"write `-- env {shlex.join(command)}`"
         raise AskedWrongly(f"{program!r} is not a program that can be started; {advice}")
+
+
+def check_port(command: Sequence[str], learners: int) -> None:
+    """Raises AskedWrongly if the torchrun of each learner would listen on the same port."""
+    found = re.search(r"(?:torchrun|torch\.distributed\.run)( .*?)(\.py| -m |$)", " ".join(command))
+    options = found[1] if found and not re.search("--standalone|--rdzv", found[1]) else ""
+    if learners > 1 and (port := re.search(r"--master.port[ =][1-9]\d*", options)):
+        raise AskedWrongly(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
 
 
 def can_start_early(command: Sequence[str]) -> bool:
@@ -123,7 +133,8 @@ class ScriptLearners:
         self.on_failure: Callable[[str], Awaitable[None]] | None = None
         self._learners, self._supervisor = learners, supervisor
         self._display, self._shows_info = display, shows_info
-        self._changes = ChangeNotifier()
+        self._changes, self._gpus = ChangeNotifier(), GpuWatch(display.note)
+        self._port_advice: dict[str, str] = {}  # by id, if its last attempt found a port taken
         self._first_alone = True  # until its first step
         self._has_trained = False  # some learner has taken H steps, or all that the run needed
         self._has_finished = False  # some learner has the final model
@@ -231,6 +242,7 @@ class ScriptLearners:
             text += " after the run's end"
         elif stages["debugged"] and len(self._learners) > 1:
             text += " at a breakpoint; only a single learner gets your input, so use --learners 1"
+        text += self._port_advice.pop(spec.id, "")
         return ProcessFailed(f"{text} (full log: {self._supervisor.log_path(spec)})")
 
     async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
@@ -253,10 +265,13 @@ class ScriptLearners:
                 ranks.look(self._supervisor.pid(spec.name), clock(), bool(stages["stepped"]))
                 for line in output.new_lines(clock(), running.done()):
                     self._display.print(f"[{spec.id}] {line}")
+                    if launch.role == "sibling" and "address already in use" in line.lower():
+                        self._port_advice[spec.id] = f" on a port that is taken; {PORT_ADVICE}"
                 if has_input and (prompt := output.take_prompt()):
                     self._display.print(f"[{spec.id}] {prompt}", is_prompt=True)
                 if running.done() or not stages["steady"]:
                     stages = launch.stages()
+                    self._gpus.look(spec.id, dict(spec.variables), stages)
                     self._note_stages(stages, is_running=not running.done())
         finally:
             running.cancel()

@@ -9,6 +9,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -44,7 +45,7 @@ from decodiloco.launch.narration import STAND_IN
 from decodiloco.launch.placement import script_variables
 from decodiloco.launch.plan import ProcessSpec, learner_ids
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.scripts import ScriptLearners, script_process
+from decodiloco.launch.scripts import ScriptLearners, check_port, script_process
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.process.launch import Launch
 from decodiloco.process.logs import diverted_logging
@@ -64,13 +65,14 @@ class UserScript:
 
     def __init__(self, machine: LocalMachine, requested: Config, command: Sequence[str]) -> None:
         folder, note = machine.folder, machine.display.note
+        check_port(command, machine.size.learners)
         self.config = _prepare_folder(folder, requested, command, note)
         ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
         roles = ["" if machine.size.learners else "opener", *["sibling"] * (len(ids) - 1)]
         placed = script_variables(self.config.here, len(ids), note)
-        run = str(folder.resolve() / "run.toml")
+        launch = Launch(str(folder.resolve() / "run.toml"), learners=str(len(ids)))
         processes = [
-            script_process(command, Launch(run, id_, role=role), folder, variables)
+            script_process(command, replace(launch, learner=id_, role=role), folder, variables)
             for id_, role, variables in zip(ids, roles, placed, strict=True)
         ]
         self.learners: Sequence[ProcessSpec] = processes if machine.size.learners else ()

@@ -1,21 +1,27 @@
 """Moves tensors between a learner's device and host memory.
 
 On an accelerator with streams no copy makes the training thread wait: host memory is pinned, and
-each direction has a stream of its own. On other devices the same calls copy at once.
+each direction has a stream of its own. On other devices the same calls copy at once, and so they do
+as soon as pinned memory, a stream or room on the device is lacking.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+import threading
+import warnings
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from textwrap import shorten
 from typing import Any
 
 import torch
 
 from decodiloco.errors import DeviceFailed
+from decodiloco.fragments.part import is_dtensor
+from decodiloco.learner.pinned import PinnedPool, keep_until
 from decodiloco.store.byte_buffer import TensorPool
 
 Tensors = Mapping[str, torch.Tensor]
@@ -23,10 +29,11 @@ Formats = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
 
 MAPPED_BYTES_MIN = 2**21
 """One huge page. Smaller copies reuse malloc's memory, which saves a page fault every 4 KiB."""
-BLOCK_BYTES_MAX = 2**30  # pinning more in one call would hold the driver's lock for long
-ALIGNMENT_BYTES = 256
+DEVICE_TILE_ELEMENTS = 2**22  # of an adoption's arithmetic
+TEMPORARY_BYTES = 16  # for each element of a tile: blending has four float32 temporaries
 ALL_COPIED_FRAGMENTS_MAX = 10  # of more, a large model has copies of about half at a time
 UPLOADS_AHEAD_MAX = 4  # each holds a fragment's worth of device memory until training reaches it
+PINNING_ADVICE = "give the job more memory, or train outside WSL, which pins little"
 
 
 class HostTensors(dict[str, torch.Tensor]):
@@ -47,6 +54,40 @@ def is_gpu(device: torch.device) -> bool:
     return has_streams and device.type not in ("cpu", "mps")
 
 
+def compute_device(parameter: torch.Tensor) -> torch.device:
+    """Where it is trained. Under FSDP2's CPU offload, that is not where it is kept."""
+    kind = parameter.device_mesh.device_type if is_dtensor(parameter) else parameter.device.type
+    return parameter.device if kind == parameter.device.type else torch.device(kind)
+
+
+def synchronize(device: torch.device) -> None:
+    """Waits for all streams of a GPU."""
+    if is_gpu(device):
+        torch.get_device_module(device).synchronize(device)
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Whether kernels are being recorded into a CUDA graph instead of run."""
+    ask = getattr(getattr(torch, device.type, None), "is_current_stream_capturing", None)
+    return bool(ask and ask())
+
+
+def start_reading(scalar: torch.Tensor) -> tuple[torch.Tensor, Any]:
+    """A copy on the host, and the event after which it has its value."""
+    try:
+        copy = scalar.to("cpu", non_blocking=True, copy=True)
+    except RuntimeError:  # nothing is left to pin, of which the learner's link warns
+        copy = scalar.cpu()
+    backend = torch.get_device_module(scalar.device)
+    return copy, backend.current_stream(scalar.device).record_event()
+
+
+def reserved_sizes(fragments: Sequence[Formats]) -> list[int]:
+    """In bytes, the tensors that a learner pins when it joins: anchors, copies and versions."""
+    copied = fragments[::2] if len(fragments) > ALL_COPIED_FRAGMENTS_MAX else fragments
+    return [_size_bytes(each) for formats in (*fragments, *copied) for each in formats.values()]
+
+
 def formats_of(tensors: Tensors) -> Formats:
     return {name: (tuple(tensor.shape), tensor.dtype) for name, tensor in tensors.items()}
 
@@ -59,38 +100,38 @@ class DeviceLink:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self.is_async = is_gpu(device)
+        self.is_async = is_gpu(device)  # any thread may clear it
         self.failure: DeviceFailed | None = None
-        self._block_bytes, self._pool = 0, TensorPool(0)
+        self._pinned, self._pool = PinnedPool(), TensorPool(0)
+        self._first_warning = threading.Lock()
+        self._uploads: deque[Any] = deque(maxlen=UPLOADS_AHEAD_MAX)
         if self.is_async:
             self._backend: Any = torch.get_device_module(device)
-            with self._selected():
+            with self._selected(), self._needing("further streams", "update torch and the driver"):
                 self._down, self._up = self._backend.Stream(device), self._backend.Stream(device)
-            self._uploads: deque[Any] = deque(maxlen=UPLOADS_AHEAD_MAX)
 
     def reserve(self, fragments: Sequence[Formats]) -> None:
         """Arranges for copies and versions to reuse memory: a step should pin or zero none."""
-        if not self.is_async:
-            totals = [sum(map(_size_bytes, each.values())) for each in fragments]
-            self._pool = TensorPool(max(totals))
-        else:
-            sizes = 0, *(BLOCK_BYTES_MAX >> shift for shift in range(16))
-            self._block_bytes = min(sizes, key=partial(_peak_bytes, fragments))
-            copied = fragments[::2] if len(fragments) > ALL_COPIED_FRAGMENTS_MAX else fragments
-            _ = [self.allocate(formats) for formats in (*fragments, *copied)]
+        self._pool = TensorPool(max(sum(map(_size_bytes, each.values())) for each in fragments))
+        self._pin(reserved_sizes(fragments))
 
     def allocate(self, formats: Formats) -> HostTensors:
         """Tensors without values. Their memory is freed with the last view of it."""
-        if not self.is_async:
-            return HostTensors({name: self._pageable(*each) for name, each in formats.items()})
-        with self._selected():
-            return _pinned(formats, self._block_bytes)
+        if slots := self._pin([*map(_size_bytes, formats.values())]):
+            return _shaped(slots, formats)
+        return HostTensors({name: self._pageable(*each) for name, each in formats.items()})
+
+    def allocate_spare(self, formats: Formats, pool: PinnedPool) -> HostTensors:
+        """Pinned tensors that the learner can do without. Raises the driver's RuntimeError."""
+        with self._backend.device(self.device):
+            return _shaped(pool.allocate([*map(_size_bytes, formats.values())]), formats)
 
     def to_host(self, live: Tensors) -> HostTensors:
         """A copy of the present values. Training may go on to change the tensors at once."""
         if self.is_async:
             layout = torch.contiguous_format
-            live = {name: each.detach().clone(memory_format=layout) for name, each in live.items()}
+            with self._needing_room():
+                live = {name: x.detach().clone(memory_format=layout) for name, x in live.items()}
         return self.fill(self.allocate(formats_of(live)), live)
 
     def fill(self, host: HostTensors, live: Tensors) -> HostTensors:
@@ -106,31 +147,22 @@ class DeviceLink:
                 tensor.record_stream(self._down)
         host.copied = self._down.record_event()
         host.wait = partial(self._synchronize, host.copied)
+        keep_until(host.copied, [*host.values()])
         return host
 
     def follow(self, host: HostTensors) -> None:
         """Makes the device, not the host, wait for a copy before it runs later kernels."""
-        if host.copied is not None:
+        # A graph cannot wait for an event outside it, but its capture begins with a wait for all.
+        if host.copied is not None and not is_capturing(self.device):
             self._backend.current_stream(self.device).wait_event(host.copied)
 
     def to_device(self, host: HostTensors) -> Tensors:
-        """The tensors for later kernels to read. On the CPU they are the same memory."""
-        if not self.is_async:
-            return {name: tensor.to(self.device) for name, tensor in host.items()}
-        training = self._backend.current_stream(self.device)
-        # Usually the device is still at the backward pass, which the copy then overlaps with.
-        may_overlap = len(self._uploads) < UPLOADS_AHEAD_MAX or self._uploads[0].query()
-        stream = self._up if may_overlap else training
-        if host.copied is not None:
-            stream.wait_event(host.copied)
-        with self._selected(), self._backend.stream(stream):
-            moved = {name: each.to(self.device, non_blocking=True) for name, each in host.items()}
-        if may_overlap:
-            training.wait_stream(stream)
-            for tensor in moved.values():
-                tensor.record_stream(training)
-        self._uploads.append(training.record_event())
-        return moved
+        """The tensors for later kernels to read. Where copies block, they stay on the host."""
+        if self.is_async:
+            with self._needing_room():
+                return self._upload(host)
+        host.wait()
+        return host
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
         """A blocking copy of a tensor that has not changed since the last `fill`."""
@@ -138,6 +170,57 @@ class DeviceLink:
             return tensor.cpu()
         with self._selected(), self._backend.stream(self._down):
             return tensor.cpu()
+
+    def _upload(self, host: HostTensors) -> Tensors:
+        training = self._backend.current_stream(self.device)
+        # Usually the device is still at the backward pass, which the copy then overlaps with.
+        may_overlap = len(self._uploads) < UPLOADS_AHEAD_MAX or self._uploads[0].query()
+        stream = self._up if may_overlap else training
+        if host.copied is not None:
+            stream.wait_event(host.copied)
+        with self._selected(), self._backend.stream(stream):
+            moved = {name: torch.empty_like(x, device=self.device) for name, x in host.items()}
+            for name, tensor in moved.items():
+                tensor.copy_(host[name], non_blocking=True)
+        keep_until(stream.record_event(), [*host.values()])
+        if may_overlap:
+            training.wait_stream(stream)
+            for tensor in moved.values():
+                tensor.record_stream(training)
+        self._uploads.append(training.record_event())
+        # Half an adoption cannot be undone, so a lack of room for its temporaries must show here.
+        elements = min(DEVICE_TILE_ELEMENTS, max(map(torch.numel, host.values()), default=0))
+        torch.empty(TEMPORARY_BYTES * elements, dtype=torch.uint8, device=self.device)
+        return moved
+
+    def _pin(self, sizes_bytes: Sequence[int]) -> list[torch.Tensor]:
+        """Empty where copies block."""
+        if self.is_async:
+            what = f"{sum(sizes_bytes) / 1e6:,.0f} MB of pinned host memory"
+            with self._selected(), self._needing(what, PINNING_ADVICE):
+                return self._pinned.allocate(sizes_bytes)
+            self._pinned.release()
+        return []
+
+    def _needing_room(self) -> AbstractContextManager[None]:
+        advice = "use a smaller batch, or more `fragments`"
+        return self._needing("room on the device for a fragment", advice, torch.OutOfMemoryError)
+
+    @contextmanager
+    def _needing(
+        self, what: str, advice: str, refusal: type[Exception] = RuntimeError
+    ) -> Iterator[None]:
+        """If the block is refused, all later copies block. On a broken device they then fail."""
+        try:
+            yield
+        except refusal as error:
+            self.is_async = False
+            if self._first_warning.acquire(blocking=False):
+                message = (
+                    f"decodiloco: copies between {self.device} and the host will pause training, "
+                    f"for lack of {what} ({first_line(error)}); for full speed, {advice}"
+                )
+                warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     def _pageable(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         size_bytes = _size_bytes((shape, dtype))
@@ -159,52 +242,24 @@ class DeviceLink:
             raise
         except RuntimeError as error:
             message = (
-                f"a copy between {self.device} and the host failed: "
-                f"{str(error).strip().splitlines()[0]}. The cause may be an earlier kernel, or "
-                "too little host memory to pin; see `decodiloco doctor --device`"
+                f"a copy between {self.device} and the host failed: {first_line(error)}. The "
+                "cause may be an earlier kernel; see `decodiloco doctor --device`"
             )
             self.failure = self.failure or DeviceFailed(message)
             raise DeviceFailed(message) from error
+
+
+def first_line(error: BaseException) -> str:
+    """The start of an error of torch, whose messages can fill a page."""
+    return shorten(str(error).strip().partition("\n")[0], 160, placeholder=" ...")
 
 
 def _size_bytes(form: tuple[tuple[int, ...], torch.dtype]) -> int:
     return math.prod(form[0]) * form[1].itemsize
 
 
-def _pinned(formats: Formats, block_bytes: int) -> HostTensors:
-    found = {}
-    for size_bytes, starts in _pack(formats, block_bytes):
-        block = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
-        for name, start in starts.items():
-            shape, dtype = formats[name]
-            found[name] = block[start:][: _size_bytes(formats[name])].view(dtype).view(shape)
-    return HostTensors({name: found[name] for name in formats})
-
-
-def _pack(formats: Formats, block_bytes: int) -> list[tuple[int, dict[str, int]]]:
-    """Torch rounds pinned memory up to a power of two, so tensors share blocks of such sizes.
-
-    Returns each block's size and where its tensors start. A `block_bytes` of 0 fits each block to
-    the tensors that are left.
-    """
-    sizes = {name: _size_bytes(form) for name, form in formats.items()}
-    missing_bytes = sum(size + -size % ALIGNMENT_BYTES for size in sizes.values())
-    blocks: list[tuple[int, dict[str, int]]] = []
-    rests: list[int] = []
-    for name in sorted(sizes, key=lambda name: -sizes[name]):
-        size = sizes[name] + -sizes[name] % ALIGNMENT_BYTES
-        at = next((at for at, rest in enumerate(rests) if rest >= size), len(rests))
-        if at == len(rests):
-            filled = 1 << max(1, min(missing_bytes, BLOCK_BYTES_MAX)).bit_length() - 1
-            rests.append(max(block_bytes or filled, 1 << (size - 1).bit_length()))
-            blocks.append((rests[at], {}))
-        blocks[at][1][name] = blocks[at][0] - rests[at]
-        rests[at], missing_bytes = rests[at] - size, missing_bytes - size
-    return blocks
-
-
-def _peak_bytes(fragments: Sequence[Formats], block_bytes: int) -> int:
-    """With all fragments and any half again. Torch reuses a freed block only for its own size."""
-    counts = [Counter(size for size, _ in _pack(each, block_bytes)) for each in fragments]
-    most = {size: sorted(each[size] for each in counts) for size in set().union(*counts)}
-    return sum(size * sum(row + row[len(row) // 2 :]) for size, row in most.items())
+def _shaped(slots: Sequence[torch.Tensor], formats: Formats) -> HostTensors:
+    found = HostTensors()
+    for slot, (name, (shape, dtype)) in zip(slots, formats.items(), strict=True):
+        found[name] = (slot.view(dtype) if len(slot) else slot.to(dtype)).view(shape)
+    return found

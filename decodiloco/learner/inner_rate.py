@@ -9,6 +9,7 @@ from numbers import Real
 import torch
 
 ADAM_RATE_MAX = 0.1  # Prodigy and its kin have `betas` too, and a "rate" of 1
+PEAK_KEYS = "lr", "initial_lr", "max_lr"
 
 
 class InnerRate:
@@ -16,7 +17,9 @@ class InnerRate:
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers
-        self._peak = self._highest("lr")
+        groups = [group for each in optimizers for group in each.param_groups]
+        rates = (group.get(key) for group in groups for key in PEAK_KEYS)
+        self._peak = max((_on_host(each, may_wait=True) for each in rates), default=0.0)
 
     @property
     def current(self) -> float:
@@ -25,7 +28,7 @@ class InnerRate:
 
     @property
     def peak(self) -> float:
-        self._peak = max(self._peak, *map(self._highest, ("lr", "initial_lr", "max_lr")))
+        self._peak = max(self._peak, *map(self._highest, PEAK_KEYS))
         return self._peak
 
     @property
@@ -45,8 +48,8 @@ class InnerRate:
         return max((_on_host(group.get(key)) for group in groups), default=0.0)
 
 
-def _on_host(rate: object) -> float:
+def _on_host(rate: object, may_wait: bool = False) -> float:
     """Adafactor may have None, and reading a tensor on a GPU would wait for it."""
-    if isinstance(rate, torch.Tensor) and rate.device.type == "cpu" and rate.numel() == 1:
+    if isinstance(rate, torch.Tensor) and (may_wait or rate.is_cpu) and rate.numel() == 1:
         rate = rate.item()
     return float(rate) if isinstance(rate, Real) and 0 < float(rate) < math.inf else 0.0

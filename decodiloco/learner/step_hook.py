@@ -10,7 +10,7 @@ import torch
 from torch.optim import Optimizer
 
 from decodiloco.fragments.part import local_tensor
-from decodiloco.learner.device_link import is_gpu
+from decodiloco.learner.device_link import is_gpu, start_reading
 from decodiloco.learner.machine.state import LeaveReason
 from streams.errors import AskedWrongly
 
@@ -59,15 +59,12 @@ class SkippedSteps:
         flag = getattr(optimizer, "found_inf", None)
         if flag is None or not is_gpu((flag := local_tensor(flag)).device):
             return bool(flag)
-        backend = torch.get_device_module(flag.device)
-        copy, copied = flag.to("cpu", non_blocking=True, copy=True), backend.Event()
-        copied.record(backend.current_stream(flag.device))
         copying = self._copying.setdefault(optimizer, deque())
-        copying.append((copy, copied))
+        copying.append(start_reading(flag))
         if len(copying) <= FLAG_LAG_STEPS:
             return False
         copy, copied = copying.popleft()
-        with backend.device(flag.device):
+        with torch.get_device_module(flag.device).device(flag.device):
             copied.synchronize()
         return bool(copy)
 
@@ -173,8 +170,5 @@ class LossReader:
             if not copied.query():
                 return self._newest
             self._newest = float(copy)
-        backend = torch.get_device_module(loss.device)
-        copy, copied = loss.to("cpu", non_blocking=True, copy=True), backend.Event()
-        copied.record(backend.current_stream(loss.device))
-        self._copying = copy, copied
+        self._copying = start_reading(loss)
         return self._newest

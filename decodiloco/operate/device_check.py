@@ -35,7 +35,7 @@ from decodiloco.fragments.part import local_tensor, part_of
 from decodiloco.fragments.partition import partition
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.launch.placement import die_with_parent, stay_on_loopback
-from decodiloco.learner.device_link import DeviceLink
+from decodiloco.learner.device_link import DeviceLink, first_line
 from decodiloco.open_run import open_run
 from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.doctor import DoctorReport
@@ -46,7 +46,7 @@ from decodiloco.session.session import Session
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.syncer.service import run_syncer
-from decodiloco.training.devices import build_advice, first_line
+from decodiloco.training.devices import build_advice
 from decodiloco.training.ranks import Ranks
 from streams.errors import AskedWrongly
 from streams.events import DeltaOffered, FragmentMerged

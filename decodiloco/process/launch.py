@@ -15,6 +15,7 @@ from decodiloco.config import Config, load_config
 from streams.errors import AskedWrongly
 
 PREFIX = "DECODILOCO_"
+GPU_MARK = "gpu:"
 
 Stage = Literal[
     "joined",
@@ -42,6 +43,7 @@ class Launch:
     stage_file: str = ""
     # `opener` exits once the run is open. A `sibling` shares its folder with the first learner.
     role: str = ""
+    learners: str = ""  # how many of them share this machine's memory
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> Launch:
@@ -59,10 +61,11 @@ class Launch:
             )
         return load_config(self.run, shlex.split(self.settings))
 
-    def mark(self, stage: Stage) -> None:
+    def mark(self, stage: Stage, gpu: str = "") -> None:
+        """`gpu` is a word that identifies this rank's. `stages` has it after GPU_MARK."""
         if self.stage_file:
             with suppress(OSError), Path(self.stage_file).open("a", encoding="ascii") as file:
-                file.write(f"{stage}\n")  # every rank does
+                file.write(f"{stage} {gpu and GPU_MARK + gpu}\n")  # every rank does
 
     def stages(self) -> Counter[str]:
         """For each stage, how many ranks have reached it."""

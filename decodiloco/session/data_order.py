@@ -356,7 +356,9 @@ class LoaderPasses:
             if isinstance(part, Sampler) and takes_one:
                 is_trl = _package_of(type(part)) == "trl"  # its loader has no generator
                 own = getattr(part, "seed", 0) or 0 if is_trl else seed
-                vars(part)["generator"] = torch.Generator().manual_seed(hash((own, number)))
+                # A sampler draws on the default device, which refuses another's generator.
+                device = getattr(vars(part).get("generator"), "device", torch.get_default_device())
+                vars(part)["generator"] = torch.Generator(device).manual_seed(hash((own, number)))
 
     def order(self, number: int) -> Iterator[list[int]]:
         """The indices of a pass, alike on all learners even if a sampler uses global generators."""

@@ -39,7 +39,7 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.members import join_as_rank
 from decodiloco.learner.membership import Member, Membership
-from decodiloco.learner.ranks.wire import Wire, find_group
+from decodiloco.learner.ranks.wire import RankGroup, Wire, find_group
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import (
@@ -141,7 +141,9 @@ def join(
     _check_length(data, scheduler or split_batches, **numbers)
     trained = _user_model(model, optimizer, masters or {}, on_adopt, {} if state is None else state)
     if config is not None and not (epochs or steps):
-        member = join_member(as_config(config), learner, trained, places, group)
+        config = as_config(config)
+        learner, ranks = _meet_ranks(config, learner, trained, places, group)
+        member = _join_member(config, learner, trained, places, ranks)
         host = REAL_HOST if places is None else places.host
         return Session(trained, OwnLength(member), None, host, greater_is_better)
     batch = ScriptBatch(limit="rows" if split_batches else "script")
@@ -227,23 +229,35 @@ def _length_over(one: ScriptLength, epochs: Any, steps: float | None) -> ScriptL
     return one._replace(batches=epochs * one.batches, epochs=epochs)
 
 
-def join_member(
+def _meet_ranks(
     config: Config,
     learner: str | None,
     trained: UserModel,
     places: Backends | None,
     group: torch.distributed.ProcessGroup | None,
-) -> Member:
-    """Joins as a whole learner, or as one of its ranks."""
+    tokens: float = 0,
+) -> tuple[str, RankGroup | None]:
+    """The learner's id and its ranks. No collective is used: NCCL would take the current GPU."""
     learner = config.here.id if learner is None else learner
     if learner is None:
         raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
     check_name(learner, "learner")
-    model = trained.module
-    mark_kept(model, trained.masters.values())
     host = REAL_HOST if places is None else places.host
-    ranks = find_group("join", f"learner {learner} of run {config.run.name}", model, group, host)
+    label = f"learner {learner} of run {config.run.name}"
+    return learner, find_group("join", label, trained.module, group, host, tokens)
+
+
+def _join_member(
+    config: Config,
+    learner: str,
+    trained: UserModel,
+    places: Backends | None,
+    ranks: RankGroup | None,
+) -> Member:
+    """Joins as a whole learner, or as one of its ranks."""
+    mark_kept(trained.module, trained.masters.values())
     if ranks is not None:
+        host = REAL_HOST if places is None else places.host
         return join_as_rank(config, learner, trained, Wire(ranks, host), places)
 
     def open_tensors(opening: Opening) -> LearnerTensors:
@@ -276,10 +290,10 @@ def join_script(
             "launcher once for each fold, seed or stage"
         )
     config = await_host(launch.config()) if config is None else as_config(config)
-    if dist.is_available() and dist.is_initialized():
-        tokens: list[Any] = [None] * dist.get_world_size(group)
-        dist.all_gather_object(tokens, length.batch_tokens, group)
-        length, is_first_rank = length._replace(batch_tokens=sum(tokens)), not dist.get_rank(group)
+    learner = learner or launch.learner or None
+    learner, ranks = _meet_ranks(config, learner, trained, places, group, rank_tokens)
+    if ranks is not None:
+        length, is_first_rank = length._replace(batch_tokens=ranks.tokens), not ranks.rank
     run = config.run if config.here.fork_of else fitted_run(config.run, trained, length)
     run = with_defaults(run, defaults) if defaults else run
     with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
@@ -288,7 +302,7 @@ def join_script(
     if launch.role == "opener":
         launch.mark("finished")
         raise SystemExit(0)
-    member = join_member(config, learner or launch.learner or None, trained, places, group)
+    member = _join_member(config, learner, trained, places, ranks)
     if is_launched:
         _launched[:] = [(member, parameter)]
     length = _with_resumed_epochs(length, member)

@@ -17,9 +17,10 @@ from typing import Any
 
 import numpy as np
 import torch
+from blake3 import blake3
 
 from decodiloco.config.changes import changed_settings
-from decodiloco.learner.device_link import is_gpu
+from decodiloco.learner.device_link import compute_device, is_capturing, is_gpu, synchronize
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
@@ -36,7 +37,7 @@ from decodiloco.session.data_order import (
 )
 from decodiloco.session.length import SAME_LENGTH_SHARE, ScriptLength
 from decodiloco.session.parts import TIMED_STEPS, BatchDivision, ScriptBatch, is_summed
-from decodiloco.session.schedules import scale_rates
+from decodiloco.session.schedules import MISSED_CALLS_MAX, scale_rates
 from decodiloco.session.step_numbers import StepCounter
 from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
 from streams.errors import AskedWrongly, RunForked
@@ -127,15 +128,16 @@ class SharedLength(OwnLength):
         if length.steps and length.batch.is_divisible:
             self.counter = StepCounter(SLACK_CYCLES * member.opened.inner_steps)
             self.counter.resume(0, self.run_step)
-        self._launch.mark("joined")
+        held = (x for each in optimizers for group in each.param_groups for x in group["params"])
+        self._device = compute_device(next(held))
+        self._hooked_step = 0  # the last one whose rates the hooks could scale
+        self._launch.mark("joined", _identity_of(self._device))
         if member.view.is_finished:
             self._launch.mark("finished")
             return
         with suppress(AskedWrongly):  # without hooks, a changed rate gets a warning instead
             for optimizer in [with_hooks(each) for each in optimizers]:
-                scale_rates(
-                    optimizer, self.rate_factor, self.hooks, lambda: self.division.momentum_power
-                )
+                scale_rates(optimizer, self._scaling, self.hooks)
             has_rates = "lr" in optimizers[0].param_groups[0]
             self.scales_rates = member.opened.training.script_lr is not None and has_rates
         self.handles_sigterm = handle_sigterm(self._on_sigterm)
@@ -292,13 +294,14 @@ class SharedLength(OwnLength):
         """Once, when training begins. This late, a random split of the data is the same for all."""
         view, was_seeded, self._is_seeded = self.member.view, self._is_seeded, True
         if not was_seeded and (view.slot or view.run_tokens):
-            reseed(view.incarnation, view.clock[0])
+            reseed(view.incarnation, view.clock[0], self._device)
 
     @contextmanager
     def stepping(self, leave: LeaveReason | None) -> Iterator[LeaveReason | None]:
         """Put it around the report of a step. Its value is the reason to leave, if any."""
         self.seed_apart()
         self.steps += 1
+        self._warn_of_fixed_rate()
         if self.steps == 1:
             self._launch.mark("stepped")
         if self.steps == self.member.opened.inner_steps:
@@ -350,10 +353,25 @@ class SharedLength(OwnLength):
     def _stripe(self) -> tuple[float, float]:
         return self.member.view.stripe or (0.0, 1 / self.member.opened.learners_min)
 
+    def _scaling(self) -> tuple[float, float]:
+        """For `scale_rates`. A CUDA graph would replay this step's scaling for good."""
+        if is_capturing(self._device):
+            return 1.0, 1.0
+        self._hooked_step = self.steps
+        return self.rate_factor(), self.division.momentum_power
+
+    def _warn_of_fixed_rate(self) -> None:
+        is_replayed = self.steps - self._hooked_step > MISSED_CALLS_MAX
+        if self.scales_rates and is_replayed and (factor := self.rate_factor()) != 1:
+            self.scales_rates = False
+            warn(
+                f"the run would multiply this script's learning rate by {factor:.3g}, but its "
+                "steps call no optimizer hook, as in a CUDA graph, and keep their own rate; call "
+                "optimizer.step() outside the graph"
+            )
+
     def _finish_timed_step(self, loss: float) -> None:
-        group = self.optimizers[0].param_groups[0]
-        if group["params"] and is_gpu(device := group["params"][0].device):
-            torch.get_device_module(device).synchronize(device)  # the CPU runs ahead of it
+        synchronize(self._device)  # the CPU runs ahead of it
         self._losses.append((self.taken_rows[0], loss))
         is_sgd = self.length.batch.optimizer == "SGD"  # others ignore the gradient's scale
         if is_sgd and len(self._losses) == self._losses.maxlen and is_summed([*self._losses]):
@@ -372,12 +390,24 @@ class SharedLength(OwnLength):
         self._has_sigterm = True
 
 
-def reseed(incarnation: int, merges: int) -> None:
+def _identity_of(device: torch.device) -> str:
+    """The same word in all processes on one GPU; empty if that cannot be told."""
+    ask = getattr(getattr(torch, device.type, None), "get_device_properties", None)
+    if not ask or not hasattr(gpu := ask(device), "uuid") or "MIG" in gpu.name:
+        return ""  # the instances of a divided GPU may have its UUID
+    return f"{gpu.uuid}/{getattr(gpu, 'pci_bus_id', '')}"  # some of AMD's have no UUID of their own
+
+
+def reseed(incarnation: int, merges: int, device: torch.device) -> None:
     """A script that fixes its seed would draw the same batches on each learner and at each start.
 
     Each new seed depends on the old state, so ranks that drew alike or differently still do.
     """
     offset = incarnation + 65_537 * merges  # a fork's positions begin anew
-    torch.manual_seed(int(torch.randint(2**31, (), device="cpu")) + offset)
+    backend = torch.get_device_module(device) if is_gpu(device) else None
+    digest = blake3(backend.get_rng_state(device).numpy()).digest(4) if backend else b""
+    torch.manual_seed(int(torch.randint(2**31, (), device="cpu")) + offset)  # of all devices, too
+    if backend:
+        backend.manual_seed_all(int.from_bytes(digest) + offset)
     np.random.seed(np.random.randint(2**31) + offset % 2**31)
     random.seed(random.getrandbits(31) + offset)

@@ -237,16 +237,16 @@ def _copied(value: Any) -> Any:
 
 
 def scale_rates(
-    optimizer: Any,
-    factor: Callable[[], float],
-    hooks: ExitStack,
-    momentum_power: Callable[[], float] = lambda: 1.0,
+    optimizer: Any, scaling: Callable[[], tuple[float, float]], hooks: ExitStack
 ) -> None:
-    """Changes rates and momentum only during each step, so that no scheduler builds on that."""
+    """Changes rates and momentum only during each step, so that no scheduler builds on that.
+
+    `scaling` gives the factor of the rates and the power of the momentum.
+    """
     saved: list[tuple[dict[str, Any], dict[str, Any]]] = []
 
     def before(*_: object) -> None:
-        times, power = factor(), momentum_power()
+        times, power = scaling()
         if saved or times == power == 1:  # `super().step()` calls the hooks again
             return
         for group in (each for each in optimizer.param_groups if each.get("lr") is not None):

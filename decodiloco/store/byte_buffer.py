@@ -12,7 +12,7 @@ import os
 import tempfile
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 
@@ -52,9 +52,7 @@ class MemoryPool:
         block = self._reuse(nbytes)
         if block is None:
             block = np.empty(nbytes, np.uint8)
-        allocation = _Allocation(block)
-        weakref.finalize(allocation, self._release, block)
-        return np.asarray(allocation)[:nbytes]
+        return lend(block, self._release)[:nbytes]
 
     def _reuse(self, nbytes: int) -> Bytes | None:
         """The most recently released block, if its size fits."""
@@ -85,6 +83,13 @@ class TensorPool(MemoryPool):
         with suppress(IndexError):
             while self.free_bytes > self._bytes_max:
                 self._free.pop(0)
+
+
+def lend(block: Bytes, release: Callable[[Bytes], None]) -> Bytes:
+    """A view of a block. When it and all views of it are gone, `release` gets the block."""
+    allocation = _Allocation(block)
+    weakref.finalize(allocation, release, block)
+    return np.asarray(allocation)
 
 
 class _Allocation:

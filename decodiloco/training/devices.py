@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from textwrap import shorten
 from typing import Any
 
 import torch
 
 from decodiloco.errors import ConfigInvalid
-from decodiloco.learner.device_link import is_gpu
+from decodiloco.learner.device_link import first_line, is_gpu
 
 
 def device_name(setting: str) -> str:
@@ -109,11 +108,6 @@ def check_compiler(device: torch.device) -> None:
             f"training.compile does not work on {device} of this machine ({reason}); install g++ "
             "and Python's headers, which our default image lacks, or open a run without it"
         ) from None
-
-
-def first_line(error: BaseException) -> str:
-    """The start of an error of torch, whose messages can fill a page."""
-    return shorten(str(error).strip().partition("\n")[0], 160, placeholder=" ...")
 
 
 def _unusable(setting: str, reason: str, advice: str | None = None) -> ConfigInvalid:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Literal, TypeVar
@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from decodiloco.config.times import GPU_COLLECTIVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid, RankFailed
-from decodiloco.learner.device_link import is_gpu
-from decodiloco.training.devices import first_line, usable_device
+from decodiloco.learner.device_link import first_line, is_gpu
+from decodiloco.training.devices import usable_device
 from decodiloco.training.gpt import Gpt
 from streams.errors import AskedWrongly, Failure
 
@@ -40,7 +40,8 @@ class Ranks:
         """This rank's rows of the learner's batch, on its device."""
         rows = batch[self.rank :: self.count]
         if is_gpu(self.device):  # a copy from pageable memory waits for the device
-            rows = rows.contiguous().pin_memory()
+            with suppress(RuntimeError):  # nothing is left to pin, of which the learner warns
+                rows = rows.contiguous().pin_memory()
         return rows.to(self.device, non_blocking=is_gpu(self.device))
 
     def distribute(

@@ -6,9 +6,14 @@ would do later is checked with a vector clock for each stream:
 - Mixed devices, `.numpy()` and memory that two streams use without an order raise RuntimeError.
 - An asynchronous copy to the host holds NaN until the host has waited for it.
 - `LOG` has what a GPU would get wrong silently, and what would stall the main thread.
+- Pinned memory and the device's own run out at the limits in `LOG`.
+- CUDA_VISIBLE_DEVICES hides devices, and `graph` records kernels as a CUDA graph does.
+
+`sim_libraries` adds what NCCL, bitsandbytes and CUDA's generators do.
 """
 
 import itertools
+import os
 import sys
 import threading
 import time
@@ -23,7 +28,8 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-DEVICES = [0, 1]
+VISIBLE = [each for each in os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",") if each]
+DEVICES = [*range(len(VISIBLE))]
 CPU, aten = torch.device("cpu"), torch.ops.aten
 
 
@@ -36,6 +42,7 @@ class Log:
     random_states: dict = field(default_factory=dict)
     pinned_bytes: int = 0  # including the allocator's cache
     pinned_bytes_max: float = float("inf")
+    device_bytes_max: float = float("inf")
     device_seconds: float = 0.0  # what the main thread spent on work that a GPU does by itself
     error: str = ""  # once set, every call fails, as after a device-side assert
 
@@ -46,11 +53,15 @@ _awaited = {}  # by stream, the newest tick that the host has waited for
 _copies = []  # to the host, not yet awaited
 _cached = Counter()  # free pinned blocks by size
 _freed_blocks = []  # finalizers may run at any moment, so they only append
+_pinned_ranges = {}  # the end of each block in use, by its address
+_allocated = {}  # the bytes of each storage on a device
+_launched = {}  # by stream, the tick of its newest kernel
 
 
 class _Thread(threading.local):
     def __init__(self):
         self.device, self.streams, self.has_waited = 0, {}, False
+        self.graph = None  # the kernels captured so far
 
 
 _thread = _Thread()
@@ -123,6 +134,8 @@ class Stream:
         return (event or Event()).record(self)
 
     def wait_event(self, event):
+        if _thread.graph is not None:
+            raise RuntimeError("sim: dependency created on uncaptured work in another stream")
         _touch(self.device.index)
         with _lock:
             _join(self.seen, event.seen)
@@ -177,7 +190,10 @@ def _use(tensor, now, writes):
     memory = tensor.untyped_storage()
     if not hasattr(memory, "uses"):
         memory.uses = types.SimpleNamespace(home=now, writes={}, reads={}, recorded=set())
+        if not (isinstance(tensor, SimTensor) or hasattr(memory, "is_page_locked")):
+            weakref.finalize(memory, _check_awaited, memory.uses).atexit = False
         if isinstance(tensor, SimTensor):
+            _allocate(memory)
             weakref.finalize(memory, now.freed.append, memory.uses).atexit = False
             while now.freed:
                 _check_reuse(now.freed.pop())
@@ -185,7 +201,31 @@ def _use(tensor, now, writes):
     earlier = [*uses.writes.items(), *(uses.reads.items() if writes else ())]
     if not all(now.follows(other, at) for other, at in earlier):
         raise RuntimeError("sim: two streams use this memory without an order")
-    (uses.writes if writes else uses.reads)[now] = next(_ticks)
+    (uses.writes if writes else uses.reads)[now] = _launched[now] = next(_ticks)
+
+
+def memory_allocated(chosen=None):
+    return sum(_allocated.copy().values())
+
+
+def is_busy():
+    return any(at > _awaited.get(each, 0) for each, at in _launched.copy().items())
+
+
+def _allocate(memory):
+    is_limited = LOG.device_bytes_max < float("inf")
+    if is_limited and memory_allocated() + memory.nbytes() > LOG.device_bytes_max:
+        raise torch.OutOfMemoryError(
+            f"sim out of memory. Tried to allocate {memory.nbytes()} bytes"
+        )
+    _allocated[key := object()] = memory.nbytes()
+    weakref.finalize(memory, _allocated.pop, key).atexit = False
+
+
+def _check_awaited(uses):
+    """Torch delays the reuse of a pinned block for its copies, but not of a view through numpy."""
+    if any(at > _awaited.get(each, 0) for each, at in [*uses.reads.items(), *uses.writes.items()]):
+        LOG.faults.append("sim: pinned memory is freed during its copy")
 
 
 def _check_reuse(uses):
@@ -224,7 +264,35 @@ class SimTensor(torch.Tensor):
         return _dispatch(op, *args, **(kwargs or {}))
 
 
+@contextmanager
+def graph():
+    """Its value replays the block's kernels, with their addresses and scalars and no Python."""
+
+    def replay():
+        for op, args, kwargs, results in kernels:
+            with torch.no_grad():
+                for kept, new in zip(results, tree_leaves(op(*args, **kwargs)), strict=False):
+                    kept.copy_(new)
+
+    synchronize()
+    kernels = _thread.graph = []
+    try:
+        yield replay
+    finally:
+        _thread.graph = None
+
+
+def synchronize(chosen=None):
+    current_stream(chosen).synchronize()
+    for each in [x for x in _launched.copy() if x.device.index == _index(chosen)]:
+        each.record_event().complete()
+
+
 def _dispatch(op, *args, **kwargs):
+    if _thread.graph is not None and not op.is_view:
+        result = None if op._schema.is_mutable else _run(op, args, kwargs)
+        _thread.graph.append((op, args, kwargs, [] if result is None else tree_leaves(result)))
+        return args[0] if result is None and op._schema.returns else result
     begun, _thread.has_waited = time.thread_time(), False
     result = _run(op, args, kwargs)
     if threading.current_thread() is threading.main_thread() and not _thread.has_waited:
@@ -233,6 +301,8 @@ def _dispatch(op, *args, **kwargs):
 
 
 def _wait(now, what):
+    if _thread.graph is not None:
+        raise RuntimeError("sim: operation not permitted when stream is capturing")
     _note(LOG.waits, what)
     _thread.has_waited = True
     now.record_event().complete()
@@ -327,13 +397,29 @@ def _pin(tensor):
             LOG.pinned_bytes += size
             _note(LOG.pinnings, size)
     memory.is_page_locked = True
+    _pinned_ranges[memory.data_ptr()] = memory.data_ptr() + memory.nbytes()
+    weakref.finalize(memory, _pinned_ranges.pop, memory.data_ptr(), None).atexit = False
     weakref.finalize(memory, _freed_blocks.append, size).atexit = False
     return tensor
 
 
 def _is_pinned(tensor, *_):
-    """Memory that has been through numpy counts as pageable: torch no longer tracks its use."""
-    return getattr(tensor.untyped_storage(), "is_page_locked", False)
+    """The driver knows it by its address."""
+    at, ranges = tensor.untyped_storage().data_ptr(), _pinned_ranges.copy().items()
+    return not tensor.numel() or any(start <= at < stop for start, stop in ranges)
+
+
+def _empty_host_cache():
+    with _lock:
+        while _freed_blocks:
+            _cached[_freed_blocks.pop()] += 1
+        LOG.pinned_bytes -= sum(_cached.elements())
+        _cached.clear()
+
+
+def _get_device_properties(chosen=None):
+    uuid = f"GPU-{VISIBLE[_index(chosen)]}"
+    return types.SimpleNamespace(name="Simulated GPU", uuid=uuid, total_memory=2**34)
 
 
 def _empty(*args, pin_memory=False, _plain=torch.empty, **kwargs):
@@ -364,7 +450,11 @@ vars(module).update(
     is_initialized=lambda: True,
     _is_in_bad_fork=lambda: False,
     manual_seed_all=_manual_seed_all,
-    synchronize=lambda chosen=None: current_stream(chosen).synchronize(),
+    synchronize=synchronize,
+    graph=graph,
+    is_current_stream_capturing=lambda: _thread.graph is not None,
+    memory_allocated=memory_allocated,
+    get_device_properties=_get_device_properties,
     get_rng_state=_get_rng_state,
     set_rng_state=lambda state, chosen=None: LOG.random_states.update({_index(chosen): state}),
     get_amp_supported_dtype=lambda: [torch.bfloat16],
@@ -382,6 +472,7 @@ for _op in (
 ):
     _library.impl(_op, partial(_dispatch, _op), "PrivateUse1")
 torch.empty = _empty
+torch.accelerator.empty_host_cache = _empty_host_cache
 torch.Tensor.is_pinned = _is_pinned
 torch.Tensor.pin_memory = lambda self: self if _is_pinned(self) else _pin(self.clone())
 torch.__future__.set_swap_module_params_on_conversion(True)

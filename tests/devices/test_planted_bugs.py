@@ -32,13 +32,16 @@ BUGS = {
         HostCopy.flat, ("self.live.wait()", "pass"), OTHER_BITS
     ),
     "an adoption does not wait for its upload": (
-        DeviceLink.to_device, ("training.wait_stream(stream)", "pass"), UNORDERED
+        DeviceLink._upload, ("training.wait_stream(stream)", "pass"), UNORDERED
     ),
     "an upload is freed during its adoption": (
-        DeviceLink.to_device, ("tensor.record_stream(training)", "pass"), FREED
+        DeviceLink._upload, ("tensor.record_stream(training)", "pass"), FREED
     ),
     "a copy is uploaded before it is complete": (
-        DeviceLink.to_device, ("stream.wait_event(host.copied)", "pass"), UNORDERED
+        DeviceLink._upload, ("stream.wait_event(host.copied)", "pass"), UNORDERED
+    ),
+    "a pinned slot is reused during its upload": (
+        DeviceLink._upload, ("keep_until(", "("), "freed during its copy"
     ),
     "a version stays in pageable memory": (
         Anchors.allocate, ("self._link.", "DeviceLink(torch.device('cpu'))."), STALLS

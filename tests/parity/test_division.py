@@ -161,7 +161,7 @@ def test_an_eighth_of_the_batch_has_less_momentum_only_during_a_step(kind, own, 
     )
     ours, theirs = torch.zeros(1), torch.zeros(1)
     optimizer, expected = build([ours], lr=1, **own), build([theirs], **lowered)
-    scale_rates(optimizer, lambda: division.lr_factor, ExitStack(), lambda: division.momentum_power)
+    scale_rates(optimizer, lambda: (division.lr_factor, division.momentum_power), ExitStack())
 
     for gradient in torch.tensor([[1.0], [-3.0], [2.0]]):
         ours.grad = theirs.grad = gradient

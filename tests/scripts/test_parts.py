@@ -160,7 +160,7 @@ def test_a_scaled_rate_moves_the_weights_and_is_hidden_from_the_scheduler():
     [group] = (optimizer := sgd()).param_groups
     group["params"][0].grad = torch.ones(1)
 
-    scale_rates(optimizer, lambda: 0.25, ExitStack())
+    scale_rates(optimizer, lambda: (0.25, 1.0), ExitStack())
     optimizer.step()
 
     assert (group["params"][0].item(), group["lr"]) == (-0.25, 1.0)

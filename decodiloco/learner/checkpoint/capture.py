@@ -12,6 +12,7 @@ from __future__ import annotations
 import threading
 import warnings
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from decodiloco.errors import DeviceFailed, ModelUnfit, StoreUnreachable
+from decodiloco.errors import ModelUnfit, StoreUnreachable
 from decodiloco.fragments.part import is_dtensor, is_first_replica, local_tensor, part_of
 from decodiloco.learner.checkpoint.format import (
     DTYPES,
@@ -32,8 +33,10 @@ from decodiloco.learner.checkpoint.format import (
     RawArrays,
     part_name,
 )
-from decodiloco.learner.checkpoint.optimizers import InnerOptimizer
+from decodiloco.learner.checkpoint.optimizers import InnerOptimizer, is_paged
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
+from decodiloco.learner.pinned import PinnedPool
+from decodiloco.process.launch import Launch
 from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.blobs import BlobStore, LazyPart, LazyParts
 from decodiloco.store.byte_buffer import MAPPED_BYTES_MIN, Bytes, FileBuffer
@@ -122,17 +125,21 @@ class PinnedReserve:
 
     def __init__(self, link: DeviceLink) -> None:
         self.is_wanted = link.is_async
-        self._link = link
+        self._link, self._pool = link, PinnedPool()
         self._ready: list[HostTensors] = []
-        self._has_room = False  # asked once: later it comes from torch's cache, which is not free
+        self._has_room = False  # asked once: later it comes from the pool, which is not free
 
     def prepare(self, state: Tensors) -> None:
         """Starts the allocation, if the machine has room."""
         on_device = {name: each for name, each in state.items() if each.device == self._link.device}
         formats, size_bytes = formats_of(on_device), sum(x.nbytes for x in on_device.values())
         self.is_wanted = False
+        if not self._link.is_async:  # it has warned
+            return
         if not self._has_room:
-            sharers = max(1, torch.get_device_module(self._link.device).device_count())
+            # The launcher hides the other learners' GPUs, and they all ask at about the same time.
+            gpus = max(1, torch.get_device_module(self._link.device).device_count())
+            sharers = gpus * int(Launch.read().learners or 1)
             room_bytes = FREE_MEMORY_SHARE * free_memory_bytes(sharers) / sharers
             if size_bytes > room_bytes:
                 _warn_of_pauses(size_bytes, f"{room_bytes / 1e9:.2f} GB can be spared for each GPU")
@@ -140,10 +147,11 @@ class PinnedReserve:
         self._has_room = True
 
         def allocate() -> None:
-            try:  # with a link of its own, since the learner can do without this memory
-                self._ready.append(DeviceLink(self._link.device).allocate(formats))
-            except (DeviceFailed, RuntimeError):
-                _warn_of_pauses(size_bytes, "the driver refuses to pin it")
+            with suppress(RuntimeError):
+                self._ready.append(self._link.allocate_spare(formats, self._pool))
+                return
+            self._pool.release()
+            _warn_of_pauses(size_bytes, "the driver refuses to pin it")
 
         threading.Thread(target=allocate, name="decodiloco-pinning").start()
 
@@ -169,7 +177,7 @@ class StateWriter:
     def __init__(self, rank: int) -> None:
         self.tensors: dict[str, torch.Tensor] = {}
         self.omitted: list[str] = []
-        self.has_parts = False
+        self.has_parts = self.has_paged = False
         self._rank = rank
         self._names: set[str] = set()
         self._kind = ""
@@ -242,6 +250,7 @@ class StateWriter:
         is_plain = type(local) is torch.Tensor or type(local) is _plain_type(local.device)
         if not is_plain or local.layout != torch.strided or dtype not in DTYPES:
             raise self._unfit(path, f"is a {type(local).__name__} of {dtype}, {local.layout}")
+        self.has_paged |= is_paged(tensor)
         name = MOMENT_PREFIX + path
         while name in self._names:  # two optimizers may have state at the same path
             name += "'"

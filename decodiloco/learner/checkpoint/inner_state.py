@@ -25,7 +25,7 @@ from blake3 import blake3
 from torch import nn
 from torch.optim import Optimizer
 
-from decodiloco.errors import BlobCorrupt, ModelUnfit
+from decodiloco.errors import BlobCorrupt, DeviceFailed, ModelUnfit
 from decodiloco.fragments.part import is_dtensor, local_tensor
 from decodiloco.fragments.trained_tensors import reshard, unwrapped_modules
 from decodiloco.fragments.untrained import is_unchecked, running_statistics
@@ -43,7 +43,7 @@ from decodiloco.learner.checkpoint.format import (
 )
 from decodiloco.learner.checkpoint.optimizers import OptimizerState, empty_for, inner_optimizers
 from decodiloco.learner.checkpoint.reader import StateReader
-from decodiloco.learner.device_link import DeviceLink
+from decodiloco.learner.device_link import DeviceLink, compute_device, first_line, synchronize
 from decodiloco.store.formats.tensors import RangeReader, TensorBlob, open_tensors
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
@@ -156,9 +156,7 @@ class InnerState:
         self._parameters = parameters
         first = next(iter(parameters.values()))
         self._link = link or DeviceLink(local_tensor(first).device)
-        # Of the generator. Under FSDP2's CPU offload the parameters are on another device.
-        kind = first.device_mesh.device_type if is_dtensor(first) else first.device.type
-        self._device = first.device if kind == first.device.type else torch.device(kind)
+        self._device = compute_device(first)
         self._reserve = PinnedReserve(self._link)
         self._captured: WeakSet[CapturedState] = WeakSet()
         self._is_hooked = False  # whether the last step of every optimizer called its hooks
@@ -196,14 +194,16 @@ class InnerState:
         # Other devices, such as Apple's, must not be used by two threads.
         shared = {torch.device("cpu"), *([self._link.device] if self._link.is_async else [])}
         is_shared = all(tensor.device in shared for tensor in writer.tensors.values())
-        if not (is_shared and (is_last or self._is_hooked)):
+        if writer.has_paged:
+            synchronize(self._device)
+        if writer.has_paged or not (is_shared and (is_last or self._is_hooked)):
             captured.release()
         return captured
 
     def read(
         self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> LoadedState:
-        """Reads this rank's parts onto their devices, and changes nothing.
+        """Reads this rank's parts, and changes nothing.
 
         `blobs` are the keys and manifests of the writer's ranks, in order; their number and
         sharding may differ from ours. Raises the store's errors, or BlobCorrupt with the reason
@@ -249,7 +249,7 @@ class InnerState:
                 optimizer.set(state)
             raise
         for optimizer, state in zip(self._optimizers, before, strict=True):
-            optimizer.keep_addresses(state)
+            optimizer.place(state)
         if loaded.omitted:
             _warn_omitted("the restored checkpoint is incomplete", loaded.omitted)
 
@@ -308,6 +308,11 @@ def _refuse_malformed() -> Iterator[None]:
     try:
         yield
     except _MALFORMED_ERRORS as error:
+        if isinstance(error, torch.OutOfMemoryError) or "can't allocate memory" in str(error):
+            raise DeviceFailed(  # an older checkpoint would not fit either
+                f"too little memory to restore this learner's checkpoint ({first_line(error)}); "
+                "stop what else uses the GPU or the host, and start the learner again"
+            ) from error
         detail = describe_first_error(error)
         raise BlobCorrupt(f"a checkpoint that does not fit this model: {detail}") from None
 
@@ -363,7 +368,7 @@ class ModelState:
         for name, described in notes.items():
             like = tensors.get(name, torch.empty(0, device="cpu"))
             try:
-                values[name] = reader.value(described, partial(empty_for, like))
+                values[name] = reader.value(described, partial(empty_for, like, device="cpu"))
             except ValueError:
                 values[name] = _INCOMPLETE
         return values

@@ -14,6 +14,7 @@ from torch.optim import LBFGS, Adagrad, Adam, AdamW, Optimizer, RMSprop
 from decodiloco.errors import ModelUnfit
 from decodiloco.fragments.part import is_dtensor, local_tensor
 from decodiloco.learner.checkpoint.format import SCALARS
+from decodiloco.learner.device_link import is_gpu, synchronize
 
 Group = dict[str, Any]
 
@@ -25,6 +26,7 @@ FreshState = dict[Any, dict[str, Callable[[], Any]]]
 
 _HOST_SCALARS = ("step", "mu_product")  # on the CPU, unless the optimizer is fused or capturable
 _SCALARS = (*_HOST_SCALARS, "eta", "mu")  # independent of their parameter's dtype and sharding
+_PAGED_STATE = ("state1", "state2")  # the moments of bitsandbytes
 _OPTIONAL_STATE = (
     ((Adam, AdamW), "amsgrad", "max_exp_avg_sq"),
     (RMSprop, "centered", "grad_avg"),
@@ -200,6 +202,7 @@ class InnerOptimizer:
 
         `load_state_dict` would cast all state to the parameter's dtype, and so round NAdam's and
         ASGD's scalars and the float32 moments that other optimizers keep for 16-bit parameters.
+        State that the GPU has already, or that is paged, waits on the host for `place`.
         """
         if name is None:
             like = self.state.get(key, self._optimizer.param_groups[0].get(key))
@@ -213,7 +216,16 @@ class InnerOptimizer:
             return torch.empty((), dtype=dtype, device="cpu" if on_host else parameter.device)
         if self._is_builtin and dtype.is_floating_point and not isinstance(self._optimizer, LBFGS):
             dtype = parameter.dtype  # only one of writer and reader may have float32 masters
-        return empty_for(parameter, dtype, shape)
+        live = self.state.get(parameter, {}).get(key)
+        is_staged = self._is_staged(parameter, key, live)
+        return empty_for(parameter, dtype, shape, "cpu" if is_staged else None)
+
+    def _is_staged(self, parameter: torch.Tensor, key: str, live: Any) -> bool:
+        is_dense = isinstance(live, torch.Tensor) and live.ndim > 0 and not live.is_sparse
+        return is_gpu(parameter.device) and (is_dense or self._may_page(key))
+
+    def _may_page(self, key: str) -> bool:
+        return is_paged(self._optimizer) and key in _PAGED_STATE
 
     def check(self, loaded: OptimizerState) -> None:
         """Raises ValueError if this optimizer's next step would fail on that state."""
@@ -241,17 +253,27 @@ class InnerOptimizer:
         self._add_fresh_state()
         self._counters.set(self._optimizer.param_groups, loaded.counters)
 
-    def keep_addresses(self, before: OptimizerState) -> None:
-        """Moves the state into the tensors that it replaced, which a CUDA graph may have captured.
+    def place(self, before: OptimizerState) -> None:
+        """Moves restored state to its device, and frees `before`, one tensor at a time.
 
-        Only for torch's optimizers: the tensors of others may be master weights.
+        Torch's optimizers keep their tensors, which a CUDA graph may have captured, and paged ones
+        are kept because nothing frees them. The tensors of other optimizers may be master weights.
         """
-        for parameter in self.parameters.values() if self._is_of_torch else ():
-            fields = self.state.get(parameter, {})
-            for key, old in before.state.get(parameter, {}).items():
-                if _is_like(old, fields.get(key)):
-                    local_tensor(old).copy_(local_tensor(fields[key]))
-                    fields[key] = old
+        for parameter in self.parameters.values():
+            fields, replaced = self.state.get(parameter, {}), before.state.pop(parameter, {})
+            for key, new in fields.items():
+                into = replaced.get(key)
+                is_staged = self._is_staged(parameter, key, into) and torch.is_tensor(new)
+                if not (_is_like(into, new) and (self._is_of_torch or is_paged(into))):
+                    if not (is_staged and new.shape == parameter.shape):
+                        continue
+                    optimizer: Any = self._optimizer
+                    make = optimizer.get_state_buffer if self._may_page(key) else torch.empty_like
+                    into = make(parameter, dtype=new.dtype)
+                if is_paged(into):
+                    synchronize(parameter.device)
+                local_tensor(into).copy_(local_tensor(new))
+                fields[key] = into
 
     def validate(self) -> None:
         """Runs the optimizer's own checks and upgrades, as `load_state_dict` does."""
@@ -350,10 +372,23 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
     )
 
 
-def empty_for(parameter: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
-    """Sharded like the parameter in the dimensions that have its size, replicated in others."""
-    if shape == parameter.shape:
-        return torch.empty_like(parameter, dtype=dtype)  # fused kernels need the same strides
+def is_paged(holder: object) -> bool:
+    """Whether it is an optimizer of bitsandbytes with state in managed memory, or such a tensor.
+
+    That looks like a CPU tensor, but under WSL the host may touch it only while no kernel runs.
+    """
+    return bool(getattr(holder, "is_paged", False))
+
+
+def empty_for(
+    parameter: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...], device: str | None = None
+) -> torch.Tensor:
+    """Sharded like the parameter in the dimensions that have its size, replicated in others.
+
+    `device` applies only to the parameter's own shape: other state is small.
+    """
+    if shape == parameter.shape:  # fused kernels need the same strides
+        return torch.empty_like(parameter, dtype=dtype, device=device)
     if not (shape and is_dtensor(parameter)):
         return torch.empty(shape, dtype=dtype, device=parameter.device)
     from torch.distributed.tensor import Replicate, empty
@@ -394,7 +429,7 @@ def _is_like(first: Any, second: Any) -> bool:
     pair = first, second
     if not all(isinstance(each, torch.Tensor) and not each.is_sparse for each in pair):
         return False
-    return len({(type(each), each.shape, each.dtype, each.device) for each in pair}) == 1
+    return len({(is_dtensor(each), each.shape, each.dtype) for each in pair}) == 1
 
 
 def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
@@ -411,7 +446,7 @@ def _maker(parameter: torch.Tensor, value: Any, is_copy: bool) -> Callable[[], A
     dtype, shape = value.dtype, tuple(value.shape)
     if is_copy:
         return lambda: parameter.detach().to(dtype, copy=True)
-    if value.is_sparse:
+    if value.is_sparse or is_paged(value):
         return None
     if not shape:
         return value.detach().clone().clone

@@ -37,7 +37,7 @@ class _Source:
 
 
 class StateReader:
-    """`build` allocates tensors on their devices; `fill` then reads each needed chunk once.
+    """`build` allocates tensors; `fill` then reads each needed chunk once.
 
     Malformed notes raise Python's and torch's own errors.
     """

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import lru_cache
 from itertools import pairwise
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -23,22 +23,27 @@ from decodiloco.config.times import RANK_LOAD_SECONDS_MAX
 from decodiloco.errors import ModelUnfit
 from decodiloco.exact import BLOCK_ELEMENTS, Floats
 from decodiloco.fragments.layout import LayoutTensor, UntrainedTensor
-from decodiloco.fragments.part import Part, is_tiling, local_tensor, part_in_piece, part_of
+from decodiloco.fragments.part import (
+    Part,
+    is_dtensor,
+    is_tiling,
+    local_tensor,
+    part_in_piece,
+    part_of,
+)
 from decodiloco.fragments.trained_tensors import TrainedTensors
 from decodiloco.fragments.untrained import add_shards, untrained_shards
-from decodiloco.learner.ranks.wire import Channel, Wire
+from decodiloco.learner.ranks.wire import Channel, RankGroup, Wire
 from decodiloco.learner.tensors.share import Share
 
 SHARE_ELEMENTS_MIN = 2**16  # of a replica; fewer are not worth a message
 
 
 class _Replicated(NamedTuple):
-    """A share that other ranks hold too. `slices` select it from the part that they hold."""
+    """A part that several ranks hold, and its shares by owner, counted from its start."""
 
-    owner: int
-    others: list[int]
-    slices: tuple[slice, ...]
-    shape: tuple[int, ...]
+    holders: tuple[int, ...]
+    shares: dict[int, Part]
 
 
 class Sharding:
@@ -59,12 +64,13 @@ class Sharding:
         self.of_rank: list[dict[str, Share]] = [{} for _ in range(self.ranks)]
         self._replicated: dict[str, list[_Replicated]] = {}
         self._load: Counter[int] = Counter()
-        held = _exchange_parts(wire, parameters)
+        self._groups = _process_groups(wire.group, parameters)
+        held, self._grouped = _exchange_parts(wire, parameters, [*self._groups])
         for entry in sorted(entries, key=attrgetter("fragment")):  # so that each fragment is even
             parts = [part_in_piece(each[entry.model_name], entry) for each in held]
-            self._assign(entry.name, entry.shape, parts, self.ranks)
+            self._assign(entry.name, entry.shape, parts, may_divide=True)
         for name, tensor in () if entries else parameters.items():
-            self._assign(name, tuple(tensor.shape), [each[name] for each in held], 1)
+            self._assign(name, tuple(tensor.shape), [each[name] for each in held], may_divide=False)
         self.own = self.of_rank[self.rank]
 
     def peers_with(self, name: str) -> dict[int, Share]:
@@ -86,49 +92,76 @@ class Sharding:
     def spread(self, held: Mapping[str, torch.Tensor]) -> None:
         """Gives replicas each other's shares of these tensors. All ranks call it.
 
-        Between devices that takes the process group of the training, which is as fast as its
+        Between devices that takes the process groups of the training, which are as fast as its
         gradients' exchange, and for which the host does not wait.
         """
-        wire, group = self._wire, self._wire.group
         for name, tensor in held.items():
-            for owner, others, slices, shape in self._replicated.get(name, ()):
-                is_holder, is_host = self.rank in (owner, *others), tensor.device.type == "cpu"
-                if is_host and not is_holder:
-                    continue
-                target = tensor[slices] if is_holder else tensor.new_empty(shape)
-                buffer = target.contiguous()
-                if not is_host:
-                    dist.broadcast(buffer, group.global_ranks[owner], group.members)
-                elif self.rank == owner:
-                    wire.send_tensors(Channel.STEP, dict.fromkeys(others, buffer))
-                else:
-                    wire.receive_tensors(Channel.STEP, {owner: buffer})
-                if buffer is not target:
-                    target.copy_(buffer)
+            for part in self._replicated.get(name, ()):
+                buffer = tensor.contiguous()
+                if tensor.device.type == "cpu":
+                    self._send_shares(buffer, part)
+                elif part.holders not in self._grouped:
+                    self._broadcast_shares(buffer, part)
+                elif self.rank in part.holders:
+                    self._gather_shares(buffer, part)
+                if buffer is not tensor:
+                    tensor.copy_(buffer)
 
-    def _assign(self, name: str, shape: tuple[int, ...], held: list[Part], count_max: int) -> None:
+    def _gather_shares(self, tensor: torch.Tensor, part: _Replicated) -> None:
+        """In place: the equal shares in one call, and the last owner's further rows in another."""
+        group, rest = self._groups[part.holders], tensor
+        if len(part.shares) > 1:
+            rows = part.shares[part.holders[0]].shape[0]
+            equal, rest = tensor[: rows * len(part.shares)], tensor[rows * len(part.shares) :]
+            gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # old
+            gather(equal, tensor[part.shares[self.rank].slices][:rows], group)
+        if rest.numel():
+            dist.broadcast(rest, self._wire.group.global_ranks[max(part.shares)], group)
+
+    def _broadcast_shares(self, tensor: torch.Tensor, part: _Replicated) -> None:
+        """Over all ranks, for holders that are no process group, as along two axes of a mesh."""
+        group, is_holder = self._wire.group, self.rank in part.holders
+        for owner, share in part.shares.items():
+            target = tensor[share.slices] if is_holder else tensor.new_empty(share.shape)
+            dist.broadcast(target, group.global_ranks[owner], group.members)
+
+    def _send_shares(self, tensor: torch.Tensor, part: _Replicated) -> None:
+        """Over our own connections, since NCCL takes no tensor of the host."""
+        others = [rank for rank in part.holders if rank != self.rank]
+        for owner, share in part.shares.items() if self.rank in part.holders else ():
+            if self.rank == owner:
+                self._wire.send_tensors(Channel.STEP, dict.fromkeys(others, tensor[share.slices]))
+            else:
+                self._wire.receive_tensors(Channel.STEP, {owner: tensor[share.slices]})
+
+    def _assign(
+        self, name: str, shape: tuple[int, ...], held: list[Part], may_divide: bool
+    ) -> None:
         if not math.prod(shape):
             self.of_rank[0][name] = Share.whole(shape)
         for part, replicas in _holders(held).items():
-            owners = sorted(replicas, key=self._load.__getitem__) if count_max > 1 else replicas
-            pieces = _divide(part, min(count_max, len(replicas)))
-            for owner, piece in zip(sorted(owners[: len(pieces)]), pieces, strict=True):
-                self.of_rank[owner][name] = Share(shape, piece)
+            pieces, owners = _divide(part, len(replicas)) if may_divide else [part], replicas
+            if len(pieces) == 1:
+                owners = [min(replicas, key=self._load.__getitem__) if may_divide else replicas[0]]
+            shares = {}
+            for owner, piece in zip(owners, pieces, strict=True):
+                self.of_rank[owner][name], shares[owner] = Share(shape, piece), piece.within(part)
                 self._load[owner] += piece.elements
-                if others := [rank for rank in replicas if rank != owner]:
-                    shared = _Replicated(owner, others, piece.within(part).slices, piece.shape)
-                    self._replicated.setdefault(name, []).append(shared)
+            if len(replicas) > 1:
+                self._replicated.setdefault(name, []).append(_Replicated(tuple(replicas), shares))
 
 
-def _divide(part: Part, count_max: int) -> list[Part]:
-    """Nearly equal ranges of rows, which end with a block where that is near."""
-    count = min(count_max, part.elements // SHARE_ELEMENTS_MIN, *part.shape[:1])
-    if count < 2:
+def _divide(part: Part, count: int) -> list[Part]:
+    """Equal ranges of rows, which end with a block where that is near; the last takes the rest.
+
+    A part stays whole if it is small, or if that rest would be more than a range.
+    """
+    rows = part.shape[0] if part.shape else 0
+    if part.elements < count * SHARE_ELEMENTS_MIN or rows % count > rows // count:
         return [part]
-    rows = part.shape[0]
     unit = BLOCK_ELEMENTS // math.gcd(BLOCK_ELEMENTS, part.elements // rows)
-    unit = unit if 8 * unit * count <= rows else 1
-    borders = [*(rows * index // count // unit * unit for index in range(count)), rows]
+    unit = unit if 4 * (rows % (unit * count)) <= rows // count else 1
+    borders = [*(rows // count // unit * unit * index for index in range(count)), rows]
     return [
         Part((part.start[0] + first, *part.start[1:]), (stop - first, *part.shape[1:]))
         for first, stop in pairwise(borders)
@@ -144,19 +177,33 @@ def _holders(parts: Sequence[Part]) -> dict[Part, list[int]]:
     return found
 
 
-def _exchange_parts(wire: Wire, parameters: Mapping[str, torch.Tensor]) -> list[dict[str, Part]]:
-    """What each rank holds, once rank 0 has checked it."""
-    own = [(name, part.start, part.shape) for name, part in _own_parts(parameters).items()]
+def _process_groups(
+    learner: RankGroup, parameters: Mapping[str, torch.Tensor]
+) -> dict[tuple[int, ...], Any]:
+    """This rank's, by their ranks in the learner. A new one would need every rank of the job."""
+    found = {tuple(range(len(learner.global_ranks))): learner.members}
+    for mesh in dict.fromkeys(each.device_mesh for each in parameters.values() if is_dtensor(each)):
+        for group in mesh.get_all_groups():
+            ranks = map(learner.global_ranks.index, dist.get_process_group_ranks(group))
+            found[tuple(ranks)] = group
+    return found
+
+
+def _exchange_parts(
+    wire: Wire, parameters: Mapping[str, torch.Tensor], groups: list[tuple[int, ...]]
+) -> tuple[list[dict[str, Part]], set[tuple[int, ...]]]:
+    """What each rank holds, once rank 0 has checked it, and the process groups of all."""
+    own = [groups, *((name, x.start, x.shape) for name, x in _own_parts(parameters).items())]
     if wire.group.rank:
         wire.send(Channel.STEP, [0], *own)
         [tables] = wire.receive(Channel.STEP, [0])
     else:
         tables = [own, *wire.receive(Channel.STEP, wire.peers)]
-    held = [{name: Part(start, shape) for name, start, shape in table} for table in tables]
+    held = [{name: Part(start, shape) for name, start, shape in table} for _, *table in tables]
     if not wire.group.rank:
         _check_parts(wire, parameters, held)
         wire.send(Channel.STEP, wire.peers, *tables)
-    return held
+    return held, {ranks for theirs, *_ in tables for ranks in theirs}
 
 
 def _check_parts(

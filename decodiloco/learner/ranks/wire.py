@@ -23,7 +23,7 @@ import threading
 from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import IntEnum
 from typing import Any
@@ -309,6 +309,7 @@ class RankGroup:
     store: Any  # a torch.distributed.Store
     label: str
     members: dist.ProcessGroup | None = None
+    tokens: float = 0  # the sum of what they have passed to `find_group`
 
     def describe(self, ranks: Iterable[int]) -> str:
         """Such as "rank 2" or "ranks 1, 3"."""
@@ -316,7 +317,12 @@ class RankGroup:
 
 
 def find_group(
-    call: str, label: str, model: nn.Module, group: dist.ProcessGroup | None, host: Host
+    call: str,
+    label: str,
+    model: nn.Module,
+    group: dist.ProcessGroup | None,
+    host: Host,
+    tokens: float = 0,
 ) -> RankGroup | None:
     """Meets the other ranks in the function `call`; None if this process is a learner by itself.
 
@@ -334,13 +340,13 @@ def find_group(
     if len(global_ranks) == 1:
         return None
     found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
-    found.store.set(f"arrived/{found.rank}", pack([label, kind]))
+    found.store.set(f"arrived/{found.rank}", pack([label, kind, tokens]))
     log, began_seconds = host.logger("learner"), host.monotonic()
     may_be_alone = group is None and len(training_ranks) < 2
     first_seconds = RANKS_JOIN_SECONDS_MAX if may_be_alone else RANK_WAIT_LOG_SECONDS
     first_seconds = min(first_seconds, RANKS_MEET_SECONDS_MAX)
     arrivals = _await_arrivals(found, host, began_seconds + first_seconds)
-    if may_be_alone and len({label for label, _ in arrivals.values()}) == len(arrivals):
+    if may_be_alone and len({label for label, *_ in arrivals.values()}) == len(arrivals):
         if absence := _absence(found, arrivals, call, first_seconds):
             log.warning(f"{label} is this process alone", reason=absence)
         return None
@@ -350,7 +356,7 @@ def find_group(
     if absence := _absence(found, arrivals, call, RANKS_MEET_SECONDS_MAX):
         raise AskedWrongly(f"{label}: {absence}")
     _check_arrivals(found, arrivals)
-    return found
+    return replace(found, tokens=sum(each for *_, each in arrivals.values()))
 
 
 def distribution_of(model: nn.Module) -> tuple[str, frozenset[int]]:
@@ -378,7 +384,7 @@ def _store_of_call(call: str, members: dist.ProcessGroup) -> Any:
 
 def _await_arrivals(
     group: RankGroup, host: Host, deadline_seconds: float
-) -> dict[int, tuple[str, str]]:
+) -> dict[int, tuple[str, str, float]]:
     keys = [f"arrived/{rank}" for rank in range(len(group.global_ranks))]
     while not group.store.check(keys) and host.monotonic() < deadline_seconds:
         host.wait(Future(), RANK_POLL_SECONDS)
@@ -400,9 +406,9 @@ def _absence(group: RankGroup, arrived: Container[int], call: str, seconds: floa
     )
 
 
-def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str]]) -> None:
-    root, (root_label, root_kind) = group.describe([0]), arrivals[0]
-    for rank, (label, kind) in arrivals.items():
+def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str, float]]) -> None:
+    root, (root_label, root_kind, _) = group.describe([0]), arrivals[0]
+    for rank, (label, kind, _) in arrivals.items():
         if label != root_label:
             raise AskedWrongly(
                 f"{root} is {root_label}, but {group.describe([rank])} is {label}; give all ranks "

@@ -14,7 +14,13 @@ import torch
 from decodiloco.config import AdoptionConfig
 from decodiloco.errors import BlobCorrupt
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.learner.device_link import DeviceLink, Formats, HostTensors, Tensors
+from decodiloco.learner.device_link import (
+    DEVICE_TILE_ELEMENTS,
+    DeviceLink,
+    Formats,
+    HostTensors,
+    Tensors,
+)
 from decodiloco.store.formats.tensors import Floats
 
 Arrays = dict[str, Floats]
@@ -113,8 +119,8 @@ class Anchors:
             self._carry_over(live, fragment, version, merged_step)
         elif self._alpha:
             for name, merged in self._link.to_device(version).items():
-                new = (1 - self._alpha) * merged.to(live[name].device)
-                live[name].copy_(self._alpha * live[name].float() + new)
+                for tile, new in _tiles(live[name], merged):
+                    tile.copy_(self._alpha * tile.float() + (1 - self._alpha) * new.to(tile.device))
             self._anchors[fragment] = self._link.to_host(live)
         else:
             self.load(live, fragment, version)
@@ -128,7 +134,8 @@ class Anchors:
         add_progress(live, merged, since)
         # After a merge of its own, the other copies overlap merged steps, so they are dropped.
         for step, copy in copies.items() if merged_step is None else ():
-            rebased = {name: tensor.clone() for name, tensor in link.to_device(copy).items()}
+            if (rebased := link.to_device(copy)) is copy:  # an upload may be reading it
+                rebased = {name: tensor.clone() for name, tensor in copy.items()}
             add_progress(rebased, merged, since)
             self._copies.setdefault(fragment, {})[step] = link.to_host(rebased)
         self._anchors[fragment] = version
@@ -143,9 +150,10 @@ def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
 
 
 def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:
-    """On the CPU, temporaries that fit the cache are several times faster than whole ones."""
-    first = tensors[0]
-    if first.device.type != "cpu" or first.numel() <= TILE_ELEMENTS:
+    """Temporaries that fit the CPU's cache are several times faster, and a GPU has little room."""
+    first, has_host = tensors[0], any(each.device.type == "cpu" for each in tensors)
+    elements = TILE_ELEMENTS if has_host else DEVICE_TILE_ELEMENTS
+    if first.numel() <= elements:
         return [tensors]
-    rows = max(1, TILE_ELEMENTS * len(first) // first.numel())
+    rows = max(1, elements * len(first) // first.numel())
     return zip(*(torch.split(tensor, rows) for tensor in tensors), strict=True)

@@ -1,0 +1,75 @@
+"""Pinned host memory for tensors whose sizes recur.
+
+Torch rounds each allocation up to a power of two, which would waste up to half of it. So many
+tensors share a block, and each one's slot goes to the next tensor of its size. Torch then no longer
+knows which memory a copy still uses: give every asynchronous copy to `keep_until`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from decodiloco.store.byte_buffer import Bytes, lend
+
+BLOCK_BYTES_MAX = 2**30  # pinning more in one call would hold the driver's lock for long
+ALIGNMENT_BYTES = 256
+
+_in_flight: list[tuple[Any, object]] = []  # a copy may outlast its pool, and its session
+_lock = threading.Lock()
+
+
+class PinnedPool:
+    """For any thread that has selected the device. It grows on demand, and never shrinks."""
+
+    def __init__(self) -> None:
+        self._free: dict[int, list[Bytes]] = defaultdict(list)
+
+    def allocate(self, sizes_bytes: Sequence[int]) -> list[torch.Tensor]:
+        """Tensors of bytes, each freed with its last view. Raises the driver's RuntimeError."""
+        with _lock:
+            _in_flight[:] = [each for each in _in_flight if not each[0].query()]
+        slots = {}
+        for index, size in enumerate(sizes_bytes):
+            with suppress(IndexError):  # a finalizer or another thread may use the list meanwhile
+                slots[index] = self._free[size].pop()
+        missing = {index: size for index, size in enumerate(sizes_bytes) if index not in slots}
+        for block_bytes, starts in _pack(missing):
+            block = torch.empty(block_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+            slots |= {at: block.numpy()[start:][: missing[at]] for at, start in starts.items()}
+        lent = (lend(slots[at], self._free[size].append) for at, size in enumerate(sizes_bytes))
+        return [torch.from_numpy(each) for each in lent]
+
+    def release(self) -> None:
+        """Gives unused blocks back to the driver, since the script's loader may need to pin."""
+        self._free.clear()
+        with suppress(AttributeError, RuntimeError):  # not every torch and backend has it
+            torch.accelerator.empty_host_cache()
+
+
+def keep_until(event: Any, tensors: object) -> None:
+    """Keeps these tensors' slots from being reused before the device has reached the event."""
+    with _lock:
+        _in_flight.append((event, tensors))
+
+
+def _pack(sizes_bytes: dict[int, int]) -> list[tuple[int, dict[int, int]]]:
+    """The size of each block, which is a power of two, and where its tensors start."""
+    sizes = {key: size + -size % ALIGNMENT_BYTES for key, size in sizes_bytes.items()}
+    missing_bytes = sum(sizes.values())
+    blocks: list[tuple[int, dict[int, int]]] = []
+    rests: list[int] = []
+    for key, size in sorted(sizes.items(), key=lambda each: -each[1]):
+        at = next((at for at, rest in enumerate(rests) if rest >= size), len(rests))
+        if at == len(rests):
+            filled = 1 << max(1, min(missing_bytes, BLOCK_BYTES_MAX)).bit_length() - 1
+            rests.append(max(filled, 1 << (size - 1).bit_length()))
+            blocks.append((rests[at], {}))
+        blocks[at][1][key] = blocks[at][0] - rests[at]
+        rests[at], missing_bytes = rests[at] - size, missing_bytes - size
+    return blocks
