@@ -7,7 +7,11 @@ Each line of the file is a chat, {"messages": [...]}, whose last answer is train
 `decodiloco export examples/lora_trl.toml -o adapter` writes the result.
 """
 
+import os
 import sys
+
+if "LOCAL_RANK" not in os.environ:  # without torchrun, TRL would spread the model over all GPUs
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.getenv("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
 
 import torch
 from datasets import load_dataset

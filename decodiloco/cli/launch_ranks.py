@@ -7,10 +7,12 @@ only, and the ranks end when this process is killed. The supervisor restarts it.
 from __future__ import annotations
 
 import ctypes
+import multiprocessing
 import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -22,7 +24,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]  # implicit
 
 from decodiloco import cli
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
-from decodiloco.launch.placement import die_with_parent, stay_on_loopback
+from decodiloco.launch.placement import stay_on_loopback
 from decodiloco.launch.supervisor import how_it_ended
 from decodiloco.process.signals import handled_signals
 
@@ -76,7 +78,7 @@ def _run_rank(rank: int, parent: int, listener: socket.socket, arguments: Sequen
     if PRCTL:
         PRCTL(PR_SET_PDEATHSIG, signal.SIGKILL)
     else:
-        die_with_parent()
+        _die_with_parent()
     if os.getppid() != parent:
         return
     os.setpgid(0, 0)  # a signal to the launcher's group must arrive once: a second one means "now"
@@ -114,3 +116,14 @@ def _wait_for(ranks: Sequence[BaseProcess]) -> int:
 
 if __name__ == "__main__":
     sys.exit(launch(int(sys.argv[1]), sys.argv[2:]))
+
+
+def _die_with_parent() -> None:
+    """Starts a thread that kills this child of `multiprocessing` when its parent has ended."""
+
+    def watch() -> None:
+        if parent := multiprocessing.parent_process():
+            parent.join()
+            signal.raise_signal(signal.SIGKILL)
+
+    threading.Thread(target=watch, name="parent-watch", daemon=True).start()

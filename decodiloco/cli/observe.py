@@ -197,7 +197,8 @@ def doctor(
     ranks: Annotated[int, _count("Ranks of a learner.")] = 1,
     cores: Annotated[int | None, _count("Cores of each host; default: here.")] = None,
     device: Annotated[
-        bool, typer.Option("--device", help="Check this machine's GPUs instead; needs no run.")
+        bool,
+        typer.Option("--device", help="Check this machine's GPUs instead, for --model if given."),
     ] = False,
     as_json: AsJson = False,
 ) -> None:
@@ -211,14 +212,14 @@ def doctor(
     from decodiloco.operate.run_outline import match_count
 
     if device:
-        if run or config or settings or step_seconds or steps or offline or model:
+        if run or config or settings or step_seconds or steps or offline or cores:
             raise typer.BadParameter(
-                "it takes no run and no option but --json", param_hint="--device"
+                "it takes no run; give the model by --model and --dtype", param_hint="--device"
             )
         from decodiloco.operate.device_check import check_devices
         from decodiloco.operate.doctor import print_report
 
-        raise typer.Exit(print_report(check_devices(), as_json))
+        raise typer.Exit(print_report(check_devices(model, dtype.value, learners, ranks), as_json))
     if step_seconds is not None and isnan(step_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--step-seconds")
     if offline := offline or model is not None:

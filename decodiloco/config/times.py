@@ -137,7 +137,10 @@ RANKS_JOIN_SECONDS_MAX = Timeout(
 GPU_COLLECTIVE_SECONDS_MAX = Timeout(
     600.0, "a collective of the built-in trainer on GPUs", "NCCL ends the rank"
 )
-DEVICE_CHECK_SECONDS_MAX = Timeout(300.0, "a result of `doctor --device`", "the check fails")
+SIZING_CPU_SECONDS = Timeout(3.0, "further timings of a fragment in `doctor`", "their median")
+DEVICE_CHECK_SECONDS_MAX = Timeout(300.0, "one check of `doctor --device`", "the check fails")
+DEVICE_STEP_SECONDS = Timeout(0.03, "merges to keep up in `doctor --device`", "the next step")
+DEVICE_KILL_PAUSE_SECONDS = Timeout(1.0, "a checkpoint in `doctor --device`", "the kill")
 RANK_POLL_SECONDS = Timeout(0.05, "the other ranks in `join`, between looks", "another look")
 RANK_CLOSE_SECONDS = Timeout(0.001, "a message that no rank sends", "gloo closes its connections")
 RANK_WAIT_LOG_SECONDS = Timeout(30.0, "another rank", "the log names that rank")

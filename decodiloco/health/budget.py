@@ -27,6 +27,7 @@ from streams.event_parts import KEPT_MAX
 MB = 10**6
 AMPLE_BYTES, AMPLE_FACTOR = 20 * 10**9, 2  # the default budget: so much, or so many times the least
 FREE_SHARE = 0.5  # the rest is for learners that join later, tokens, logs and other programs
+OVERRUN_BYTES_MIN = 10**9  # less is not worth a warning
 SCRIPT_CYCLES, SCRIPT_STATES = 3, 3  # the newest merges and the older states that a script keeps
 FILE_BYTES, TENSOR_BYTES = 4096, 512  # what a blob takes besides its elements
 
@@ -39,12 +40,9 @@ def checkpoint_bytes(layout: Layout) -> int:
 def learner_bytes(layout: Layout) -> tuple[int, int]:
     """The host memory of a whole learner beside its training loop, and its disk.
 
-    Residuals and buffers do not shrink with 16-bit weights, which so take 2.7 times their size.
     The disk holds the merged model in float32, and two checkpoints while one replaces the other.
     """
-    memory = sum(
-        x.elements * (2.2 * 4 if x.dtype == "float32" else 2.7 * 2) for x in layout.tensors
-    )
+    memory = 2.2 * sum(x.elements * (4 if x.dtype == "float32" else 2) for x in layout.tensors)
     return round(memory), model_bytes(layout, LOSSLESS) + 2 * checkpoint_bytes(layout)
 
 
@@ -171,6 +169,21 @@ class StoreBudget:
                 "free some space, or move here.store or here.disk to another disk"
             )
             warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    def overrun(self) -> str:
+        """A warning if more learners have joined than the run's budget holds; otherwise empty."""
+        kept, counted = self.run.retention, StoreBudget.of(self.run, self.layout)
+        budget_bytes = MB * (kept.budget_mb or math.inf)
+        peak = self.peak_bytes(kept, self.run.end.steps or math.inf)
+        # Beyond the budget with fewer learners too, a later `keep_merges` or pin has overruled it.
+        if not counted.peak_bytes(kept) <= budget_bytes < peak - OVERRUN_BYTES_MIN:
+            return ""
+        least = RetentionConfig(keep_checkpoints=kept.checkpoints_kept, pins=kept.pins)
+        return (
+            f"with {self.learners} learners the store takes up to {format_size(peak)}, more than "
+            f"its budget of {format_size(budget_bytes)}; leave it that room, or keep less with "
+            f"`decodiloco retain --budget-mb N --apply`, where N is {self.least_mb(least)} or more"
+        )
 
     def _usual(self, given: RetentionConfig) -> RetentionConfig:
         """What is kept if there is room.

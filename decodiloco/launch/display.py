@@ -17,12 +17,13 @@ from rich.table import Table
 from rich.text import Text
 
 from decodiloco.config.times import PROGRESS_LOG_SECONDS, SCRIPT_BAR_SECONDS
+from decodiloco.health.budget import StoreBudget
 from decodiloco.health.problems import format_time_left
 from decodiloco.launch.narration import event_text, status_line
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.process.logs import get_logger
-from streams.events import Event
+from streams.events import Event, LearnerJoined
 
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}
@@ -133,6 +134,10 @@ class Display:
     def event(self, event: Event, text: str, progress: RunProgress) -> None:
         """Show an event of the tape that is worth a line."""
         self.detail(text, event_text(event, bool(progress.state.config.evaluates_reward)))
+        if isinstance(event, LearnerJoined) and not event.learner_step:
+            state = progress.state
+            if overrun := StoreBudget.of(state.config, state.layout, len(state.learners)).overrun():
+                self.note(f"WARNING: {overrun}")
 
     @contextmanager
     def showing(self) -> Iterator[None]:

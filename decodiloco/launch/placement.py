@@ -5,11 +5,8 @@ Also what the ranks that a command starts on this machine have in common.
 
 from __future__ import annotations
 
-import multiprocessing
 import os
-import signal
 import socket
-import threading
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from itertools import cycle, islice
@@ -142,14 +139,3 @@ def stay_on_loopback() -> None:
     """Makes gloo and NCCL listen nowhere else, here and in later child processes."""
     name = loopback_interface()
     os.environ.update(GLOO_SOCKET_IFNAME=name, NCCL_SOCKET_IFNAME=name)
-
-
-def die_with_parent() -> None:
-    """Starts a thread that kills this child of `multiprocessing` when its parent has ended."""
-
-    def watch() -> None:
-        if parent := multiprocessing.parent_process():
-            parent.join()
-            signal.raise_signal(signal.SIGKILL)
-
-    threading.Thread(target=watch, name="parent-watch", daemon=True).start()

@@ -44,7 +44,7 @@ from decodiloco.process.threads import ChangeNotifier
 from streams.errors import AskedWrongly, Failure
 
 EARLY_START = Path(__file__).with_name("early_start")
-PORT_ADVICE = "fix no port in the command or the script, since each learner gets a free MASTER_PORT"
+PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
 
 Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 """How an attempt ended.
@@ -87,7 +87,7 @@ def check_command(command: Sequence[str]) -> None:
 
 def check_port(command: Sequence[str], learners: int) -> None:
     """Raises AskedWrongly if the torchrun of each learner would listen on the same port."""
-    found = re.search(r"(?:torchrun|torch\.distributed\.run)( .*?)(\.py| -m |$)", " ".join(command))
+    found = re.search(r"(?:torchrun|torch\.distributed\.run)(.*?)(\.py| -m |$)", " ".join(command))
     options = found[1] if found and not re.search("--standalone|--rdzv", found[1]) else ""
     if learners > 1 and (port := re.search(r"--master.port[ =][1-9]\d*", options)):
         raise AskedWrongly(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
@@ -134,7 +134,6 @@ class ScriptLearners:
         self._learners, self._supervisor = learners, supervisor
         self._display, self._shows_info = display, shows_info
         self._changes, self._gpus = ChangeNotifier(), GpuWatch(display.note)
-        self._port_advice: dict[str, str] = {}  # by id, if its last attempt found a port taken
         self._first_alone = True  # until its first step
         self._has_trained = False  # some learner has taken H steps, or all that the run needed
         self._has_finished = False  # some learner has the final model
@@ -242,7 +241,6 @@ class ScriptLearners:
             text += " after the run's end"
         elif stages["debugged"] and len(self._learners) > 1:
             text += " at a breakpoint; only a single learner gets your input, so use --learners 1"
-        text += self._port_advice.pop(spec.id, "")
         return ProcessFailed(f"{text} (full log: {self._supervisor.log_path(spec)})")
 
     async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
@@ -266,7 +264,7 @@ class ScriptLearners:
                 for line in output.new_lines(clock(), running.done()):
                     self._display.print(f"[{spec.id}] {line}")
                     if launch.role == "sibling" and "address already in use" in line.lower():
-                        self._port_advice[spec.id] = f" on a port that is taken; {PORT_ADVICE}"
+                        self._display.note(f"learner {spec.id} found a port taken; {PORT_ADVICE}")
                 if has_input and (prompt := output.take_prompt()):
                     self._display.print(f"[{spec.id}] {prompt}", is_prompt=True)
                 if running.done() or not stages["steady"]:

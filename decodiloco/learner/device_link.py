@@ -79,7 +79,8 @@ def start_reading(scalar: torch.Tensor) -> tuple[torch.Tensor, Any]:
     except RuntimeError:  # nothing is left to pin, of which the learner's link warns
         copy = scalar.cpu()
     backend = torch.get_device_module(scalar.device)
-    return copy, backend.current_stream(scalar.device).record_event()
+    (copied := backend.Event()).record(backend.current_stream(scalar.device))
+    return copy, copied
 
 
 def reserved_sizes(fragments: Sequence[Formats]) -> list[int]:

@@ -25,6 +25,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.version_part import Version, check_shapes
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
 from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.formats.header import CHUNK_BYTES
 from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob, open_tensors
 from decodiloco.store.keys import checkpoint_key, delta_key, global_key, patch_key
 from streams.manifest import Manifest
@@ -266,7 +267,8 @@ class VersionFetch:
         command = self._command
         manifest = command.patches[-1 - age].manifest
         key = patch_key(self._run.name, command.fragment, command.version - age, manifest)
-        blob = open_tensors(Prefetched(self._store, key, manifest.bytes), key, manifest)
+        whole = Prefetched(self._store, key, manifest.bytes)
+        blob = open_tensors(whole, key, manifest, will_read_all=manifest.bytes <= CHUNK_BYTES)
         self.patch_bytes += manifest.bytes
         check_shapes(blob, self._tensors.shapes[command.fragment])
         chunks = [blob.read_chunk(index) for index in range(blob.chunk_count)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -21,6 +22,7 @@ import torch
 from threadpoolctl import threadpool_limits
 
 from decodiloco.config import RetentionConfig, RunConfig
+from decodiloco.config.times import SIZING_CPU_SECONDS
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
@@ -37,6 +39,7 @@ from decodiloco.merge.outer_steps.isotropic import STRIP_ROWS
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.process import kernel_loading
 from decodiloco.process.logs import get_logger
+from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
@@ -54,6 +57,10 @@ from streams.errors import Trouble
 
 SAMPLE_ELEMENTS_MAX = 36 * 10**6  # far above the processor's caches
 TIMED_DELTAS_MAX = 64  # beyond them, the time of a merge is scaled
+TIMINGS_MAX = 5  # a single short one may be off by a third
+# What processes on one host take beyond the sample: they also write checkpoints and messages, and
+# compete for caches and new pages. Fitted to tests/bench/bench_large_run.py with 300 M parameters.
+SHARED_HOST_FACTOR = 1.2
 
 TEXT = """\
 sizing: {parameters:,} parameters ({model})
@@ -68,6 +75,7 @@ cycle if the syncer and all learners share one host's CPU: {shared_cycle_seconds
 a learner adds {memory_bytes} of host memory, and takes {disk_bytes} of disk with AdamW
 the memory of GPUs is not sized
 store: up to {store_bytes} with keep_merges = {keep_merges}; the least budget: {least_budget_bytes}
+each further learner, such as a guest, adds {further_learner_bytes} to the least budget
 """
 
 
@@ -111,6 +119,8 @@ def sizing_of(
     coding, merging = count * (costs.up_ns + costs.down_ns) / 1e9, count * costs.merge_ns / 1e9
     budget, (memory, disk) = StoreBudget(outline.run, layout, hosts.learners), learner_bytes(layout)
     up, down = model_bytes(layout, now.delta), model_bytes(layout, now.fragment)
+    budgets = budget, replace(budget, learners=hosts.learners + 1)
+    least, with_one_more = (MB * each.least_mb(RetentionConfig()) for each in budgets)
     seconds = {
         "steps": steps,
         "coding": coding / (hosts.ranks * hosts.threads),
@@ -118,7 +128,7 @@ def sizing_of(
         "storing": (budget.state_bytes + hosts.learners * up) / write_rate,
     }
     bound, pauses = max(seconds, key=seconds.__getitem__), count * costs.pause_ns / 1e9
-    working = (hosts.learners * (coding + pauses) + merging) / hosts.cores
+    working = SHARED_HOST_FACTOR * (hosts.learners * (coding + pauses) + merging) / hosts.cores
     # Two merges at a time take turns at the cores and the disk (mean value analysis).
     shared = working + seconds["storing"] ** 2 / (working + seconds["storing"])
     return {
@@ -142,7 +152,8 @@ def sizing_of(
         "store_read_mbit": 8e-6 * (budget.state_bytes + hosts.learners * up) / steps,
         "memory_bytes": memory,
         "disk_bytes": disk,
-        "least_budget_bytes": MB * budget.least_mb(RetentionConfig()),
+        "least_budget_bytes": least,
+        "further_learner_bytes": with_one_more - least,
         "store_bytes": round(budget.peak_bytes(retention)) if retention.keep_merges else None,
         "keep_merges": retention.keep_merges,
     }
@@ -159,12 +170,15 @@ def sizing_lines(sizing: dict[str, Any]) -> list[str]:
 def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
     """Codes, merges and patches a fragment of noise. Raises Trouble if TMPDIR has no room."""
     tensors, deltas = sample_tensors(outline.layout), min(learners, TIMED_DELTAS_MAX)
+    timings: list[tuple[float, ...]] = []
     try:
-        # Idle threads of BLAS spin, which would count as work.
-        with TemporaryDirectory(prefix="decodiloco-") as folder, threadpool_limits(1):
-            up, down, merge, pause = _time_fragment(outline, tensors, deltas, Path(folder))
+        while len(timings) < TIMINGS_MAX and sum(map(sum, timings)) < SIZING_CPU_SECONDS:
+            # Idle threads of BLAS spin, which would count as work.
+            with TemporaryDirectory(prefix="decodiloco-") as folder, threadpool_limits(1):
+                timings.append(_time_fragment(outline, tensors, deltas, Path(folder)))
     except (OSError, StoreUnreachable) as error:
         raise Trouble(f"cannot time a fragment: {error}; give TMPDIR 2 GB of room") from None
+    up, down, merge, pause = np.median(timings, axis=0).tolist()
     elements = sum(each.elements for each in tensors)
     return FragmentCosts(
         elements, *(1e9 * x / elements for x in (up, down, merge * learners / deltas, pause))
@@ -197,7 +211,7 @@ def _time_fragment(
     }
     delta, up_seconds = time_up(run, anchor, live)
     first = encode_tensors(anchor, LOSSLESS)
-    store.put("delta", delta.parts)
+    up_seconds += _cpu_seconds(partial(store.put, "delta", delta.parts))
     store.put(global_key(run.name, 0, 0, first.manifest), first.parts)
     offers = tuple(Contribution(x, f"{x:04}", 1, 1, "delta", delta.manifest) for x in range(deltas))
     order = MergeOrder(
@@ -205,12 +219,15 @@ def _time_fragment(
         settings=merge_settings(run),
         rules=RULES_VERSION,
     )
+    earlier = set(store.keys(f"{run.name}/"))
     old = merge_and_store(order, store)
+    spent = set(store.keys(f"{run.name}/")) - earlier
     assert isinstance(old, StoredMerge)
     order = replace(order, round=1, version=2, contributions=offers, report_round=0)
     order = replace(order, parameters=old.parameters, momentum=old.momentum)
+    order = replace(order, report=old.report, residual=old.residual)
     began_seconds = time.process_time()
-    new = merge_and_store(replace(order, report=old.report, residual=old.residual), store)
+    new = merge_and_store(order, store, usable_cores())  # busy cores slow each other down
     merge_seconds = time.process_time() - began_seconds
     assert isinstance(new, StoredMerge)
     before, after = (
@@ -219,7 +236,14 @@ def _time_fragment(
     )
     patch = Version(patch_key(run.name, 0, 2, new.patch), new.patch) if new.patch else None
     down_seconds = time_down(DiskStore(store.folder, "none/"), before, after, patch)
+    merge_seconds += _cpu_seconds(lambda: [*map(store.delete, spent)])  # as retention does
     return up_seconds, down_seconds, merge_seconds, time_pause(live)
+
+
+def _cpu_seconds(work: Callable[[], object]) -> float:
+    began_seconds = time.process_time()
+    work()
+    return time.process_time() - began_seconds
 
 
 def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob, float]:

@@ -17,6 +17,7 @@ from decodiloco.fragments.untrained import running_statistics
 from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import Pairs
 from decodiloco.learner.membership import Member
+from decodiloco.learner.step_hook import with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.session import warn
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
@@ -82,20 +83,36 @@ class ShownWeights:
         marked = zip(self._parameters() if self._marked else (), self._marked, strict=False)
         return [each for each, mark in marked if fingerprint(each) != mark]
 
-    def finish(self, may_train: bool) -> None:
-        """When the model has the final weights. A loop `may_train` on batches read ahead."""
+    def finish(self, may_train: bool, is_hooked: bool = False) -> None:
+        """When the model has the final weights. A loop `may_train` on batches read ahead.
+
+        Few do, and each replica would hold a whole copy. So if the loop's steps call the
+        optimizers' hooks, the weights are copied only when another step comes.
+        """
+
+        def copy_weights(*_: object) -> None:
+            if len(self._copies) == len(others):
+                self._copies += _copies_of(self._parameters())
+
         self._marked = [*map(fingerprint, self._parameters())]
-        self._copies = _copies_of(self._final_tensors() if may_train else [])
+        self._copies = _copies_of(others := self._statistics() if may_train else [])
+        if may_train and is_hooked:
+            untraced: Any = torch.compiler.disable
+            for optimizer in self._trained.optimizers:
+                with_hooks(optimizer).register_step_pre_hook(untraced(copy_weights))
+        elif may_train:
+            copy_weights()
         self.turns.take(LAST_LINES)
 
     def restore_final(self) -> None:
         """Undoes what the loop has done to the model and its averages since `finish`."""
-        for live, (_, values) in zip(self._final_tensors(), self._copies, strict=False):
+        final = *self._statistics(), *self._parameters()
+        for live, (_, values) in zip(final, self._copies, strict=False):
             live.data.copy_(values)
 
-    def _final_tensors(self) -> list[torch.Tensor]:
+    def _statistics(self) -> list[torch.Tensor]:
         others = running_statistics(self._trained.module) | self._trained.state.averages()
-        return [*self._parameters(), *others.values()]
+        return [*others.values()]
 
     def _parameters(self) -> list[torch.Tensor]:
         reshard(self._trained.module)

@@ -57,6 +57,7 @@ class OwnLength:
 
     scales_rates = False  # whether the optimizers follow a change of `training.lr`
     handles_sigterm = False  # or else the script has a handler, or is left without one
+    is_hooked = False  # whether the last step has called an optimizer's hooks
 
     def __init__(self, member: Member, length: ScriptLength | None = None) -> None:
         self.member, self.length = member, length or ScriptLength()
@@ -301,6 +302,7 @@ class SharedLength(OwnLength):
         """Put it around the report of a step. Its value is the reason to leave, if any."""
         self.seed_apart()
         self.steps += 1
+        self.is_hooked = self._hooked_step == self.steps
         self._warn_of_fixed_rate()
         if self.steps == 1:
             self._launch.mark("stepped")
@@ -357,7 +359,7 @@ class SharedLength(OwnLength):
         """For `scale_rates`. A CUDA graph would replay this step's scaling for good."""
         if is_capturing(self._device):
             return 1.0, 1.0
-        self._hooked_step = self.steps
+        self._hooked_step = self.steps + 1
         return self.rate_factor(), self.division.momentum_power
 
     def _warn_of_fixed_rate(self) -> None:

@@ -21,6 +21,7 @@ from decodiloco.config.times import DIAGNOSIS_SECONDS, MERGED_SHARES_SECONDS
 from decodiloco.connect.backends import Backends, role_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
+from decodiloco.health.budget import StoreBudget
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
 from decodiloco.health.merged_share import low_share_problems, merged_shares
@@ -268,6 +269,7 @@ class LeaderDiagnosis:
         self._values: dict[str, HeartbeatValue] = {}
         self._due_seconds = self._shares_due_seconds = host.monotonic()
         self._low_shares: list[Problem] = []
+        self._budgeted_learners = 0
 
     def annotate(self, own: Heartbeat, state: RunState) -> Heartbeat:
         """The syncer's heartbeat with the run's problems, if it leads. Logs those that are new."""
@@ -275,6 +277,10 @@ class LeaderDiagnosis:
         can_judge = liveness.is_connected() and liveness.listened_seconds() >= lost_seconds
         if not (is_leading(own) and can_judge):
             return own
+        if self._budgeted_learners < (count := len(state.learners)):
+            self._budgeted_learners = count
+            if overrun := StoreBudget.of(state.config, state.layout, count).overrun():
+                self._host.logger("syncer").warning(overrun)
         if self._host.monotonic() >= self._due_seconds:
             self._due_seconds = self._host.monotonic() + DIAGNOSIS_SECONDS
             heard = {**liveness.recent_heartbeats(lost_seconds), f"syncer/{own.sender}": own}

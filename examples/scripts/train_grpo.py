@@ -4,7 +4,11 @@ decodiloco up --learners 2 -- python train_grpo.py
 """
 
 import argparse
+import os
 import random
+
+if "LOCAL_RANK" not in os.environ:  # without torchrun, TRL would spread the model over all GPUs
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.getenv("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
 
 import torch
 from datasets import Dataset

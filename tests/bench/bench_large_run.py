@@ -216,7 +216,7 @@ def measure(options, stack):
             f"{coding:.1f} and {learner / cycles:.1f}, of the syncer {merging:.1f} and "
             f"{syncer / cycles:.1f}; other programs took {others / (ended - began):.1f} cores"
         )
-        yield Figure(name, 100 * abs(forecast / found - 1), "%", at_most(25), detail)
+        yield Figure(name, 100 * abs(forecast / found - 1), "%", at_most(20), detail)
 
 
 def main():

@@ -29,6 +29,7 @@ from tests.ranks.models import Uneven
 from tests.support.stepped_run import SteppedRun, memory_disk, plain_run
 
 STEPS, POISONED_STEP, RESTART_STEP = 60, 20, 40
+SHARDED = "fsdp", "hsdp", "two meshes"
 OVERWRITE = {"adoption": {"carry": False}}
 SETTINGS = {
     "overwrite": OVERWRITE,
@@ -57,8 +58,10 @@ class ThreadedRun(SteppedRun):
 def new_model(device, dtype, kind="plain", seed=1, scale=1):
     model = Uneven(seed, scale).to(device, dtype)
     model.head.weight = model.embedding.weight
-    if kind == "fsdp":
-        mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    if kind in SHARDED:
+        shape = (dist.get_world_size(),) if kind == "fsdp" else (2, 2)
+        mesh = init_device_mesh(device.type, shape, mesh_dim_names=("outer", "inner")[: len(shape)])
+        mesh = mesh["inner"] if kind == "two meshes" else mesh  # replicas without a process group
         fully_shard(model.up, mesh=mesh)
         fully_shard(model, mesh=mesh)
     model = DistributedDataParallel(model) if kind == "ddp" else model
@@ -82,7 +85,7 @@ def play(device, name, dtype, folder, kind="plain", scale=1):
     script = _Script(ThreadedRun(settings, Uneven(0, scale).to(dtype), store), dtype, scale)
     for steps in (range(RESTART_STEP), range(RESTART_STEP, 2 * STEPS)):
         user = new_model(device, dtype, kind, scale=scale)
-        assert any(map(is_dtensor, user.module.parameters())) == (kind == "fsdp")
+        assert any(map(is_dtensor, user.module.parameters())) == (kind in SHARDED)
         if kind == "plain":
             script.live(LearnerTensors(script.run.opening, user), steps, lambda _: None)
             continue

@@ -2,18 +2,24 @@
 
 import json
 import os
+import platform
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from decodiloco.operate.device_check import anonymous
 from tests.support import forked
 
 pytestmark = pytest.mark.long
 
 
-def doctor(module, **environment):
-    command = [sys.executable, "-m", module, "doctor", "--device", "--json"]
+SIMULATED = {"PYTHONPATH": str(Path(__file__).with_name("machine"))}
+
+
+def doctor(**environment):
+    command = [sys.executable, "-m", "decodiloco", "doctor", "--device", "--json", "--model=9e6"]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ | environment)
     assert "Traceback" not in done.stderr, done.stderr
     return done.returncode, {check["name"]: check for check in json.loads(done.stdout)["checks"]}
@@ -23,21 +29,40 @@ def doctor(module, **environment):
 def test_every_device_passes_alone_and_with_the_others(pytestconfig):
     is_real = pytestconfig.getoption("--real-devices")
 
-    code, checks = doctor("decodiloco" if is_real else "tests.devices.sim_command")
+    code, checks = doctor(**{} if is_real else SIMULATED)
 
     assert code == 0, checks
-    alone = {f"sim:{at} {what}" for at in (0, 1) for what in ("copies", "float32", "bfloat16")}
-    together = {"together, rank 0", "together, rank 1"}
-    assert is_real or checks.keys() == {"installation", *alone, *together}
+    runs = "a learner on each device", "DDP", "FSDP2"
+    if not is_real:
+        assert [*checks] == ["installation", "sim:0 copies", "sim:1 copies", "pinned memory", *runs]
+        assert all("2 of 2 killed; `verify` agrees" in checks[each]["told"] for each in runs)
 
 
-def test_a_device_that_gives_other_bits_fails_by_name():
-    code, checks = doctor("tests.devices.sim_command", LOSES_COPIES="1")
+def test_five_faults_of_a_machine_are_named():
+    planted = {
+        "early_events": ("sim:1 copies", "other values than on the CPU"),
+        "little_pinned": ("pinned memory", "cannot pin 0.11 GB for 2 learner"),
+        "gpu_ids": ("a learner on each device", "learner b trains on learner a's GPU"),
+        "lost_gather": ("DDP", "hold different values of layers"),
+        "lost_checkpoint": ("FSDP2", "state after a restart is not one from before"),
+    }
+
+    code, checks = doctor(**SIMULATED, PLANTED_FAULTS=" ".join(planted))
 
     failed = {name: check["told"] for name, check in checks.items() if not check["ok"]}
-    assert code == 3 and failed.keys() == {"sim:0 float32", "sim:1 float32"}
-    for told in failed.values():
-        assert "state after a restart is not the one before" in told
+    assert code == 3 and [*failed] == [name for name, _ in planted.values()]
+    for name, words in planted.values():
+        assert words in failed[name]
+
+
+def test_the_report_names_no_host_folder_or_key(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "hf_abcdefgh")
+    monkeypatch.setattr(platform, "node", lambda: "gpu-7.example")
+    private = "gpu-7.example 192.0.2.1 2001:db8::1 other<4711> /data/me/x s3://b/k hf_abcdefgh"
+
+    found = anonymous(f"NCCL 2.27.3 on cuda:0 at 3 GB/s:\n{private}")
+
+    assert found == "NCCL 2.27.3 on cuda:0 at 3 GB/s:" + 7 * " ***"
 
 
 def test_it_takes_no_run():

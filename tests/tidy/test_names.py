@@ -127,7 +127,7 @@ def test_tests_neither_sleep_nor_mock():
 
 
 def test_settings_come_from_the_config_and_not_from_the_environment():
-    """launch/ and launch_ranks.py pass the environment on to their child processes.
+    """launch/, launch_ranks.py and device_check.py pass the environment on to their children.
 
     ranks/wire.py only warns about variables of torchrun. connect/backends.py finds the user's
     cache folder, the default of `here.disk`. open_store.py asks whether botocore has an endpoint.
@@ -137,6 +137,7 @@ def test_settings_come_from_the_config_and_not_from_the_environment():
         "decodiloco/launch/",
         "decodiloco/process/launch.py",
         "decodiloco/cli/launch_ranks.py",
+        "decodiloco/operate/device_check.py",
         "decodiloco/learner/ranks/wire.py",
         "decodiloco/connect/backends.py",
         "decodiloco/store/backends/open_store.py",

@@ -29,6 +29,7 @@ from decodiloco.learner.checkpoint.format import (
     MOMENT_PREFIX,
     NESTING_MAX,
     SCALARS,
+    NamedArrays,
     Notes,
     RawArrays,
     part_name,
@@ -88,6 +89,13 @@ class CapturedState:
         """Lets the optimizer change its state."""
         self._link.follow(self._copies)
         self._spool_live()
+
+    def add(self, arrays: NamedArrays, size_bytes: int) -> None:
+        """Spools further arrays of about this size. For the thread that encodes the blob."""
+        self._spool_live()  # first, since the next optimizer step waits for that
+        self._spool.size_bytes += size_bytes
+        for name, array in arrays:
+            self._spool.add(name, array)
 
     def encode(self, extra: RawArrays, is_brief: bool = False) -> PreparedBlob:
         """The blob, with the `extra` arrays. Any one thread may call this, repeatedly.
@@ -292,18 +300,20 @@ class _Spooled:
 
 
 class Spool:
-    """Copies of arrays of `size_bytes` in all. What the disk has no room for stays in memory."""
+    """Copies of arrays of about `size_bytes`. What the disk has no room for stays in memory."""
 
     def __init__(self, size_bytes: int) -> None:
-        self._size_bytes = size_bytes
-        self._uses_file = size_bytes > MEMORY_BYTES_MAX
+        self.size_bytes = size_bytes
+        self._uses_file = True
         self._file: FileBuffer | None = None
         self._file_bytes = 0
         self._arrays: dict[str, _Spooled] = {}
 
     def add(self, name: str, array: npt.NDArray[Any]) -> None:
         """Copies an array, which the caller may change afterwards."""
-        if self._uses_file:
+        if name in self._arrays:  # by an earlier attempt to store them
+            return
+        if self._uses_file and self.size_bytes > MEMORY_BYTES_MAX:
             try:
                 parts = self._write(_bytes_of(array))
                 self._arrays[name] = _Spooled(raw_dtype(name, array), array.shape, parts)
@@ -326,7 +336,7 @@ class Spool:
         return PreparedBlob(LazyParts([_held(header), *parts]), manifest)
 
     def _write(self, payload: Bytes) -> list[LazyPart]:
-        file = self._file = self._file or FileBuffer(self._size_bytes)
+        file = self._file = self._file or FileBuffer(self.size_bytes)
         start, stop = self._file_bytes, self._file_bytes + payload.nbytes
         file.commit(start, payload)
         self._file_bytes = stop

@@ -23,7 +23,7 @@ state is numbers, and plain tensors that are scalars or have their parameter's s
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy.typing as npt
@@ -32,6 +32,7 @@ import torch
 from decodiloco.fragments.part import Part
 
 RawArrays = dict[str, npt.NDArray[Any]]
+NamedArrays = Iterable[tuple[str, npt.NDArray[Any]]]
 Notes = dict[str, Any]
 
 MOMENT_PREFIX = "moment/"  # of the arrays that hold optimizer state

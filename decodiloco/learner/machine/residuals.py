@@ -10,7 +10,7 @@ on the state decide which residual is added to which delta.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -164,13 +164,13 @@ class ResidualStore:
         }
 
 
-def residuals_to_arrays(held: Mapping[int, CodedResidual]) -> dict[str, npt.NDArray[np.uint8]]:
-    """Residuals, by the positions of their offers, as arrays of a checkpoint."""
-    return {
-        f"{RESIDUAL_PREFIX}{position}/{name}": np.frombuffer(payload, np.uint8)
-        for position, residual in held.items()
-        for name, payload in residual.items()
-    }
+def residuals_to_arrays(
+    held: Mapping[int, CodedResidual],
+) -> Iterator[tuple[str, npt.NDArray[np.uint8]]]:
+    """Residuals, by the positions of their offers, as arrays of a checkpoint, one at a time."""
+    for position, residual in held.items():
+        for name, payload in residual.items():
+            yield f"{RESIDUAL_PREFIX}{position}/{name}", np.frombuffer(payload, np.uint8)
 
 
 def residuals_from_arrays(

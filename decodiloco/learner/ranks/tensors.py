@@ -18,7 +18,7 @@ from typing import Any, assert_never
 from decodiloco.errors import BlobCorrupt, ModelUnfit
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.learner.checkpoint.capture import CapturedState
-from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.format import NamedArrays
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
@@ -152,12 +152,14 @@ class RootTensors(LearnerTensors):
         captured: Handle[CapturedState],
         learner: str,
         learner_step: int,
-        extra: RawArrays,
+        arrays: NamedArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
         disk = place.name if isinstance(place, Disk) else None
+        # Residuals have 4 bits an element. Gathered all at once, they would be in memory twice.
+        captured.value.add(arrays, self.opening.layout.total_elements // 2)
         request = requests.SaveCheckpoint(captured.number, disk, learner, learner_step)
         with self._checkpoints_lock, on_all_ranks(self._wire, request) as replies:
-            own, is_durable = super().save_checkpoint(place, captured, learner, learner_step, extra)
+            own, is_durable = super().save_checkpoint(place, captured, learner, learner_step, ())
         parts = (Manifest.model_validate(manifest) for manifest, _ in replies)
         return (*own, *parts), is_durable and all(is_taken for _, is_taken in replies)
 
@@ -283,7 +285,7 @@ class PeerTensors:
     def _save_checkpoint(self, request: requests.SaveCheckpoint) -> tuple[dict[str, Any], bool]:
         """The manifest, and whether the blob is durable."""
         what = self._handles.get(request.number), request.learner, request.learner_step
-        [manifest], is_durable = self.local.save_checkpoint(self._place(request.disk), *what, {})
+        [manifest], is_durable = self.local.save_checkpoint(self._place(request.disk), *what, ())
         return manifest.model_dump(), is_durable
 
     def _load_checkpoint(self, request: requests.LoadCheckpoint) -> Handle[Any]:

@@ -18,6 +18,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
@@ -75,11 +76,11 @@ class Coded:
     growth: Growth
 
     @classmethod
-    def allocate(cls, elements: int, codec: str, has_residual: bool) -> Coded:
+    def allocate(cls, elements: int, codec: str, residual: Bytes) -> Coded:
         return cls(
             allocate_bytes(encoded_bytes(elements, codec)),
             np.empty(-(-elements // BLOCK_ELEMENTS)),
-            allocate_bytes(encoded_bytes(elements * has_residual, residual_codec(codec))),
+            residual,
             Growth(),
         )
 
@@ -113,9 +114,15 @@ def encode_delta(
 
 def code_differences(differences: Sequence[Uncoded], threads: int) -> list[Coded]:
     """Tile by tile, on up to so many threads."""
-    results = [
-        Coded.allocate(len(each.live), each.codec, each.residuals is not None)
+    sizes = [
+        encoded_bytes(len(each.live) * (each.residuals is not None), residual_codec(each.codec))
         for each in differences
+    ]
+    # Residuals live for a cycle. Small ones of their own would pin down each thread's heap.
+    *residuals, _ = np.split(allocate_bytes(sum(sizes)), [*accumulate(sizes)])
+    results = [
+        Coded.allocate(len(each.live), each.codec, residual)
+        for each, residual in zip(differences, residuals, strict=True)
     ]
     tiles = [
         (difference, result, tile)

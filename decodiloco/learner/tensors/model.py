@@ -6,8 +6,10 @@ Under several ranks each has one of these for its shares, and `ranks.tensors` dr
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
+from threading import Lock
 from typing import Generic, TypeVar
 
 import numpy as np
@@ -17,7 +19,7 @@ from decodiloco.fragments.part import local_piece, local_tensor, part_in_piece, 
 from decodiloco.fragments.trained_tensors import reshard, sharded_modules
 from decodiloco.fragments.untrained import running_statistics
 from decodiloco.learner.checkpoint.capture import CapturedState
-from decodiloco.learner.checkpoint.format import RawArrays
+from decodiloco.learner.checkpoint.format import NamedArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState, ModelState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.disk import Disk
@@ -96,6 +98,9 @@ class LearnerTensors:
         self._sharded_root = sharded_modules(model.module)[:1]
         self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
         self._link.reserve(self._formats)
+        # 16-bit weights are patched in a float32 copy, so large fragments take turns.
+        is_wide = all(each.dtype == torch.float32 for each in self._optimized.values())
+        self._patching = nullcontext() if is_wide else Lock()
         self._guard = ParameterGuard(model.module, self.parameters, model.optimizers, unchecked)
         self._watch = HiddenMasterWatch(model, self.parameters)
         self._own: list[HostTensors] = []  # by fragment, while the merged model is shown
@@ -229,7 +234,8 @@ class LearnerTensors:
         anchor = self._anchors.holding(fragment, base.key)
         if anchor is not None and not patches:  # a healing and the run's end ask for all again
             return anchor
-        return self.begin_version(fragment, version).patch(disk, base, anchor, patches)
+        with self._patching if self.parts[fragment].elements > SLAB_ELEMENTS else nullcontext():
+            return self.begin_version(fragment, version).patch(disk, base, anchor, patches)
 
     def download(
         self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
@@ -254,12 +260,13 @@ class LearnerTensors:
         captured: Handle[CapturedState],
         learner: str,
         learner_step: int,
-        extra: RawArrays,
+        arrays: NamedArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
         """One blob per rank, to the store or to each rank's disk; also whether all are durable.
 
-        The first also holds the `extra` arrays.
+        The first also holds these `arrays`.
         """
+        extra = dict(arrays)
         key_of = partial(checkpoint_key, self.opening.run.name, learner, learner_step)
         if not isinstance(place, Disk):
             return (captured.value.store(place, key_of, extra),), True

@@ -208,3 +208,19 @@ def test_a_simulated_run_holds_no_more_merges_than_the_budget_counts():
     blobs.put = counting_put
     assert world.play().broken is None
     assert max(counts) <= StoreBudget(run, world.opening.layout, 1).merges_held(keep_merges) < 40
+
+
+def test_learners_beyond_those_that_the_budget_counts_are_named_with_the_least_for_all():
+    run, layout = RunConfig(name="trial"), even_layout(10**9, 24)
+
+    def with_budget(learners, budget_mb):
+        fitted = StoreBudget.of(run, layout, learners).fitted(RetentionConfig(budget_mb=budget_mb))
+        return run.model_copy(update={"retention": fitted})
+
+    opened = with_budget(1, 80_000)
+    warning = StoreBudget.of(opened, layout, 3).overrun()
+
+    assert not StoreBudget.of(opened, layout, 1).overrun()
+    assert "with 3 learners" in warning and "budget of 80.0 GB" in warning
+    least_mb = int(warning.split()[-3])
+    assert not StoreBudget.of(with_budget(3, least_mb), layout, 3).overrun()

@@ -37,7 +37,8 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
         "shared_cycle_seconds": 48,
         "up_mbit": 7000 * 0.508 * 8 / 48,
         "store_write_mbit": 7000 * 10.508 * 8 / 48,
-        "memory_bytes": 2.7 * 14e9,
+        "memory_bytes": 2.2 * 14e9,
+        "further_learner_bytes": 19.57 * 7e9,
         "mergers": 0,
     }
     assert {key: found[key] for key in expected} == pytest.approx(expected, rel=0.002)
@@ -47,8 +48,8 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
     ("hosts", "write_rate", "bound", "seconds", "shared", "mergers"),
     [
         ({"ranks": 1}, 1e12, "coding", 70, 70, 0),
-        ({"cores": 2}, 1e12, "merging", 140, 280, 3),
-        ({}, 1e9, "storing", 87.8, 90.7, 0),
+        ({"cores": 2}, 1e12, "merging", 140, 336, 3),
+        ({}, 1e9, "storing", 87.8, 91.85, 0),
     ],
 )
 def test_the_slowest_part_sets_the_cycle(hosts, write_rate, bound, seconds, shared, mergers):

@@ -120,7 +120,7 @@ def test_residuals_come_back_from_a_checkpoint_as_they_were():
     layout = run.opening.layout
     assert held
     assert (
-        residuals_from_arrays(residuals_to_arrays(held), core.state.residuals, layout, "int4")
+        residuals_from_arrays(dict(residuals_to_arrays(held)), core.state.residuals, layout, "int4")
         == held
     )
 

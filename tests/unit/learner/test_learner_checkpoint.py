@@ -187,3 +187,8 @@ def test_free_memory_is_limited_by_the_control_group(tmp_path, groups, limit):
     assert free_memory_bytes(0, tmp_path) == 1000
     assert free_memory_bytes(1, tmp_path) == 0
     assert free_memory_bytes(1, tmp_path / "no-groups") > 1000
+    stat = "anon 300\nfile 690\nshmem 100\n"
+    if "limit_in" in limit:
+        stat = "rss 30\nshmem 10\ntotal_cache 690\ntotal_rss 300\ntotal_shmem 100\n"
+    (tmp_path / "sys/fs/cgroup" / limit).with_name("memory.stat").write_text(stat)
+    assert free_memory_bytes(0, tmp_path) == 600

@@ -4,7 +4,6 @@ import importlib
 import os
 import queue
 import socket
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -17,7 +16,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.launch.placement import place_learners
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink
-from decodiloco.operate import device_check
+from decodiloco.operate import device_script
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.devices import choose_precision, device_name, usable_device
 from decodiloco.training.gpt import build_gpt
@@ -173,17 +172,11 @@ def test_a_gpu_without_kernels_is_told_which_build_to_install(
     for name, answer in answers.items():
         monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
     monkeypatch.setattr(torch, "zeros", kernel)
-    monkeypatch.setattr(device_check, "_copy_rates", kernel)
-    for name in ("die_with_parent", "stay_on_loopback", "configure_logging"):
-        monkeypatch.setattr(device_check, name, lambda *_: None)
-    monkeypatch.setattr(device_check.signal, "signal", lambda *_: None)
-    sent = []
 
-    device_check._check(
-        Ranks(torch.device("cuda", 0)), tmp_path, SimpleNamespace(send=sent.append), None
-    )
+    with pytest.raises(ConfigInvalid):
+        device_script.main(tmp_path, "copies", "cuda:0")
 
-    for message in (outcome(usable_device, "cuda"), sent[-1][1]):
+    for message in (outcome(usable_device, "cuda"), next(tmp_path.glob("*.error")).read_text()):
         assert "A GPU has compute capability {}.{}".format(*capability) in message
         assert "only for sm_75, sm_120" in message and build in message
         assert "gpu-test" not in message and "use 'auto'" not in message

@@ -1,0 +1,193 @@
+"""The processes of `decodiloco doctor --device`, the only ones that use a GPU.
+
+    python -m decodiloco.operate.device_script FOLDER CHECK DEVICE
+
+Each leaves a file in the folder: its `.result`, or its `.error`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from decodiloco.config import AdoptionConfig
+from decodiloco.config.times import DEVICE_KILL_PAUSE_SECONDS, DEVICE_STEP_SECONDS
+from decodiloco.errors import DeviceFailed, Disagreement
+from decodiloco.fragments.part import local_tensor
+from decodiloco.learner.checkpoint.inner_state import fingerprint
+from decodiloco.learner.device_link import PINNING_ADVICE, DeviceLink, first_line, synchronize
+from decodiloco.learner.pinned import PinnedPool
+from decodiloco.learner.ranks.sharding import SHARE_ELEMENTS_MIN
+from decodiloco.learner.tensors.anchors import Anchors
+from decodiloco.process.launch import Launch
+from decodiloco.session.join import join
+from decodiloco.training.devices import build_advice, choose_precision, usable_device
+from decodiloco.training.ranks import Ranks
+
+COPIED_ELEMENTS, ADOPTIONS = 2**24, 4
+QUEUED_KERNELS = 16  # before each copy, so that the device lags behind the host
+LAYERS, WIDTH, BATCH = 4, 64, 64
+LEARNER_STEPS, KILLED_STEP = 120, 48
+LOSS_SHARE_MAX = 0.01  # of the initial loss: so far may a run end above plain training
+
+
+def check_copies(device: torch.device) -> str:
+    """Copies and adoptions between kernels. All values are small integers, and so exact."""
+    link = DeviceLink(device)
+    for dtype in (torch.bfloat16, torch.float32):
+        first = (torch.arange(COPIED_ELEMENTS, dtype=torch.int32) % 127).to(dtype)
+        anchors, live = Anchors(AdoptionConfig(carry=True), link), {"": first.to(device, copy=True)}
+        anchors.load(live, 0, link.to_host(live))
+        copies = []
+        for step in range(ADOPTIONS):
+            for _ in range(QUEUED_KERNELS):
+                live[""].add_(1)
+            copies.append(anchors.copy(live, 0, step))
+            anchors.adopt(live, 0, link.to_host({"": live[""] + 1}), step)
+        for step, copy in enumerate(copies, 1):
+            if not torch.equal(copy.flat("")[1], first + (QUEUED_KERNELS + 1) * step - 1):
+                raise Disagreement(f"a copy in {dtype} has other values than on the CPU")
+    host, rates = copies[0].live, []
+    for move in (lambda: link.fill(host, live), lambda: live[""].copy_(link.to_device(host)[""])):
+        synchronize(device)
+        begun_seconds = time.perf_counter()
+        move()
+        synchronize(device)
+        rates.append(first.nbytes / 1e9 / (time.perf_counter() - begun_seconds))
+    ask = getattr(torch.get_device_module(device), "get_device_properties", None)
+    name = f"{ask(device).name}, {ask(device).total_memory / 1e9:.0f} GB; " if ask else ""
+    how = "beside training" if link.is_async else "on the training thread"
+    return f"{name}exact; {rates[0]:.1f} GB/s to the host and {rates[1]:.1f} GB/s back, {how}"
+
+
+def check_pinning(needs: dict[str, list[int]]) -> str:
+    """Holds tensors of all these sizes at once."""
+    pool, held, texts = PinnedPool(), [], []
+    for purpose, sizes in needs.items():
+        texts.append(f"{sum(sizes) / 1e9:.2f} GB for {purpose}")
+        try:
+            held.append(pool.allocate(sizes))
+        except RuntimeError as error:
+            raise DeviceFailed(
+                f"cannot pin {' and '.join(texts)} ({first_line(error)}). Training works, but "
+                f"pauses for copies; for full speed, {PINNING_ADVICE}"
+            ) from None
+    return " and ".join(texts)
+
+
+class _Regression(nn.Module):
+    """Each output learns the sum of the inputs, but never sees the first. Returns the loss."""
+
+    def __init__(self, ranks: int) -> None:
+        super().__init__()
+        rows = ranks * SHARE_ELEMENTS_MIN // WIDTH + 1  # replicas divide it, and a row is left over
+        self.layers = nn.ModuleList(nn.Linear(WIDTH, rows) for _ in range(LAYERS))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        outputs = torch.stack([layer(inputs[:, 1:]) for layer in self.layers]).sum(0)
+        return (outputs - inputs.sum(1, keepdim=True)).float().square().mean()
+
+
+class _Training:
+    def __init__(self, ranks: Ranks, parallel: str, steps: int) -> None:
+        is_narrow = parallel == "ddp" and choose_precision("auto", ranks.device) == "bf16"
+        self._ranks, self.dtype = ranks, torch.bfloat16 if is_narrow else torch.float32
+        torch.manual_seed(0)
+        model, ddp = _Regression(ranks.count).to(ranks.device, self.dtype), DistributedDataParallel
+        self.model = ddp(model) if parallel == "ddp" else ranks.distribute(model, "fsdp")
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.02)
+        self.schedule = torch.optim.lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, steps)
+        self._held_out = torch.randn(BATCH, 1 + WIDTH).to(ranks.device, self.dtype)
+
+    def step(self) -> torch.Tensor:
+        batch = torch.randn(self._ranks.count * BATCH, 1 + WIDTH, dtype=self.dtype)
+        loss: torch.Tensor = self.model(self._ranks.share_of(batch))
+        self.optimizer.zero_grad()
+        torch.autograd.backward(loss)
+        self.optimizer.step()
+        self.schedule.step()
+        return loss
+
+    @torch.no_grad()
+    def validation_loss(self) -> float:
+        return float(self.model(self._held_out))
+
+    def moments(self) -> list[torch.Tensor]:
+        """Copies on the device: a wait for it would hide a checkpoint that is copied too early."""
+        return [local_tensor(each["exp_avg"]).clone() for each in self.optimizer.state.values()]
+
+
+def check_training(device: torch.device, parallel: str, folder: Path) -> dict[str, str]:
+    """A user's script that is killed once, and in the end compares itself with plain training."""
+    launch, ranks = Launch.read(), Ranks(device)
+    if parallel != "plain":
+        backends = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
+        ranks = Ranks(device, dist.get_node_local_rank(), torch.accelerator.device_count())
+        meeting = (folder / f"ranks-{os.getppid()}").as_uri()  # a port would be open to the network
+        dist.init_process_group(backends, meeting, rank=ranks.rank, world_size=ranks.count)
+    own = _Training(ranks, parallel, steps := LEARNER_STEPS * int(launch.learners))
+    length: dict[str, Any] = {"steps": steps, "tokens_per_step": BATCH}
+    session = join(model=own.model, optimizer=own.optimizer, scheduler=own.schedule, **length)
+    killed, states, pauses = folder / f"{launch.learner}-{ranks.rank}.killed", [], [0.0]
+    is_restored = killed.exists() and not session.finished
+    if is_restored and _digest(own.moments()) not in killed.read_text().split():
+        raise Disagreement("the optimizer's state after a restart is not one from before it")
+    for _ in session.steps():
+        time.sleep(DEVICE_STEP_SECONDS)
+        loss, begun_seconds = own.step(), time.perf_counter()
+        session.step(loss=loss)
+        pauses.append(time.perf_counter() - begun_seconds)
+        states += [] if is_restored else [own.moments()]
+        if len(states) == KILLED_STEP:
+            killed.write_text(" ".join(map(_digest, states)))
+            time.sleep(DEVICE_KILL_PAUSE_SECONDS)
+            signal.raise_signal(signal.SIGKILL)
+    final, plain = session.evaluate(own.validation_loss), _Training(ranks, parallel, steps)
+    result = {"weights": "" if parallel == "fsdp" else _digest([*own.model.parameters()])}
+    if launch.role == "sibling":
+        return result
+    initial = plain.validation_loss()
+    for _ in range(steps):
+        plain.step()
+    text = f"the loss falls from {initial:.3g} to {final:.3g}"
+    text += f", in plain training to {(alone := plain.validation_loss()):.3g}"
+    if not final - alone < LOSS_SHARE_MAX * initial:
+        raise Disagreement(text)
+    return result | {"text": f"{own.dtype}; {text}; `session.step` {1e3 * median(pauses):.1f} ms"}
+
+
+def _digest(tensors: list[torch.Tensor]) -> str:
+    return "".join(fingerprint(each)[1].hex() for each in tensors)
+
+
+def main(folder: Path, check: str, setting: str) -> None:
+    """`setting` is as `here.device`."""
+    own, device = folder / str(os.getpid()), torch.device("cpu")
+    try:
+        device = usable_device(setting, dist.get_node_local_rank(0))
+        if check == "copies":
+            result = {"text": check_copies(device)}
+        elif check == "pinning":
+            result = {"text": check_pinning(json.loads((folder / "needs.json").read_text()))}
+        else:
+            result = check_training(device, check, folder)
+        own.with_suffix(".result").write_text(json.dumps(result))
+    except Exception as error:  # whatever torch raises is the finding
+        own.write_text(f"{type(error).__name__}: {build_advice(error, device) or error}")
+        own.rename(own.with_suffix(".error"))  # the doctor ends all processes once it is there
+        raise
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), *sys.argv[2:])
