@@ -166,6 +166,7 @@ def test_a_guest_is_not_advised_to_open_the_run(tmp_path):
 @pytest.mark.advice("decodiloco syncer --id", "decodiloco learner --id", "decodiloco merger --id")
 @pytest.mark.advice("decodiloco retain", "decodiloco retain --apply --keep-merges")
 @pytest.mark.advice("decodiloco retain --pin", "decodiloco retain --unpin", "decodiloco doctor")
+@pytest.mark.advice("decodiloco retain --apply --budget-mb")
 @pytest.mark.advice("decodiloco archive --once", "decodiloco close")
 @pytest.mark.advice("decodiloco fork --name", "decodiloco fork ...")
 @pytest.mark.advice("replay record -o", "replay record ...", "decodiloco track ...")

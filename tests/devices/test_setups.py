@@ -211,6 +211,7 @@ def reseed_devices(device):
                 torch.sim.manual_seed_all(7 + rank)
                 next(session.steps())
                 offset = session.incarnation + session.clock.step
+                session.step(loss=1.0)
                 states.append((int(torch.sim.get_rng_state(device)[0]) - offset) % 256)
     return states
 

@@ -51,7 +51,7 @@ def test_only_a_gpu_that_was_not_given_is_named(shares, gpus, warnings):
 @pytest.mark.long
 def test_a_fixed_port_is_refused_for_several_learners(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    command = "env", "false", "torchrun", "--master_port", "29501", "train.py"
+    command = sys.executable, "-m", "torch.distributed.run", "--master_port", "29501"
 
     done = decodiloco("up", "--learners", 2, "--", *command)
 

@@ -160,7 +160,7 @@ def _tensors(count: int) -> None:
 
 def _ranks(count: int) -> None:
     group = wire.RankGroup(0, tuple(range(count)), None, "learner a")
-    wire._check_arrivals(group, dict.fromkeys(range(count), (group.label, wire.DDP)))
+    wire._check_arrivals(group, dict.fromkeys(range(count), (group.label, wire.DDP, 0)))
 
 
 def _json_line(length: int) -> None:
