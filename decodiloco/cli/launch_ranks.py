@@ -87,6 +87,17 @@ def _run_rank(rank: int, parent: int, listener: socket.socket, arguments: Sequen
     cli.main()
 
 
+def _die_with_parent() -> None:
+    """Starts a thread that kills this child of `multiprocessing` when its parent has ended."""
+
+    def watch() -> None:
+        if parent := multiprocessing.parent_process():
+            parent.join()
+            signal.raise_signal(signal.SIGKILL)
+
+    threading.Thread(target=watch, name="parent-watch", daemon=True).start()
+
+
 def _forward(ranks: Sequence[BaseProcess], number: int) -> None:
     for rank in ranks:
         if rank.pid is not None and not wait([rank.sentinel], 0):
@@ -116,14 +127,3 @@ def _wait_for(ranks: Sequence[BaseProcess]) -> int:
 
 if __name__ == "__main__":
     sys.exit(launch(int(sys.argv[1]), sys.argv[2:]))
-
-
-def _die_with_parent() -> None:
-    """Starts a thread that kills this child of `multiprocessing` when its parent has ended."""
-
-    def watch() -> None:
-        if parent := multiprocessing.parent_process():
-            parent.join()
-            signal.raise_signal(signal.SIGKILL)
-
-    threading.Thread(target=watch, name="parent-watch", daemon=True).start()

@@ -19,7 +19,7 @@ from decodiloco.config.training import HF_CPU_SEQUENCES
 from decodiloco.process.launch import GPU_MARK
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
-VISIBLE_ROCM_GPUS = "HIP_VISIBLE_DEVICES"  # where it is set, ROCm ignores CUDA's
+VISIBLE_ROCM_GPUS = "HIP_VISIBLE_DEVICES"  # with this or ROCR's set, torch ignores CUDA's
 VISIBLE_XPUS = "ZE_AFFINITY_MASK"
 # Every GPU needs one of these: NVIDIA, a Jetson, AMD, Intel, and any GPU under WSL.
 GPU_DRIVER_FILES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dri", "/dev/dxg")
@@ -69,7 +69,8 @@ def script_variables(
     if "threads" in here.model_fields_set or (learners > 1 and "OMP_NUM_THREADS" not in os.environ):
         threads["OMP_NUM_THREADS"] = str(here.threads)  # as torchrun does
     setting = here.device if "device" in here.model_fields_set else "auto"
-    names = [VISIBLE_ROCM_GPUS, VISIBLE_GPUS] if VISIBLE_ROCM_GPUS in os.environ else [VISIBLE_GPUS]
+    is_rocm = VISIBLE_ROCM_GPUS in os.environ or "ROCR_VISIBLE_DEVICES" in os.environ
+    names = [VISIBLE_ROCM_GPUS, VISIBLE_GPUS] if is_rocm else [VISIBLE_GPUS]
     if setting == "cpu":
         return [threads | dict.fromkeys(names, "")] * learners
     has_driver = any(Path(each).exists() for each in (*GPU_DRIVER_FILES, NVIDIA_DRIVER))
@@ -81,7 +82,8 @@ def script_variables(
     if not (gpus := [each for each in allowed_devices(setting) if is_gpu(each)]):
         return [threads] * learners
     names = [VISIBLE_XPUS] if gpus[0].type == "xpu" else names
-    shares = share_gpus([each.index for each in gpus], os.environ.get(names[0], ""), learners, note)
+    visible = os.environ.get(names[0], os.environ.get(names[-1], ""))
+    shares = share_gpus([each.index for each in gpus], visible, learners, note)
     return [threads | dict.fromkeys(names, each) for each in shares]
 
 
@@ -100,8 +102,8 @@ class GpuWatch:
                 continue  # with too few GPUs, `share_gpus` has warned
             whose = "a GPU despite here.device=cpu" if share == "" else f"learner {first}'s GPU"
             self._note(
-                f"WARNING: learner {learner} trains on {whose}; let neither the script nor a tool "
-                f"set {VISIBLE_GPUS} or its like, as `gpu_ids` in Accelerate's config does"
+                f"WARNING: learner {learner} trains on {whose}; check the script's device, and "
+                f"that nothing sets {VISIBLE_GPUS}, as `gpu_ids` in Accelerate's config does"
             )
 
 

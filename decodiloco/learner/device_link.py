@@ -21,7 +21,7 @@ import torch
 
 from decodiloco.errors import DeviceFailed
 from decodiloco.fragments.part import is_dtensor
-from decodiloco.learner.pinned import PinnedPool, keep_until
+from decodiloco.learner.pinned import PinnedPool, free_copied, keep_until
 from decodiloco.store.byte_buffer import TensorPool
 
 Tensors = Mapping[str, torch.Tensor]
@@ -125,6 +125,7 @@ class DeviceLink:
     def allocate_spare(self, formats: Formats, pool: PinnedPool) -> HostTensors:
         """Pinned tensors that the learner can do without. Raises the driver's RuntimeError."""
         with self._backend.device(self.device):
+            free_copied()
             return _shaped(pool.allocate([*map(_size_bytes, formats.values())]), formats)
 
     def to_host(self, live: Tensors) -> HostTensors:
@@ -195,12 +196,15 @@ class DeviceLink:
         return moved
 
     def _pin(self, sizes_bytes: Sequence[int]) -> list[torch.Tensor]:
-        """Empty where copies block."""
-        if self.is_async:
-            what = f"{sum(sizes_bytes) / 1e6:,.0f} MB of pinned host memory"
-            with self._selected(), self._needing(what, PINNING_ADVICE):
-                return self._pinned.allocate(sizes_bytes)
-            self._pinned.release()
+        """Empty where copies block. Pinned memory then goes back as the anchors are replaced."""
+        if is_gpu(self.device):
+            with self._selected():
+                free_copied()
+                what = f"{sum(sizes_bytes) / 1e6:,.0f} MB of pinned host memory"
+                if self.is_async:
+                    with self._needing(what, PINNING_ADVICE):
+                        return self._pinned.allocate(sizes_bytes)
+                self._pinned.release()
         return []
 
     def _needing_room(self) -> AbstractContextManager[None]:

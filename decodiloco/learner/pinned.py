@@ -8,6 +8,7 @@ knows which memory a copy still uses: give every asynchronous copy to `keep_unti
 from __future__ import annotations
 
 import threading
+import weakref
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,37 +26,49 @@ _lock = threading.Lock()
 
 
 class PinnedPool:
-    """For any thread that has selected the device. It grows on demand, and never shrinks."""
+    """For any thread that has selected the device. It grows on demand."""
 
     def __init__(self) -> None:
         self._free: dict[int, list[Bytes]] = defaultdict(list)
+        self._cached: list[int] = []  # the sizes of freed blocks, which torch keeps pinned
 
     def allocate(self, sizes_bytes: Sequence[int]) -> list[torch.Tensor]:
         """Tensors of bytes, each freed with its last view. Raises the driver's RuntimeError."""
-        with _lock:
-            _in_flight[:] = [each for each in _in_flight if not each[0].query()]
         slots = {}
         for index, size in enumerate(sizes_bytes):
             with suppress(IndexError):  # a finalizer or another thread may use the list meanwhile
                 slots[index] = self._free[size].pop()
         missing = {index: size for index, size in enumerate(sizes_bytes) if index not in slots}
         for block_bytes, starts in _pack(missing):
-            block = torch.empty(block_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
-            slots |= {at: block.numpy()[start:][: missing[at]] for at, start in starts.items()}
+            memory = torch.empty(block_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+            weakref.finalize(block := memory.numpy(), self._cached.append, block_bytes)
+            slots |= {at: block[start:][: missing[at]] for at, start in starts.items()}
         lent = (lend(slots[at], self._free[size].append) for at, size in enumerate(sizes_bytes))
         return [torch.from_numpy(each) for each in lent]
 
     def release(self) -> None:
         """Gives unused blocks back to the driver, since the script's loader may need to pin."""
-        self._free.clear()
-        with suppress(AttributeError, RuntimeError):  # not every torch and backend has it
-            torch.accelerator.empty_host_cache()
+        for slots in [*self._free.values()]:
+            slots.clear()
+        if self._cached:
+            self._cached.clear()
+            with suppress(AttributeError, RuntimeError):  # not every torch and backend has one
+                (
+                    getattr(torch.accelerator, "empty_host_cache", None)
+                    or torch._C._host_emptyCache
+                )()
 
 
 def keep_until(event: Any, tensors: object) -> None:
     """Keeps these tensors' slots from being reused before the device has reached the event."""
     with _lock:
         _in_flight.append((event, tensors))
+
+
+def free_copied() -> None:
+    """Ends `keep_until` where the device has got there. Raises the device's errors."""
+    with _lock:
+        _in_flight[:] = [each for each in _in_flight if not each[0].query()]
 
 
 def _pack(sizes_bytes: dict[int, int]) -> list[tuple[int, dict[int, int]]]:

@@ -10,6 +10,7 @@ import json
 import os
 import platform
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -36,10 +37,9 @@ from decodiloco.learner.device_link import is_gpu, reserved_sizes
 from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.doctor import DoctorReport
 from decodiloco.operate.run_outline import estimate_outline
-from decodiloco.process.command_line import INTERRUPTED
 from decodiloco.process.launch import PREFIX
 from decodiloco.process.resources import free_memory_bytes
-from decodiloco.process.signals import handle_sigterm
+from decodiloco.process.signals import handled_signals
 from streams.errors import AskedWrongly
 from streams.sanitize import sanitize
 
@@ -49,6 +49,7 @@ SCRIPT = "decodiloco.operate.device_script"
 TORCHRUN = "torch.distributed.run", "--rdzv-backend=c10d", "--rdzv-conf=store_type=file"
 # With an outer momentum, so short a run of so simple a task would end in the middle of a swing.
 SETTINGS = "--set=name=doctor", "--set=outer.lr=1", "--set=outer.momentum=0"
+PINNED_SHARE_MAX = 0.75  # of the free memory: learners need the rest for residuals and buffers
 MESSAGE_LENGTH_MAX = 500
 _PLACES = (  # URLs, paths, addresses of IPv4 and IPv6, and a host with its port as NCCL prints it
     r"\w+://\S+|(?<![\w.])/[\w.][^\s'\")]*|\b\d+(\.\d+){3}\b|\b([\da-f]{0,4}:){2,7}[\da-f]{1,4}\b"
@@ -72,10 +73,13 @@ def check_devices(
         remedy = "check the driver and CUDA_VISIBLE_DEVICES, and that torch is a build for your GPU"
         report.add_failure("GPU", AskedWrongly(f"torch {torch.__version__} finds none; {remedy}"))
     stay_on_loopback()
-    handle_sigterm(lambda: sys.exit(INTERRUPTED))
+    for number in handled_signals():  # each ends the processes and deletes their files
+        signal.signal(number, signal.default_int_handler)
     for checks in _stages(kind, count, layout, learners or max(1, count // ranks)):
         print(f"checking {', '.join(checks)} ...", file=sys.stderr)
         _run_together(checks, report)
+    if count == 1:
+        report.add_success("DDP and FSDP2", "not checked, since they need several GPUs")
     return report
 
 
@@ -103,6 +107,7 @@ def _run_together(checks: dict[str, Check], report: DoctorReport) -> None:
                     report.add_success(name, running.result())
                 except (DeviceFailed, OSError) as error:
                     report.add_failure(name, DeviceFailed(anonymous(str(error))))
+                    print(f"  failed: {report.checks[-1].message}", file=sys.stderr)
         finally:
             stop.set()  # as after Ctrl-C
 
@@ -135,10 +140,10 @@ class DeviceTrial:
         ]
         purpose = f"{learners} learner(s) of {layout.total_elements:,} parameters (--model)"
         needs = {purpose: learners * reserved_sizes(fragments)}
-        if (left := free_memory_bytes() - sum(needs[purpose])) < 0:
+        if (left := PINNED_SHARE_MAX * free_memory_bytes() - sum(needs[purpose])) < 0:
             raise DeviceFailed(
-                f"{-left / 1e9:,.1f} GB of host memory are lacking for {purpose}; give each "
-                "learner several GPUs (--ranks), or use a larger machine"
+                f"{-left / 1e9:,.1f} GB of host memory are lacking for {purpose}; start fewer "
+                "learners here, with more GPUs each, or use a larger machine"
             )
         moments = (
             2 * learners * [x.elements * getattr(torch, x.dtype).itemsize for x in layout.tensors]
@@ -163,7 +168,7 @@ class DeviceTrial:
             raise DeviceFailed(warning[1])
         finding = self._finding()
         self._run("`verify`", "decodiloco", "verify", run)
-        return f"{finding}; {len([*folder.glob('*.killed')])} of {count} killed; `verify` agrees"
+        return f"{finding}; {len([*folder.glob('*.killed')])} of {count} restarted; `verify` agrees"
 
     def _finding(self) -> str:
         results = [json.loads(each.read_text()) for each in sorted(self._folder.glob("*.result"))]
@@ -192,7 +197,12 @@ class DeviceTrial:
         output = log.read_text(errors="replace")
         if errors:
             raise DeviceFailed(errors[0].read_text())
-        if status != 0:
-            how = how_it_ended(status) if status else f"hung for {DEVICE_CHECK_SECONDS_MAX:.0f} s"
-            raise DeviceFailed(f"{what} {how}: {' '.join(output.splitlines()[-2:]) or 'no output'}")
+        if status is None:
+            stack = "".join(each.read_text() for each in folder.glob("*.stack"))
+            calls = re.findall(r" in (\w+)", stack.rpartition("Thread 0x")[2])  # of a main thread
+            where = "".join(f", in {each}" for each in calls[:4])
+            raise DeviceFailed(f"{what} hung for {DEVICE_CHECK_SECONDS_MAX:.0f} s{where}")
+        if status:
+            last_lines = " ".join(output.splitlines()[-2:]) or "no output"
+            raise DeviceFailed(f"{what} {how_it_ended(status)}: {last_lines}")
         return output

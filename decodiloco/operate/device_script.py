@@ -2,11 +2,12 @@
 
     python -m decodiloco.operate.device_script FOLDER CHECK DEVICE
 
-Each leaves a file in the folder: its `.result`, or its `.error`.
+Each leaves a file in the folder: its `.result`, or its `.error`; if it hangs, its `.stack`.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import os
 import signal
@@ -22,7 +23,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.config import AdoptionConfig
-from decodiloco.config.times import DEVICE_KILL_PAUSE_SECONDS, DEVICE_STEP_SECONDS
+from decodiloco.config.times import (
+    DEVICE_CHECK_SECONDS_MAX,
+    DEVICE_KILL_PAUSE_SECONDS,
+    DEVICE_STEP_SECONDS,
+)
 from decodiloco.errors import DeviceFailed, Disagreement
 from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.checkpoint.inner_state import fingerprint
@@ -134,7 +139,7 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
     if parallel != "plain":
         backends = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
         ranks = Ranks(device, dist.get_node_local_rank(), torch.accelerator.device_count())
-        meeting = (folder / f"ranks-{os.getppid()}").as_uri()  # a port would be open to the network
+        meeting = f"file://{folder}/ranks-{os.getppid()}"  # a port would be open to the network
         dist.init_process_group(backends, meeting, rank=ranks.rank, world_size=ranks.count)
     own = _Training(ranks, parallel, steps := LEARNER_STEPS * int(launch.learners))
     length: dict[str, Any] = {"steps": steps, "tokens_per_step": BATCH}
@@ -190,4 +195,6 @@ def main(folder: Path, check: str, setting: str) -> None:
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), *sys.argv[2:])
+    with Path(sys.argv[1], f"{os.getpid()}.stack").open("w") as stack:
+        faulthandler.dump_traceback_later(DEVICE_CHECK_SECONDS_MAX / 2, file=stack)
+        main(Path(sys.argv[1]), *sys.argv[2:])

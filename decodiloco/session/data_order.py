@@ -356,8 +356,9 @@ class LoaderPasses:
             if isinstance(part, Sampler) and takes_one:
                 is_trl = _package_of(type(part)) == "trl"  # its loader has no generator
                 own = getattr(part, "seed", 0) or 0 if is_trl else seed
-                # A sampler draws on the default device, which refuses another's generator.
-                device = getattr(vars(part).get("generator"), "device", torch.get_default_device())
+                # The device that a sampler draws on refuses another's generator.
+                like = vars(part).get("generator") or vars(part).get("weights")
+                device = getattr(like, "device", torch.get_default_device())
                 vars(part)["generator"] = torch.Generator(device).manual_seed(hash((own, number)))
 
     def order(self, number: int) -> Iterator[list[int]]:

@@ -83,11 +83,11 @@ class ShownWeights:
         marked = zip(self._parameters() if self._marked else (), self._marked, strict=False)
         return [each for each, mark in marked if fingerprint(each) != mark]
 
-    def finish(self, may_train: bool, is_hooked: bool = False) -> None:
+    def finish(self, may_train: bool, is_lazy: bool = False) -> None:
         """When the model has the final weights. A loop `may_train` on batches read ahead.
 
-        Few do, and each replica would hold a whole copy. So if the loop's steps call the
-        optimizers' hooks, the weights are copied only when another step comes.
+        Each replica holds a whole copy for that. With `is_lazy`, for a loop that has shown no
+        sign of it, the weights are copied only when another step comes.
         """
 
         def copy_weights(*_: object) -> None:
@@ -96,7 +96,7 @@ class ShownWeights:
 
         self._marked = [*map(fingerprint, self._parameters())]
         self._copies = _copies_of(others := self._statistics() if may_train else [])
-        if may_train and is_hooked:
+        if may_train and is_lazy:
             untraced: Any = torch.compiler.disable
             for optimizer in self._trained.optimizers:
                 with_hooks(optimizer).register_step_pre_hook(untraced(copy_weights))

@@ -53,6 +53,7 @@ class SharedLoop:
     ) -> None:
         self.has_data = False
         self.owes_step = False  # the script may evaluate or save at its last number
+        self.may_train_on = False  # after the run's end, on batches read ahead or promised
         self._asked_rows = 0  # the last answer of `batch_size`, which the loop may keep using
         self.tokens = self._unreported = 0  # tokens and batches since the last step
         self._extra_steps = EXTRA_STEPS_MAX  # none is allowed before the first batch
@@ -146,7 +147,7 @@ class SharedLoop:
         """Whether the run need not hear of this step: its batch is counted, or came too late."""
         if self._unreported and not self._member.view.is_finished:
             return False
-        self._extra_steps += 1
+        self._extra_steps, self.may_train_on = self._extra_steps + 1, True
         if self._extra_steps > EXTRA_STEPS_MAX:
             raise AskedWrongly(NO_BATCH_TAKEN)
         self._observe_schedules()
@@ -173,6 +174,9 @@ class SharedLoop:
             self._policy.taken_rows += [self._asked_rows] * self._unreported
         elif is_first and self._policy.counter and not self.has_data:
             self._policy.divide(ScriptBatch(limit="data"))
+        # A loop that reads ahead has taken more batches for its first step than for its second.
+        is_ahead = self._policy.steps == 1 and self._unreported < self._policy.taken_batches
+        self.may_train_on |= is_ahead or self._is_read_beside
         self._policy.taken_batches = self._unreported
         self.tokens, self._unreported = self.tokens - tokens if self.has_data else 0, 0
         self._check_own_rate()
@@ -204,6 +208,7 @@ class SharedLoop:
         policy = self._policy
         for batch in self._batches:
             self._plan(epoch, batches)
+            self.may_train_on |= batches.is_counted
             self._before_batch(batch)
             yield batch
             self._after_batch()

@@ -486,7 +486,8 @@ class Session:
                     while member.view.is_held:
                         member.hold(bool(signals))
         if self.finished and self._stays:
-            self._weights.finish(self._loop is not None, self._policy.is_hooked)
+            is_done = isinstance(self._loop, SharedLoop) and not self._loop.may_train_on
+            self._weights.finish(self._loop is not None, is_done and self._policy.is_hooked)
         if self._policy.handles_sigterm and self.leave_reason == "preempted" and not self.finished:
             self.leave("preempted")
             raise SystemExit(128 + signal.SIGTERM)

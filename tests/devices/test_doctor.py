@@ -26,16 +26,17 @@ def doctor(**environment):
 
 
 @pytest.mark.advice("decodiloco doctor --device")
-def test_every_device_passes_alone_and_with_the_others(pytestconfig):
+def test_every_device_passes_alone_and_with_the_others(pytestconfig, tmp_path):
+    (folder := tmp_path / "a b").mkdir()
     is_real = pytestconfig.getoption("--real-devices")
 
-    code, checks = doctor(**{} if is_real else SIMULATED)
+    code, checks = doctor(TMPDIR=str(folder), **{} if is_real else SIMULATED)
 
     assert code == 0, checks
     runs = "a learner on each device", "DDP", "FSDP2"
     if not is_real:
         assert [*checks] == ["installation", "sim:0 copies", "sim:1 copies", "pinned memory", *runs]
-        assert all("2 of 2 killed; `verify` agrees" in checks[each]["told"] for each in runs)
+        assert all("2 of 2 restarted; `verify` agrees" in checks[each]["told"] for each in runs)
 
 
 def test_five_faults_of_a_machine_are_named():

@@ -15,7 +15,8 @@ from decodiloco.errors import DeviceFailed, ModelUnfit
 from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.checkpoint import capture
 from decodiloco.learner.checkpoint.inner_state import InnerState
-from decodiloco.learner.device_link import DeviceLink
+from decodiloco.learner.device_link import DeviceLink, formats_of
+from decodiloco.learner.tensors import anchors
 from decodiloco.store.backends.memory import MemoryStore
 from streams.events import CheckpointStored, FragmentMerged, LearnerJoined, LearnerLeft
 from tests.devices.processes import await_pinning, sim_log
@@ -295,3 +296,34 @@ def gather_after_adoption(device):
 
 def test_fsdp2_gathers_after_the_adoption_despite_an_earlier_event(on_devices):
     assert on_devices(gather_after_adoption, ranks=2) == [(0, 1, True), (1, 0, False)]
+
+
+def fall_back_midway(device):
+    link, live = DeviceLink(device), {"w": torch.ones(1024, device=device)}
+    link.reserve([formats_of(live)] * 4)
+    anchor = link.to_host(live)
+    sim_log().device_bytes_max = 0
+    with pytest.warns(RuntimeWarning, match="room on the device"):
+        link.to_host(live)
+    anchor.wait()
+    del anchor
+    link.to_host(live)
+    return sim_log().pinned_bytes
+
+
+def test_pinned_memory_goes_back_once_copies_block(on_sim):
+    assert on_sim(fall_back_midway) == 0
+
+
+def carry_experts(device):
+    anchors.DEVICE_TILE_ELEMENTS = 64
+    live, merged, since = (
+        {"w": torch.full((2, 50, 8), x).to(device, torch.bfloat16)} for x in (5, 3, 1)
+    )
+    sim_log().device_bytes_max = torch.sim.memory_allocated() + 16 * 64
+    anchors.add_progress(live, merged, since)
+    return live["w"].cpu().unique().tolist()
+
+
+def test_an_adoption_of_stacked_experts_needs_only_the_room_of_a_tile(on_sim):
+    assert on_sim(carry_experts) == [7]

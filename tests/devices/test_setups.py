@@ -3,9 +3,10 @@
 import os
 import warnings
 from importlib import import_module
-from itertools import islice
+from itertools import chain, islice, pairwise
 from types import SimpleNamespace
 
+import numpy as np
 import psutil
 import pytest
 import torch
@@ -24,7 +25,7 @@ from tests.support.stepped_run import small_model
 
 pytestmark = pytest.mark.long
 
-LENGTH = {"steps": 100, "tokens_per_step": 8}
+LENGTH = {"steps": 100, "tokens_per_step": np.int64(8)}
 
 
 def libraries():
@@ -253,3 +254,23 @@ def finish_script(device):
 
 def test_the_final_weights_are_copied_only_for_a_loop_that_trains_on(on_sim):
     assert on_sim(finish_script) == []
+
+
+def decay_by_hand_while_reading_ahead(device):
+    cluster, model = MemoryCluster(end={"tokens": 400}), small_model().to(device)
+    optimizer, finals = torch.optim.AdamW(model.parameters()), []
+    loader, weight = DataLoader(torch.arange(400).view(200, 2), 4), next(model.parameters())
+    with cluster.syncer(), join(cluster, model, optimizer, data=loader, epochs=1) as session:
+        for _, batches in session.epochs():
+            for _ in pairwise(chain(batches, [None])):
+                weight.detach().mul_(0.9999)
+                step(optimizer)
+                session.step(loss=1.0)
+                finals += [weight.detach().cpu().tolist()] if session.finished else []
+    return finals
+
+
+def test_a_batch_read_ahead_leaves_the_final_weights_whatever_writes_them(on_sim):
+    final, after_extra_step = on_sim(decay_by_hand_while_reading_ahead)
+
+    assert after_extra_step == final

@@ -249,7 +249,8 @@ class InnerState:
                 optimizer.set(state)
             raise
         for optimizer, state in zip(self._optimizers, before, strict=True):
-            optimizer.place(state)
+            with _refuse_malformed():  # it may run out of memory
+                optimizer.place(state)
         if loaded.omitted:
             _warn_omitted("the restored checkpoint is incomplete", loaded.omitted)
 

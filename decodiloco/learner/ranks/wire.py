@@ -340,7 +340,7 @@ def find_group(
     if len(global_ranks) == 1:
         return None
     found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
-    found.store.set(f"arrived/{found.rank}", pack([label, kind, tokens]))
+    found.store.set(f"arrived/{found.rank}", pack([label, kind, np.asarray(tokens).item()]))
     log, began_seconds = host.logger("learner"), host.monotonic()
     may_be_alone = group is None and len(training_ranks) < 2
     first_seconds = RANKS_JOIN_SECONDS_MAX if may_be_alone else RANK_WAIT_LOG_SECONDS

@@ -152,8 +152,9 @@ def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
 def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:
     """Temporaries that fit the CPU's cache are several times faster, and a GPU has little room."""
     first, has_host = tensors[0], any(each.device.type == "cpu" for each in tensors)
-    elements = TILE_ELEMENTS if has_host else DEVICE_TILE_ELEMENTS
+    elements = TILE_ELEMENTS if has_host and not first.is_mps else DEVICE_TILE_ELEMENTS
     if first.numel() <= elements:
         return [tensors]
-    rows = max(1, elements * len(first) // first.numel())
+    if not (rows := elements * len(first) // first.numel()):  # as of stacked experts
+        return (tile for row in zip(*tensors, strict=True) for tile in _tiles(*row))
     return zip(*(torch.split(tensor, rows) for tensor in tensors), strict=True)
