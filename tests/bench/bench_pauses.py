@@ -21,6 +21,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.checkpoint import capture
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.learner.tensors.version_part import Version
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.run.opening import Opening
@@ -67,7 +68,9 @@ def _measure(device, width):
     plain = median(_own_seconds(target.copy_, source)[0] for _ in range(REPEATS))
 
     def fetch():
-        return beside.submit(tensors.fetch, store, "version", blob.manifest).result()
+        return beside.submit(
+            tensors.download, store, 0, Version("version", blob.manifest), None
+        ).result()
 
     tensors.adopt(0, fetch(), None, True)
     copies, adoptions = [], []

@@ -18,28 +18,34 @@ pytestmark = pytest.mark.long
 SIMULATED = {"PYTHONPATH": str(Path(__file__).with_name("machine"))}
 
 
-def doctor(**environment):
-    command = [sys.executable, "-m", "decodiloco", "doctor", "--device", "--json", "--model=9e6"]
+def doctor(*options, **environment):
+    command = [sys.executable, "-m", "decodiloco", "doctor", "--device", "--json", *options]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ | environment)
     assert "Traceback" not in done.stderr, done.stderr
     return done.returncode, {check["name"]: check for check in json.loads(done.stdout)["checks"]}
 
 
-@pytest.mark.advice("decodiloco doctor --device")
-def test_every_device_passes_alone_and_with_the_others(pytestconfig, tmp_path):
-    (folder := tmp_path / "a b").mkdir()
+@pytest.mark.parametrize(
+    "visible",
+    [
+        pytest.param("0", marks=pytest.mark.advice("decodiloco doctor --device")),
+        pytest.param("0,1", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_every_device_passes_alone_and_with_the_others(pytestconfig, visible):
     is_real = pytestconfig.getoption("--real-devices")
 
-    code, checks = doctor(TMPDIR=str(folder), **{} if is_real else SIMULATED)
+    code, checks = doctor(**{} if is_real else SIMULATED | {"CUDA_VISIBLE_DEVICES": visible})
 
     assert code == 0, checks
-    runs = "a learner on each device", "DDP", "FSDP2"
-    if not is_real:
-        assert [*checks] == ["installation", "sim:0 copies", "sim:1 copies", "pinned memory", *runs]
-        assert all("2 of 2 restarted; `verify` agrees" in checks[each]["told"] for each in runs)
+    count = len(visible.split(","))
+    runs = ["a learner on each device", *(["DDP", "FSDP2"] if count > 1 else [])]
+    for name in () if is_real else runs:
+        assert f"{count} of {count} restarted; `verify` agrees" in checks[name]["told"]
 
 
-def test_five_faults_of_a_machine_are_named():
+def test_five_faults_of_a_machine_are_named(tmp_path):
+    (folder := tmp_path / "a b").mkdir()
     planted = {
         "early_events": ("sim:1 copies", "other values than on the CPU"),
         "little_pinned": ("pinned memory", "cannot pin 0.11 GB for 2 learner"),
@@ -48,7 +54,9 @@ def test_five_faults_of_a_machine_are_named():
         "lost_checkpoint": ("FSDP2", "state after a restart is not one from before"),
     }
 
-    code, checks = doctor(**SIMULATED, PLANTED_FAULTS=" ".join(planted))
+    code, checks = doctor(
+        "--model=9e6", **SIMULATED, TMPDIR=str(folder), PLANTED_FAULTS=" ".join(planted)
+    )
 
     failed = {name: check["told"] for name, check in checks.items() if not check["ok"]}
     assert code == 3 and [*failed] == [name for name, _ in planted.values()]

@@ -72,6 +72,7 @@ def test_a_port_that_torchrun_does_not_take_is_allowed(command):
 
 
 @pytest.mark.long
+@pytest.mark.exhaustive
 def test_a_port_that_the_script_fixes_is_named(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as free:

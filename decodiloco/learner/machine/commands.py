@@ -39,8 +39,8 @@ from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
 from streams.fast_dataclass import replace
 
-# Copies and waiting versions, beside the anchors. With residuals, a large model in float32
-# takes under 2.2 times its size, and a small one 2.5.
+# Copies and waiting versions, beside the anchors. With residuals, a large model takes
+# under 2.2 times its size, and a small one 2.5.
 COPIES_SHARE, SPARE_FRAGMENTS_SHARE = 3 / 8, 1 / 8
 COPIED_ELEMENTS_MIN = 2**26  # less memory is not worth a later offer
 COPIES_MIN = 10  # about so many are under way on a line that just keeps up
