@@ -53,10 +53,8 @@ class PinnedPool:
         if self._cached:
             self._cached.clear()
             with suppress(AttributeError, RuntimeError):  # not every torch and backend has one
-                (
-                    getattr(torch.accelerator, "empty_host_cache", None)
-                    or torch._C._host_emptyCache
-                )()
+                empty = getattr(torch.accelerator, "empty_host_cache", None)
+                (empty or torch._C._host_emptyCache)()
 
 
 def keep_until(event: Any, tensors: object) -> None:

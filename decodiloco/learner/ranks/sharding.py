@@ -113,7 +113,8 @@ class Sharding:
         if len(part.shares) > 1:
             rows = part.shares[part.holders[0]].shape[0]
             equal, rest = tensor[: rows * len(part.shares)], tensor[rows * len(part.shares) :]
-            gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # old
+            # Newer releases of torch have the first name, and warn of the second.
+            gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
             gather(equal, tensor[part.shares[self.rank].slices][:rows], group)
         if rest.numel():
             dist.broadcast(rest, self._wire.group.global_ranks[max(part.shares)], group)
