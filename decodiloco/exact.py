@@ -12,6 +12,7 @@ the unit of the tree, a *tile* is what is processed at once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from fractions import Fraction
 
@@ -32,9 +33,11 @@ def to_float32(value: float) -> float:
 
 def normalize_weights(weights: Sequence[Fraction]) -> tuple[float, ...]:
     """w_m / Σ w as an exact ratio, rounded to float64 and then to float32."""
-    total = sum(weights, Fraction())
-    assert total > 0 and min(weights) >= 0, "weights must be >= 0 and not all zero"
-    return tuple(to_float32(float(weight / total)) for weight in weights)
+    unit = math.lcm(*[weight.denominator for weight in weights])
+    wholes = [weight.numerator * (unit // weight.denominator) for weight in weights]
+    total = sum(wholes)
+    assert total > 0 and min(wholes) >= 0, "weights must be >= 0 and not all zero"
+    return tuple(np.array([whole / total for whole in wholes], np.float32).tolist())
 
 
 def ordered_sum(values: Iterable[float]) -> float:
@@ -54,12 +57,18 @@ def tree_sum(values: Doubles) -> float:
     The values are padded with zeros to a power of two; then the upper half is added to the lower
     half until one value is left.
     """
-    if len(values) == 1:  # the one block of a small tensor
-        return float(values[0])
-    level = np.zeros((1, _power_of_two(len(values))))
-    level[0, : len(values)] = values
-    _tree_reduce(level)
-    return float(level[0, 0])
+    return float(tree_sums(values))
+
+
+def tree_sums(rows: Doubles) -> Doubles:
+    """The same along the first axis of a table: the sum of each column."""
+    size = _power_of_two(len(rows))
+    if size != len(rows):
+        rows = np.concatenate((rows, np.zeros((size - len(rows), *rows.shape[1:]))))
+    while size := size // 2:
+        rows = rows[:size] + rows[size:]
+    total: Doubles = rows[0]
+    return total
 
 
 class DotSum:
@@ -91,9 +100,8 @@ class DotSum:
         products = products[: blocks * width]
         np.multiply(left, right, out=products[:size], dtype=np.float64)
         products[size:] = 0.0
-        table = products.reshape(blocks, width)
-        _tree_reduce(table)
-        self._blocks.append(table[:, 0].copy())
+        columns = products if blocks == 1 else products.reshape(blocks, width).T
+        self._blocks.append(np.array(tree_sums(columns), ndmin=1))
 
     def total(self) -> float:
         """The sum over all tiles."""
@@ -167,12 +175,3 @@ class WeightedSum:
 def _power_of_two(size: int) -> int:
     """The smallest power of two >= `size`; 1 for zero."""
     return 1 << max(0, size - 1).bit_length()
-
-
-def _tree_reduce(table: Doubles) -> None:
-    """Sum each row into its first element, in place, by adding its upper half to its lower half."""
-    half = table.shape[1] // 2
-    while half:
-        lower = table[:, :half]
-        np.add(lower, table[:, half : 2 * half], out=lower)
-        half //= 2

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
+from functools import cache
 from types import MappingProxyType
 from typing import Any
 
@@ -129,6 +130,7 @@ def check_rules(version: int, what: str) -> None:
         )
 
 
+@cache
 def rules_of(version: int) -> RuleSet:
     """The properties of this version. Raises RulesUnknown if there is none."""
     check_rules(version, "the run")

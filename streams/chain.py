@@ -7,10 +7,9 @@ still in the stream, and that each next record follows it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import ChainBroken
+from streams.value import Value
 
 RECOVERY_HINT = (
     "nothing is written to it; stop the run's processes and see docs/how-to/restore.md "
@@ -18,8 +17,7 @@ RECOVERY_HINT = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Chain:
+class Chain(Value):
     """Position and digest of the last record that was checked."""
 
     run: str

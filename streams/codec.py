@@ -22,13 +22,13 @@ from streams.envelope import POSITION_MAX, Envelope, Source
 from streams.errors import Unreadable
 from streams.events import EVENT_BY_KIND, LEARNER_MESSAGES, Event, LearnerMessage
 from streams.sanitize import describe_first_error, quote_short, sanitize
+from streams.value import replace
 
 SCHEMA = 1
 EVENT_BYTES_MAX = 16 * 1024
 ENVELOPE_BYTES_MAX = EVENT_BYTES_MAX + 1024
 DEPTH_MAX = 6
 
-_encode_plain = msgspec.msgpack.Encoder().encode
 _SCALARS = frozenset((bool, int, float, str, bytes, type(None)))
 _MESSAGE_KINDS = frozenset(message.kind for message in LEARNER_MESSAGES)
 
@@ -39,8 +39,10 @@ def pack(value: Any) -> bytes:
 
 
 def pack_plain(value: Any) -> bytes:
-    """Like `pack`, but many times faster, for values that contain no map or model."""
-    return _encode_plain(value)
+    """Like `pack`, but many times faster. Only for our own values, whose keys are all text: it
+    does not refuse what would decode as something else, such as a set.
+    """
+    return _encode_sorted(value)
 
 
 def unpack(payload: bytes, bytes_max: int, depth_max: int = DEPTH_MAX) -> Any:
@@ -68,7 +70,7 @@ def unpack(payload: bytes, bytes_max: int, depth_max: int = DEPTH_MAX) -> Any:
 
 def encode_event(event: Event) -> bytes:
     """Encodes an event for an inbox: schema, kind, fields."""
-    payload = pack([SCHEMA, event.kind, event])
+    payload = pack_plain([SCHEMA, event.kind, event])
     assert len(payload) <= EVENT_BYTES_MAX, f"{event.kind} of {len(payload)} bytes"
     return payload
 
@@ -79,6 +81,9 @@ def decode_message(payload: bytes) -> LearnerMessage:
     The error's text is recorded as the `reason` of MessageRefused, so keep the texts below and in
     `unpack` as they are.
     """
+    event = len(payload) <= EVENT_BYTES_MAX and fast_decoder.try_decode_event(payload, SCHEMA)
+    if event and event.kind in _MESSAGE_KINDS:
+        return cast(LearnerMessage, event)
     value = unpack(payload, EVENT_BYTES_MAX)
     if not isinstance(value, tuple) or len(value) != 3:
         raise Unreadable("a word is an array of schema, kind and fields")
@@ -100,10 +105,7 @@ def make_envelope(
     """An envelope with its digest."""
     assert 1 <= position <= POSITION_MAX and len(previous) == 32
     unsigned = Envelope(position, previous, fence, writer, source, time_seconds, event)
-    payload = encode_envelope(unsigned)
-    return Envelope(
-        position, previous, fence, writer, source, time_seconds, event, digest_of(payload)
-    )
+    return replace(unsigned, digest=digest_of(encode_envelope(unsigned)))
 
 
 def digest_of(payload: bytes) -> bytes:
@@ -121,7 +123,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 def _pack_envelope(envelope: Envelope) -> bytes:
     source = envelope.source
     event = envelope.event
-    return pack(
+    return pack_plain(
         [
             SCHEMA,
             envelope.position,
@@ -211,19 +213,21 @@ def _canonical(value: Any) -> Any:
         }
     if isinstance(value, (list, tuple)):
         return [item if type(item) in _SCALARS else _canonical(item) for item in value]
-    if isinstance(value, BaseModel):  # frozen, so __dict__ holds exactly its fields
-        fields, defaults = value.__dict__, _optional_fields(type(value))
-        return {
-            key: item if type(item := fields[key]) in _SCALARS else _canonical(item)
-            for key in _sorted_field_names(type(value))
-            if key not in defaults or fields[key] != defaults[key]
-        }
-    return value
+    return _canonical(_stored_form(value)) if isinstance(value, BaseModel) else value
 
 
-@lru_cache(256)
-def _sorted_field_names(kind: type[BaseModel]) -> tuple[str, ...]:
-    return tuple(sorted(kind.model_fields))
+def _stored_form(value: BaseModel | float) -> dict[str, Any] | float:
+    """The fields of a model, or a float of numpy as a plain one."""
+    if isinstance(value, float):
+        return float(value)
+    fields = value.__dict__.copy()  # frozen, so __dict__ holds exactly its fields
+    for name, default in _optional_fields(type(value)).items():
+        if fields[name] is default or (default is not None and fields[name] == default):
+            del fields[name]
+    return fields
+
+
+_encode_sorted = msgspec.msgpack.Encoder(enc_hook=_stored_form, order="deterministic").encode
 
 
 @lru_cache(256)

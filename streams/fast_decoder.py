@@ -25,8 +25,7 @@ from msgspec.structs import asdict
 from pydantic import BaseModel
 
 from streams.envelope import POSITION_MAX, Envelope, Source
-from streams.events import EVENT_BY_KIND
-from streams.fast_dataclass import construct
+from streams.events import EVENT_BY_KIND, Event
 
 FLOAT_MAX = 1.7976931348623157e308  # beyond it is infinity
 
@@ -53,43 +52,41 @@ _Record = tuple[
 ]
 
 _decode_record = msgspec.msgpack.Decoder(_Record).decode
+_decode_message = msgspec.msgpack.Decoder(tuple[int, str, msgspec.Raw]).decode
 _encode_sorted = msgspec.msgpack.Encoder(order="sorted").encode
+_REFUSALS = msgspec.MsgspecError, ValueError, RecursionError
 
 
 def try_decode(payload: bytes, schema: int) -> Envelope | None:
     """Decodes a valid record in canonical form; returns None for anything else."""
     try:
-        found_schema, position, previous, fence, writer, source, time_seconds, kind, fields = (
-            _decode_record(payload)
-        )
-        if (
-            found_schema != schema
-            or kind not in EVENT_BY_KIND
-            or (decoder := _decoder_for(kind)) is None
-        ):
-            return None
+        record = _decode_record(payload)
+        event = _canonical_event(record, payload, schema)
+    except _REFUSALS:
+        return None
+    _, position, previous, fence, writer, named, time_seconds, _, _ = record
+    source, digest = named and Source(*named), blake3(payload).digest()
+    return Envelope(position, previous, fence, writer, source, time_seconds, event, digest)
+
+
+def try_decode_event(payload: bytes, schema: int) -> Event | None:
+    """The same for an event without an envelope, as an inbox has it."""
+    try:
+        return _canonical_event(_decode_message(payload), payload, schema)
+    except _REFUSALS:
+        return None
+
+
+def _canonical_event(items: tuple[Any, ...], payload: bytes, schema: int) -> Event:
+    """The `items` of the payload begin with the schema, and end with kind and fields."""
+    kind = items[-2]
+    if items[0] == schema and kind in EVENT_BY_KIND and (decoder := _decoder_for(kind)):
         decode, to_event = decoder
-        struct = decode(fields)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
-        return None
-    decoded = (schema, position, previous, fence, writer, source, time_seconds, kind, struct)
-    if _encode_sorted(decoded) != payload:
-        return None
-    return construct(
-        Envelope,
-        position=position,
-        previous=previous,
-        fence=fence,
-        writer=writer,
-        source=None if source is None else _make_source(*source),
-        time_seconds=time_seconds,
-        event=to_event(struct),
-        digest=blake3(payload).digest(),
-    )
-
-
-def _make_source(inbox: str, life: str, sequence: int) -> Source:
-    return construct(Source, inbox=inbox, life=life, sequence=sequence)
+        struct = decode(items[-1])
+        if _encode_sorted((*items[:-1], struct)) == payload:
+            event: Event = to_event(struct)
+            return event
+    raise ValueError("not a known event in canonical form")
 
 
 @cache
@@ -230,33 +227,27 @@ def _converter_for(model: type[BaseModel]) -> Converter:
             many.append((name, _converter_for(schema["items_schema"][0]["cls"])))
     required = model.model_fields.keys() - dict(defaults).keys()  # shared: models are frozen
 
-    def convert_nested(struct: Any) -> Any:
-        fields = asdict(struct)
+    def convert(struct: Any) -> Any:
+        fields, fields_set = asdict(struct), required
+        for name, default in defaults:
+            if fields[name] is not default:
+                if fields[name] == default:  # msgspec omits only the very object
+                    raise ValueError("the canonical form omits a default")
+                fields_set = fields_set | {name}
         for name, part in single:
             if fields[name] is not None:
                 fields[name] = part(fields[name])
         for name, part in many:
             if fields[name]:
-                fields[name] = tuple([part(item) for item in fields[name]])
-        fields_set = required
-        for name, default in defaults:
-            if fields[name] != default:
-                fields_set = fields_set | {name}
-        return _build_model(model, fields, fields_set)
+                fields[name] = tuple(map(part, fields[name]))
+        event = _new(model)
+        _set_dict(event, fields)
+        _set_fields_set(event, fields_set)
+        _set_extra(event, None)
+        _set_private(event, None)
+        return event
 
-    def convert_flat(struct: Any) -> Any:
-        return _build_model(model, asdict(struct), required)
-
-    return convert_nested if single or many or defaults else convert_flat
-
-
-def _build_model(model: type[BaseModel], fields: dict[str, Any], fields_set: set[str]) -> BaseModel:
-    event = _new(model)
-    _set_dict(event, fields)
-    _set_fields_set(event, fields_set)
-    _set_extra(event, None)
-    _set_private(event, None)
-    return event
+    return convert
 
 
 _new = object.__new__

@@ -6,13 +6,13 @@ A heartbeat may be lost, duplicated or late, and nothing waits for one.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Mapping
-from dataclasses import dataclass
 from typing import Literal, Protocol
 
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.sanitize import sanitize
 from streams.subjects import is_name
+from streams.value import Value
 
 HeartbeatRole = Literal["learner", "syncer", "evaluator", "merger"]
 HeartbeatValue = int | float | str
@@ -25,8 +25,7 @@ TEXT_LENGTH_MAX = 200
 QUEUED_HEARTBEATS_MAX = 1000  # per listener; when full, the oldest are dropped
 
 
-@dataclass(frozen=True, slots=True)
-class Heartbeat:
+class Heartbeat(Value):
     """One heartbeat: the sender's role and id, and values that describe its state."""
 
     role: HeartbeatRole

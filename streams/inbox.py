@@ -6,15 +6,14 @@ A message may arrive twice or be invalid; the syncer's admission decides which b
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 from typing import Protocol
 
 from streams.envelope import Source
 from streams.events import LearnerMessage
+from streams.value import Value
 
 
-@dataclass(frozen=True, slots=True)
-class InboxMessage:
+class InboxMessage(Value):
     """A message as stored in an inbox: source, sender and kind from its subject, raw bytes."""
 
     source: Source

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from pydantic import ValidationError
@@ -15,6 +14,7 @@ from decodiloco.config.table import STORED_KEYS
 from decodiloco.config.validation_messages import validation_messages
 from decodiloco.errors import ConfigInvalid
 from streams.events import SettingsChanged
+from streams.value import Value
 
 INNER_STEPS_GROWTH_MAX = 4
 STALENESS_VERSIONS_MAX = 16
@@ -24,8 +24,7 @@ OPTIONAL_KEYS = ("end.steps", "end.tokens", "retention.states_mb", "training.che
 Values = tuple[tuple[str, str], ...]
 
 
-@dataclass(frozen=True)
-class SettingsChange:
+class SettingsChange(Value):
     """All values that have replaced those of the opening, by dotted key, from `round` on."""
 
     round: int

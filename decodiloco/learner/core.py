@@ -52,7 +52,7 @@ from decodiloco.learner.machine.commands import (
     fetch_newest,
     is_anchored,
 )
-from decodiloco.learner.machine.outbox import join_message, next_message
+from decodiloco.learner.machine.outbox import has_message, join_message, next_message
 from decodiloco.learner.machine.residuals import CodedResidual, ResidualStore, residuals_from_arrays
 from decodiloco.learner.machine.state import (
     AdoptVersions,
@@ -116,7 +116,7 @@ class LearnerCore:
 
     def has_message(self) -> bool:
         """Whether `take_message` would return one."""
-        return next_message(self.state) is not None
+        return has_message(self.state)
 
     def take_message(self) -> LearnerMessage | None:
         """The next message, which is in flight until it, or its refusal, is folded."""

@@ -13,7 +13,9 @@ limit counts from the call's last progress: a slow disk may take any time.
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -308,6 +310,7 @@ class DiskWatch:
         self._url = url
         self._host = host
         self._calls: set[DiskCall] = set()
+        self._idle: list[Executor] = []  # of one thread each, which costs more to start than a call
 
     @property
     def is_awaited(self) -> bool:
@@ -326,7 +329,7 @@ class DiskWatch:
         """
         if silence := self.silence:
             raise StoreUnreachable(silence)
-        call, executor = DiskCall(), self._host.daemon_executor(1, "decodiloco-disk-call")
+        call, executor = DiskCall(), self._idle_executor()
         self._calls.add(call)
         running = executor.submit(work, call)
         running.add_done_callback(lambda _: self._calls.remove(call))
@@ -341,8 +344,15 @@ class DiskWatch:
             self.activity += 1
             return running.result()
         finally:
-            executor.shutdown(wait=False)
+            running.add_done_callback(lambda _: self._idle.append(executor))
             del running  # its error refers to this frame, and the cycle would keep tensors alive
+
+    def _idle_executor(self) -> Executor:
+        with suppress(IndexError):
+            return self._idle.pop()
+        executor = self._host.daemon_executor(1, "decodiloco-disk-call")
+        weakref.finalize(self, executor.shutdown, wait=False).atexit = False
+        return executor
 
     def _describe(self) -> str:
         return (

@@ -45,7 +45,7 @@ class InnerRate:
 
     def _highest(self, key: str) -> float:
         groups = (group for each in self._optimizers for group in each.param_groups)
-        return max((_on_host(group.get(key)) for group in groups), default=0.0)
+        return max((_on_host(group[key]) for group in groups if key in group), default=0.0)
 
 
 def _on_host(rate: object, may_wait: bool = False) -> float:

@@ -6,13 +6,13 @@ Importing this module compiles the kernels or loads them from the cache; see `ke
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats
-from decodiloco.merge.kernels import step_elements, sum_blocks
+from decodiloco.merge.kernels import step_elements, sum_blocks, sum_short_block
+from decodiloco.store.formats.bf16 import from_bf16
 
 EncodedElements = npt.NDArray[np.float32] | npt.NDArray[np.uint16]
 """float32 values, or bf16 bit patterns."""
@@ -32,21 +32,14 @@ def sum_tile(
     `unit_scales`, S = Σ unit_scales_m x_m: <S, S> and each <x_m, S>; with `momentum` h: <h, h> and
     each <x_m, h>. `unit_scales` and `momentum` may be empty.
     """
-
-    def sum_whole(blocks: Sequence[Any], moving: Floats, total: Floats, rows: Doubles) -> None:
-        addresses = np.array([each.ctypes.data for each in blocks], np.uint64)
-        sum_blocks(addresses, blocks[0].itemsize, scales, unit_scales, moving, total, rows)
-
     whole = len(out) // BLOCK_ELEMENTS * BLOCK_ELEMENTS
     if whole:
-        blocks = [part[:whole] for part in parts]
-        sum_whole(blocks, momentum[:whole], out[:whole], table)
+        addresses = np.array([each.ctypes.data for each in parts], np.uint64)
+        sum_blocks(addresses, parts[0].itemsize, scales, unit_scales, momentum, out, table)
     if whole < len(out):
-        total = np.empty(BLOCK_ELEMENTS, np.float32)
-        rest = [_pad_to_block(part[whole:]) for part in parts]
-        moving = _pad_to_block(momentum[whole:]) if len(momentum) else momentum
-        sum_whole(rest, moving, total, table[-1:])
-        out[whole:] = total[: len(out) - whole]
+        rests = np.array([part[whole:] for part in parts])
+        rests = from_bf16(rests) if rests.dtype == np.uint16 else rests
+        sum_short_block(rests, scales, unit_scales, momentum[whole:], out[whole:], table[-1])
 
 
 def step_tile(
@@ -67,10 +60,3 @@ def step_tile(
         factor = 1.0
     before = np.full(len(gradient), -0.0, np.float32) if momentum is None else momentum
     return bool(step_elements(parameter, before, gradient, stepped, np.float32(factor), *rates))
-
-
-def _pad_to_block(part: Any) -> Any:
-    """Fill the last block with zeros, which change no sum."""
-    block = np.zeros(BLOCK_ELEMENTS, part.dtype)
-    block[: len(part)] = part
-    return block

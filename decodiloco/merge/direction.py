@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -34,6 +33,7 @@ from decodiloco.exact import (
     to_float32,
 )
 from decodiloco.merge.plan import COHORT_SIZE_MIN, NORM_MIN
+from streams.value import Value
 
 COHORT_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
 CHANCE_DEVIATIONS = 4.0  # the same below so many standard deviations (1 / √elements) of chance
@@ -41,16 +41,14 @@ MOMENTUM_COSINE_MIN = 0.5  # the same with momentum among them, since momentum o
 DOUBT_SHARE = 0.05  # a delta that agrees less than this share of `rest` may be random
 
 
-@dataclass(frozen=True, slots=True)
-class Agreement:
+class Agreement(Value):
     """Mean cosines of a delta with the others (`own`), and of the others among them (`rest`)."""
 
     own: float
     rest: float
 
 
-@dataclass(frozen=True, slots=True)
-class DirectionSums:
+class DirectionSums(Value):
     """Dot products over a tensor or a fragment, with the outer momentum h.
 
     <Δ_m, S> for each m, <S, S>, <h, Δ_m> for each m, and <h, h>; empty and zero without momentum.

@@ -232,11 +232,12 @@ def _dot_products(typing, addresses, item, first, y, lanes, odd):
 
 @njit(**JIT_OPTIONS)
 def _reduce_lanes(lanes):
-    """The remaining levels of a block's tree."""
-    half = ROW_ELEMENTS // 2
+    """The remaining levels of a block's tree, over a power of two."""
+    half = len(lanes) // 2
     while half:
+        upper = lanes[half:]  # an index that might be negative would not be vectorized
         for i in range(half):
-            lanes[i] += lanes[half + i]
+            lanes[i] += upper[i]
         half //= 2
     return lanes[0]
 
@@ -273,22 +274,55 @@ def _sum_typed_blocks(addresses, item, scales, unit_scales, momentum, out, table
             table[block, column] = _reduce_lanes(lanes[column])
 
 
-_SUM_BLOCKS = [
-    types.none(
-        input_array(types.uint64), types.int64, input_array(types.float64),
-        input_array(types.float64), FLOAT32_INPUT, output_array(types.float32),
-        output_array(types.float64, 2),
-    )
-]  # fmt: skip
+_SUMMED = *(input_array(types.float64),) * 2, FLOAT32_INPUT, output_array(types.float32)
 
 
-@compile_cached(_SUM_BLOCKS)
+@compile_cached(
+    [types.none(input_array(types.uint64), types.int64, *_SUMMED, types.float64[:, ::1])]
+)
 def sum_blocks(addresses, item_bytes, scales, unit_scales, momentum, out, table):
     """`compiled.sum_tile` for whole blocks."""
     if item_bytes == 2:
         _sum_typed_blocks(addresses, np.uint16(0), scales, unit_scales, momentum, out, table)
     else:
         _sum_typed_blocks(addresses, np.float32(0), scales, unit_scales, momentum, out, table)
+
+
+@njit(**JIT_OPTIONS)
+def _short_dot(x, y, lanes):
+    for at in range(len(x)):
+        lanes[at] = np.float64(x[at]) * y[at]
+    lanes[len(x) :] = 0.0
+    return _reduce_lanes(lanes)
+
+
+@njit(**JIT_OPTIONS)
+def _short_sum(parts, scales, out, lanes):
+    lanes[:] = -0.0
+    for index in range(len(parts)):
+        for at in range(len(out)):
+            lanes[at] += scales[index] * parts[index, at]
+    for at in range(len(out)):
+        out[at] = lanes[at]
+    return _short_dot(out, out, lanes)
+
+
+@compile_cached([types.none(types.float32[:, ::1], *_SUMMED, types.float64[::1])])
+def sum_short_block(parts, scales, unit_scales, momentum, out, row):
+    """`compiled.sum_tile` for less than a block. Most tensors are far less: biases and gains."""
+    count, unit_sum = len(parts), np.empty_like(out)
+    lanes = np.empty(1 << math.frexp(len(out) - 1.0)[1])  # the next power of two
+    row[count] = _short_sum(parts, scales, out, lanes)
+    if len(unit_scales):
+        row[count + 1] = _short_sum(parts, unit_scales, unit_sum, lanes)
+    if len(momentum):
+        row[2 * count + 2] = _short_dot(momentum, momentum, lanes)
+    for index in range(count):
+        row[index] = _short_dot(parts[index], parts[index], lanes)
+        if len(unit_scales):
+            row[count + 2 + index] = _short_dot(parts[index], unit_sum, lanes)
+        if len(momentum):
+            row[2 * count + 3 + index] = _short_dot(parts[index], momentum, lanes)
 
 
 def _make_step(lanes):

@@ -11,10 +11,11 @@ and always 1 under rules 1 to 3.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import operator
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from statistics import median_low
 
@@ -33,6 +34,7 @@ from decodiloco.merge.plan import (
 from decodiloco.merge.report import Report, TensorReport, append_median, append_version
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
+from streams.value import replace
 
 KEPT_SHARE_MIN = 0.5
 FAR_RATIO = 8.0  # of a whole delta to the median: a rare expert is long in a few tensors only
@@ -332,7 +334,7 @@ def measure_window(
         for name in parameters.names
         for tile in parameters.iter_elements(name, TILE_ELEMENTS)
     )
-    return replace(window, scale=math.sqrt(max(squares, order.elements)))
+    return dataclasses.replace(window, scale=math.sqrt(max(squares, order.elements)))
 
 
 @dataclass(frozen=True, slots=True)

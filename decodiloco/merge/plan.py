@@ -18,7 +18,6 @@ import math
 import operator
 import statistics
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal
 
@@ -34,6 +33,7 @@ from decodiloco.exact import (
     to_float32,
     tree_sum,
 )
+from streams.value import Value
 
 Rule = Literal["radial", "mean", "trimmed", "median"]
 Votes = Literal["equal", "working", "by length"]
@@ -55,8 +55,7 @@ RELATIVE_DISTANCE_MIN = 2.0**-20  # of the longest norm; bounds the pull of a de
 Gram = tuple[tuple[float, ...], ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Clipping:
+class Clipping(Value):
     """Norms are clipped to `norm_clip` times the median of this round and of the history.
 
     `history` holds the tensor's median norm in each of its last versions, oldest first. It is used
@@ -75,8 +74,7 @@ class Clipping:
     fades_min: tuple[float, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class MergePlan:
+class MergePlan(Value):
     """The merge of one tensor: Σ scales_m Δ_m, rescaled to `result_norm` if that is not None.
 
     Tuples have one value per contribution. `norms` are as offered; `clips` are the factors that
@@ -108,8 +106,7 @@ class MergePlan:
         return 1.0 if self.result_norm is None else math.sqrt(sums.result_squares)
 
 
-@dataclass(frozen=True, slots=True)
-class SquareSums:
+class SquareSums(Value):
     """Sums of squares from one pass over a tensor: of the weighted sum, and of each delta."""
 
     result_squares: float

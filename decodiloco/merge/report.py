@@ -6,16 +6,16 @@ float64 values.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.gates import format_reason
 from decodiloco.merge.plan import HISTORY_VERSIONS, MergePlan
-from streams.codec import pack, unpack
+from streams.codec import pack_plain, unpack
 from streams.errors import Unreadable
 from streams.manifest import Manifest, manifest_of
 from streams.sanitize import describe_first_error
+from streams.value import Value
 
 SCHEMA = 1
 CLIPPED_VERSIONS_MIN = 4
@@ -23,8 +23,7 @@ REPORT_BYTES_MAX = 64 * 1024 * 1024
 _OPTIONAL_FIELDS = ("peak_step_norm", "activities", "steps", "window_steps", "clipped_versions")
 
 
-@dataclass(frozen=True, slots=True)
-class Contributor:
+class Contributor(Value):
     """A merged delta: the offer's position, the learner, and the normalized weight.
 
     `step_norm` is the delta's norm per inner step; for `own` and `rest` see
@@ -39,8 +38,7 @@ class Contributor:
     rest: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class TensorReport:
+class TensorReport(Value):
     """One tensor's merge; see `decodiloco.merge.plan.MergePlan`.
 
     `norms`, `clips` and `scales` are in the order of the contributors. `medians` are the tensor's
@@ -62,8 +60,7 @@ class TensorReport:
     clipped_versions: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Report:
+class Report(Value):
     """The report of one merge. `step_norms` has the median of the contributors' `step_norm` in each
     of the last versions, this one last. `peak_step_norm` is the largest median that `step_norms`
     ever had; under rules 1 it is 0 and not stored. From rules 4 on, `activities` and `steps` have
@@ -117,7 +114,7 @@ def encode_report(report: Report) -> tuple[bytes, Manifest]:
     table = _fields(report)
     table["contributors"] = [_fields(each) for each in report.contributors]
     table["tensors"] = [_fields(each) for each in report.tensors]
-    payload = pack({"schema": SCHEMA, **table})
+    payload = pack_plain({"schema": SCHEMA, **table})
     assert len(payload) <= REPORT_BYTES_MAX, f"a report of {len(payload)} bytes"
     return payload, manifest_of(payload)
 
@@ -138,5 +135,5 @@ def decode_report(payload: bytes) -> Report:
 
 
 def _fields(part: Report | Contributor | TensorReport) -> dict[str, Any]:
-    values = ((name, getattr(part, name)) for name in part.__slots__)
+    values = vars(part).items()
     return {name: value for name, value in values if value or name not in _OPTIONAL_FIELDS}

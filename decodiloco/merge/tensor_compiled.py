@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
-from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Floats, to_float32, tree_sum
+from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Floats, to_float32, tree_sums
 from decodiloco.merge.direction import DirectionSums
 from decodiloco.merge.plan import MergePlan, SquareSums
 from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
@@ -63,7 +63,7 @@ def sum_deltas(
         executor.submit(partial(sum_from, start, parts, moving))
     executor.wait()
     with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
-        totals = [tree_sum(column) + 0.0 for column in table.T]  # + 0.0 turns -0.0 into 0.0
+        totals = (tree_sums(table) + 0.0).tolist()  # + 0.0 turns -0.0 into 0.0
     sums = SquareSums(totals[count], tuple(totals[:count]))
     if not unit_scales:
         return sums, None

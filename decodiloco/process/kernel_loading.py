@@ -4,14 +4,15 @@ Loading takes half a second, and several seconds on a machine that has not compi
 numpy definition gives the same bits, so a process that must not wait can defer the merge's kernels
 and load them in the background once it merges.
 
-The loops of q4 and q2 are loaded in the background once a large tensor is coded. So nobody waits
-for the compiler, and a process with only small tensors never imports numba.
+The loops of q4 and q2 are loaded in the background once a large tensor is coded, or many small
+ones. So nobody waits for the compiler, and a process that codes little never imports numba.
 """
 
 from __future__ import annotations
 
 import atexit
 import importlib
+import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -21,6 +22,7 @@ from decodiloco.process.logs import get_logger
 from streams.errors import Trouble
 
 LARGE_ELEMENTS_MIN = 1 << 16
+SMALL_CODINGS_MAX = 2000  # by then numpy has taken about as long as loading does
 
 _MERGE_KERNELS = "decodiloco.merge.compiled"
 _CODEC_KERNELS = "decodiloco.store.formats.rotated_kernels"
@@ -29,6 +31,7 @@ _ADVICE = "set NUMBA_CACHE_DIR to a writable folder with free space, or reinstal
 _lock = threading.Lock()
 _loading: dict[str, Future[None]] = {}  # by module, from the start of its thread on
 _is_deferred = False
+_codings = itertools.count()
 _codec_kernels: ModuleType | None = None
 
 
@@ -71,8 +74,10 @@ def are_ready() -> bool:
 
 
 def codec_kernels_for(elements: int) -> ModuleType | None:
-    """`rotated_kernels` if it is loaded. Otherwise None, and a large tensor starts the loading."""
-    is_wanted = _codec_kernels is None and elements >= LARGE_ELEMENTS_MIN
+    """`rotated_kernels` if it is loaded. Otherwise None, and enough work starts the loading."""
+    if _codec_kernels is not None:
+        return _codec_kernels
+    is_wanted = elements >= LARGE_ELEMENTS_MIN or next(_codings) == SMALL_CODINGS_MAX
     if is_wanted and (thread := _start_once(_CODEC_KERNELS, _load_codecs_or_warn, "codec loops")):
         atexit.register(thread.join)  # an exit in the middle of LLVM's work can crash
     return _codec_kernels

@@ -172,6 +172,11 @@ class SharedWork(Generic[T]):
         return True
 
 
+def run_tasks(tasks: Sequence[Callable[[], T]], threads: int) -> list[T]:
+    """The results of `SharedWork`. One thread needs no futures, which outweigh small tasks."""
+    return SharedWork(tasks, threads).results() if threads > 1 else [task() for task in tasks]
+
+
 class ChangeNotifier:
     """Checks the conditions once per turn of the loop; wakes only tasks whose condition holds."""
 

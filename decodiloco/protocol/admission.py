@@ -8,7 +8,6 @@ that are already on the tape are ignored.
 from __future__ import annotations
 
 import operator
-from dataclasses import dataclass
 from typing import assert_never
 
 from decodiloco.protocol import offer_gates, steering
@@ -35,27 +34,25 @@ from streams.events import (
 )
 from streams.inbox import InboxMessage
 from streams.sanitize import sanitize
+from streams.value import Value
 
 LEARNERS_MAX = 1024  # learner ids per run: one event may have to name all of them
 SENDERS_MAX = 1024
 
 
-@dataclass(frozen=True, slots=True)
-class Admitted:
+class Admitted(Value):
     """The message becomes this event, which may be a DeltaRefused."""
 
     event: Event
 
 
-@dataclass(frozen=True, slots=True)
-class Ignored:
+class Ignored(Value):
     """The message is a duplicate or no longer relevant."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class InvalidMessage:
+class InvalidMessage(Value):
     """The message cannot be accepted; it is counted under its inbox subject."""
 
     subject: str

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal
 
@@ -25,19 +24,18 @@ from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine
 from decodiloco.protocol.state import PendingOffer, Round, RunState
 from decodiloco.store.keys import key_of_offer
 from streams.event_parts import ChangedSetting
+from streams.value import Value
 
 INCARNATIONS_CACHED_MAX = 4096  # at most 1,024 learners are live at the same time
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Due:
+class _Due(Value, kw_only=True):
     """When a command is due; by default, at once."""
 
     since: int = 0
     after_seconds: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
 class OpenRound(_Due):
     """Open the next round."""
 
@@ -52,7 +50,6 @@ class OpenRound(_Due):
         return f"open round {self.round}"
 
 
-@dataclass(frozen=True, slots=True)
 class CloseWindow(_Due):
     """Close a round's window with the offers that are on the tape by then."""
 
@@ -65,7 +62,6 @@ class CloseWindow(_Due):
         return f"close window {self.round}"
 
 
-@dataclass(frozen=True, slots=True)
 class MergeFragment(_Due):
     """Merge a closed round from the stored deltas."""
 
@@ -77,7 +73,6 @@ class MergeFragment(_Due):
         return f"merge round {self.round} closed at {self.closed_at}"
 
 
-@dataclass(frozen=True, slots=True)
 class DeclareLost(_Due):
     """Declare a learner lost after `after_seconds` without a heartbeat, or quarantine it now."""
 
@@ -91,7 +86,6 @@ class DeclareLost(_Due):
         return f"lose {self.learner} of incarnation {self.incarnation}"
 
 
-@dataclass(frozen=True, slots=True)
 class ChangeQuorum(_Due):
     """Lower the quorum after a quarantine, or raise it again."""
 
@@ -102,7 +96,6 @@ class ChangeQuorum(_Due):
         return f"change quorum to {self.quorum}"
 
 
-@dataclass(frozen=True, slots=True)
 class ChangeSettings(_Due):
     """Fit the run to its lines, from the next round on."""
 
@@ -114,7 +107,6 @@ class ChangeSettings(_Due):
         return "change settings"
 
 
-@dataclass(frozen=True, slots=True)
 class StoreSnapshot(_Due):
     """Store a snapshot of the state; the last one was recorded at `last_step`."""
 
@@ -125,7 +117,6 @@ class StoreSnapshot(_Due):
         return f"snapshot after that of merge {self.last_step}"
 
 
-@dataclass(frozen=True, slots=True)
 class RaiseHorizon(_Due):
     """Raise the retention horizon to the snapshot of this position."""
 
@@ -137,7 +128,6 @@ class RaiseHorizon(_Due):
         return f"raise horizon to {self.position}" + "".join(f", pin {pin}" for pin in self.pins)
 
 
-@dataclass(frozen=True, slots=True)
 class SweepStore(_Due):
     """Delete the blobs below the horizon at this position."""
 
@@ -148,7 +138,6 @@ class SweepStore(_Due):
         return f"sweep below {self.position}"
 
 
-@dataclass(frozen=True, slots=True)
 class BeginClosing(_Due):
     """Begin to close the run: its configured end is reached."""
 
@@ -159,7 +148,6 @@ class BeginClosing(_Due):
         return "begin closing"
 
 
-@dataclass(frozen=True, slots=True)
 class CloseRun(_Due):
     """Close the run with the versions of this step."""
 

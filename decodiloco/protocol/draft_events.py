@@ -59,6 +59,7 @@ from streams.events import (
 from streams.inbox import InboxMessage
 from streams.manifest import Manifest
 from streams.tape import BATCH_MAX
+from streams.value import Value
 
 LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
 SUPERSEDED_MAX = 512  # in one WindowClosed; the others wait for the next window
@@ -69,8 +70,7 @@ TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | ChangeSett
 DecideEvent = Callable[[RunState], Event | None]
 
 
-@dataclass(frozen=True, slots=True)
-class MeasuredWaits:
+class MeasuredWaits(Value):
     """Measured durations: from a round's opening to its quorum, and how long a command waited."""
 
     quorum_seconds: float = 0.0
@@ -306,24 +306,21 @@ def _is_not_newer(message: InboxMessage, other: InboxMessage) -> bool:
     return source.life == previous.life and source.sequence <= previous.sequence
 
 
-@dataclass(frozen=True, slots=True)
-class EventDraft:
+class EventDraft(Value):
     """An event that is decided when it is its turn, and the inbox message it comes from, if any."""
 
     decide: DecideEvent
     source: Source | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class TapeWriter:
+class TapeWriter(Value):
     """The syncer that writes, and its fence."""
 
     writer: str
     fence: int
 
 
-@dataclass(frozen=True, slots=True)
-class PlannedRecord:
+class PlannedRecord(Value):
     """A record to append, and the state after it."""
 
     envelope: Envelope

@@ -15,7 +15,7 @@ from streams.events import (
     SnapshotStored,
     StoreSwept,
 )
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 
 def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:

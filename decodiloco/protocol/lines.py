@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import allowed_codecs
@@ -29,7 +28,7 @@ from decodiloco.protocol.state import Learner, LineReview, RunState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import ChangedSetting, LineRates
 from streams.events import SettingsChanged
-from streams.fast_dataclass import replace
+from streams.value import Value, replace
 
 REVIEW_ROUNDS_MIN = 6  # a run of fewer fragments is reviewed once in several cycles
 SLOW_REVIEWS, FAST_REVIEWS = 2, 3  # that must agree on fewer bytes, and on more
@@ -45,16 +44,14 @@ UNLIMITED = 1e18  # bytes per step, or steps
 WantedChange = tuple[tuple[ChangedSetting, ...], str]  # the values, and the reason
 
 
-@dataclass(frozen=True, slots=True)
-class LineLoad:
+class LineLoad(Value):
     """The load in both directions; 0 if unknown."""
 
     up: float
     down: float
 
 
-@dataclass(frozen=True, slots=True)
-class Direction:
+class Direction(Value):
     """One direction of a line: its bytes per step, 0 if unknown, and its latency in steps."""
 
     step_bytes: float
@@ -77,8 +74,7 @@ class Direction:
         return self
 
 
-@dataclass(frozen=True, slots=True)
-class Line:
+class Line(Value):
     """Both directions."""
 
     up: Direction
@@ -97,8 +93,7 @@ class Line:
         return Line(up.resolved(layout, codecs.delta), down.resolved(layout, codecs.fragment))
 
 
-@dataclass(frozen=True, slots=True)
-class LineSettings:
+class LineSettings(Value):
     """The settings that decide the load."""
 
     inner_steps: int

@@ -48,7 +48,7 @@ from streams.events import (
     SyncerTookOver,
     WindowClosed,
 )
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 
 def initial_state(opening: Opening) -> RunState:

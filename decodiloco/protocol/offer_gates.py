@@ -37,7 +37,7 @@ def refusal_reason(state: RunState, learner: Learner, message: DeltaOffered) -> 
     return None
 
 
-def adoption_error(
+def _check_adoptions(
     state: RunState, learner: Learner, message: DeltaOffered | LearnerLeft
 ) -> str | None:
     """Why the adoptions are invalid: unknown fragments, or decreasing versions or counters."""
@@ -48,7 +48,7 @@ def adoption_error(
             return f"adopted: no fragment {fragment}"
         if version < versions[fragment]:  # equal is valid: adopting again repairs parameters
             return f"adopted: version {version} of fragment {fragment} goes back"
-        if version > state.versions[fragment]:
+        if version > state.fragments[fragment].version:
             return f"adopted: no version {version} of fragment {fragment}"
         if adoption.learner_step < learner.joined_step:
             return "adopted: before this life began"
@@ -74,7 +74,7 @@ def leave_error(state: RunState, learner: Learner, message: LearnerLeft) -> str 
         return f"counters: {error}"
     if message.reason == "finished" and state.closed is None:
         return "finished, but the run is not closed"
-    return adoption_error(state, learner, message)
+    return _check_adoptions(state, learner, message)
 
 
 def _counter_points(message: DeltaOffered | LearnerLeft) -> list[CounterPoint]:
@@ -153,16 +153,14 @@ def _check_round(state: RunState, learner: Learner, message: DeltaOffered) -> st
     return None
 
 
-def _check_adoptions(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    return adoption_error(state, learner, message)
-
-
 def _check_held_back(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
     """Adoptions that are held back do not change the state, but must be possible."""
+    if not message.held:
+        return None
     for adoption in message.held:
-        if adoption.fragment >= len(state.versions):
+        if adoption.fragment >= len(state.fragments):
             return f"held: no fragment {adoption.fragment}"
-        if adoption.version > state.versions[adoption.fragment]:
+        if adoption.version > state.fragments[adoption.fragment].version:
             return f"held: no version {adoption.version} of fragment {adoption.fragment}"
         if adoption.learner_step < learner.joined_step:
             return "held: before this life began"
@@ -188,7 +186,7 @@ def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str
     begin = message.learner_step - message.inner_steps
     # At one step boundary the copy precedes the adoptions, so those of its own step are not its
     # base.
-    earlier = (a for a in message.adopted if a.learner_step < message.learner_step)
+    earlier = [a for a in message.adopted if a.learner_step < message.learner_step]
     then = with_adoptions(learner, earlier, state.config.adoption.carry)
     if message.base_version != then.adopted[message.fragment]:
         return (
@@ -204,7 +202,7 @@ def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str
 def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
     """Staleness: versions between the offer's base and the next merge that can include it."""
     pending = state.round_of(message.fragment)
-    version = state.versions[message.fragment] + 1
+    version = state.fragments[message.fragment].version + 1
     # A closed window takes no more offers, so this one waits for the merge after it.
     if pending is not None and not pending.is_open:
         version += 1
@@ -243,13 +241,9 @@ def _check_loss(state: RunState, learner: Learner, message: DeltaOffered) -> str
 def _check_overlap(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
     """No step of a learner may be merged twice or be in two closed windows."""
     begin, account = message.learner_step - message.inner_steps, learner.accounts[message.fragment]
-    merging = [
-        state.offers[position]
-        for round_ in state.rounds.values()
-        if round_.fragment == message.fragment
-        for position in round_.offers
-        if state.offers[position].learner == message.learner
-    ]
+    round_, held = state.round_of(message.fragment), state.offers.of_fragment(message.fragment)
+    window = (held[position] for position in round_.offers) if round_ else ()
+    merging = [offer for offer in window if offer.learner == message.learner]
     taken = max([account.merged_step, *(offer.learner_step for offer in merging)])
     if begin < taken:
         return f"overlaps: begins at step {begin}; merged or merging up to {taken}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
@@ -12,7 +11,7 @@ from decodiloco.protocol.state import Learner, PendingOffer, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount, TokenFate
 from streams.event_parts import Adoption
 from streams.events import DeltaOffered, DeltaRefused
-from streams.fast_dataclass import construct, replace
+from streams.value import replace
 
 UNREPORTED_MAX = 4096  # superseded offers not yet in a WindowClosed event; older ones are dropped
 # Reasons of DeltaRefused events whose token counters are not reliable.
@@ -26,73 +25,58 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
     older waiting offer of the same learner and fragment is superseded.
     """
     before, carry = state.learners[event.learner], state.config.adoption.carry
-    adoptions = _sort_adoptions(event.adopted)
-    versions, anchor_steps = _adopted_versions(before, adoptions)
-    step = event.learner_step
+    step, end, fragment = event.learner_step, event.tokens_trained, event.fragment
+    earlier: list[Adoption] = []
+    later: list[Adoption] = []
+    fetch_seconds = before.fetch_seconds
+    for each in event.adopted:
+        (earlier if each.learner_step < step else later).append(each)
+        fetch_seconds = moving_average(fetch_seconds, each.fetch_seconds)
+    learner = with_adoptions(before, earlier, carry)
+    accounts = list(learner.accounts)
+    if carry:  # an offer contains all work of its learner, so earlier work was overwritten
+        accounts[fragment] = accounts[fragment].with_adoption(end - event.tokens)
+    accounts[fragment] = accounts[fragment].with_offer(end - event.tokens, end, state.position)
     learner = replace(
-        before,
+        learner,
         status="live",
         said=event.said,
-        learner_step=max(before.learner_step, step, _last_step(adoptions)),
-        tokens_trained=max(
-            before.tokens_trained, event.tokens_trained, _tokens_trained_max(adoptions)
-        ),
+        learner_step=max(learner.learner_step, step),
+        tokens_trained=max(learner.tokens_trained, end),
         # Uploads of different fragments finish in any order; the cursor must not go back.
         cursor=event.cursor if step >= before.learner_step else before.cursor,
         loss=event.loss if math.isfinite(event.loss) else None,
         step_seconds=moving_average(before.step_seconds, event.step_seconds),
         upload_seconds=moving_average(before.upload_seconds, event.upload_seconds),
-        fetch_seconds=_fetch_average(before.fetch_seconds, event.adopted),
-        adopted=versions,
-        anchor_steps=anchor_steps,
-        accounts=_updated_accounts(before, event, adoptions, state.position, carry),
+        fetch_seconds=fetch_seconds,
+        accounts=tuple(accounts),
         traffic=event.traffic or before.traffic,
         line=event.line or before.line,
         is_absent=False,
         work=event.work,
     )
-    older = _older_offers(state, event)
+    older = _older_offers(state, fragment, event.learner)
     state = replace(
         state,
-        learners={**state.learners, event.learner: learner},
+        learners={**state.learners, event.learner: with_adoptions(learner, later, carry)},
         liveness_changed=state.liveness_changed if before.status == "live" else state.position,
         offers=state.offers.with_offer(_pending_offer(event, state.position)),
     )
-    return supersede_offers(state, event.fragment, older) if older else state
+    return supersede_offers(state, fragment, older) if older else state
 
 
-def _updated_accounts(
-    learner: Learner, event: DeltaOffered, adoptions: Sequence[Adoption], position: int, carry: bool
-) -> tuple[FragmentAccount, ...]:
-    """The accounts after this offer and the adoptions reported with it."""
-    accounts, fragment, end = list(learner.accounts), event.fragment, event.tokens_trained
-    begin, since = end - event.tokens, 0
-    if adoptions and not carry:
-        since = bisect_left(adoptions, event.learner_step, key=_learner_step)
-        _apply_adoptions(accounts, adoptions[:since])
-    account = accounts[fragment]
-    if carry:  # an offer contains all work of its learner, so earlier work was overwritten
-        account = account.with_adoption(begin)
-    accounts[fragment] = account.with_offer(begin, end, position)
-    if not carry:
-        _apply_adoptions(accounts, adoptions[since:])
-    return tuple(accounts)
-
-
-def _older_offers(state: RunState, event: DeltaOffered) -> list[int]:
+def _older_offers(state: RunState, fragment: int, learner: str) -> list[int]:
     """Positions of this learner's earlier offers for the fragment that still wait."""
-    held = state.offers.of_fragment(event.fragment).values()
-    ours = [offer.position for offer in held if offer.learner == event.learner]
-    if not ours:  # the common case
-        return ours
+    held = state.offers.of_fragment(fragment).values()
+    ours = [offer.position for offer in held if offer.learner == learner]
     # An offer in a closed window is being merged and cannot be superseded.
-    waiting = [offer.position for offer in state.waiting_offers(event.fragment)]
-    return [position for position in ours if position in waiting]
+    if ours and (round_ := state.round_of(fragment)):
+        return [position for position in ours if position not in round_.offers]
+    return ours
 
 
 def _pending_offer(event: DeltaOffered, position: int) -> PendingOffer:
-    return construct(
-        PendingOffer,
+    return PendingOffer(
         position=position,
         learner=event.learner,
         incarnation=event.incarnation,
@@ -133,58 +117,30 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
     return state.with_learner(learner, changes_liveness=revived)
 
 
-def with_adoptions(learner: Learner, adoptions: Iterable[Adoption], carry: bool) -> Learner:
+def with_adoptions(learner: Learner, adoptions: Sequence[Adoption], carry: bool) -> Learner:
     """The learner after it adopted merged versions.
 
     With `carry` unmerged work is not overwritten; the next offer contains it.
     """
-    adoptions = _sort_adoptions(tuple(adoptions))
-    versions, anchor_steps = _adopted_versions(learner, adoptions)
-    accounts = list(learner.accounts)
-    if not carry:
-        _apply_adoptions(accounts, adoptions)
+    if not adoptions:
+        return learner
+    versions, steps = list(learner.adopted), list(learner.anchor_steps)
+    accounts, tokens = list(learner.accounts), learner.tokens_trained
+    for each in sorted(adoptions, key=_adoption_order) if len(adoptions) > 1 else adoptions:
+        fragment, tokens = each.fragment, max(tokens, each.tokens_trained)
+        versions[fragment], steps[fragment] = each.version, each.learner_step
+        if not carry:
+            accounts[fragment] = accounts[fragment].with_adoption(each.tokens_trained)
     return replace(
         learner,
-        adopted=versions,
-        anchor_steps=anchor_steps,
+        adopted=tuple(versions),
+        anchor_steps=tuple(steps),
         accounts=tuple(accounts),
-        learner_step=max(learner.learner_step, _last_step(adoptions)),
-        tokens_trained=max(learner.tokens_trained, _tokens_trained_max(adoptions)),
+        learner_step=max(learner.learner_step, steps[fragment]),  # that of the last one
+        tokens_trained=tokens,
     )
 
 
-def _adopted_versions(
-    learner: Learner, adoptions: Sequence[Adoption]
-) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Per fragment, the version in the live parameters and the step of its adoption."""
-    if not adoptions:
-        return learner.adopted, learner.anchor_steps
-    versions, steps = list(learner.adopted), list(learner.anchor_steps)
-    for each in adoptions:
-        versions[each.fragment], steps[each.fragment] = each.version, each.learner_step
-    return tuple(versions), tuple(steps)
-
-
-def _apply_adoptions(accounts: list[FragmentAccount], adoptions: Sequence[Adoption]) -> None:
-    """Updates the accounts of the fragments whose live work was overwritten."""
-    for each in adoptions:
-        accounts[each.fragment] = accounts[each.fragment].with_adoption(each.tokens_trained)
-
-
-def _sort_adoptions(adoptions: Sequence[Adoption]) -> Sequence[Adoption]:
-    """Adoptions in the order in which they were made."""
-    return adoptions if len(adoptions) < 2 else sorted(adoptions, key=_adoption_order)
-
-
-def _last_step(adoptions: Sequence[Adoption]) -> int:
-    return adoptions[-1].learner_step if adoptions else 0  # adoptions are sorted by step
-
-
-def _tokens_trained_max(adoptions: Sequence[Adoption]) -> int:
-    return max([each.tokens_trained for each in adoptions]) if adoptions else 0
-
-
-_learner_step = attrgetter("learner_step")
 _adoption_order = attrgetter("learner_step", "fragment", "version")
 
 
@@ -236,9 +192,3 @@ def _with_account(learner: Learner, fragment: int, account: FragmentAccount) -> 
     accounts = list(learner.accounts)
     accounts[fragment] = account
     return replace(learner, accounts=tuple(accounts))
-
-
-def _fetch_average(old: float | None, adoptions: Iterable[Adoption]) -> float | None:
-    for adoption in adoptions:
-        old = moving_average(old, adoption.fetch_seconds)
-    return old

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout
@@ -15,6 +14,7 @@ from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import tensor_bytes
 from streams.event_parts import LineRates
+from streams.value import Value
 
 AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload or pause
 AWAITED_STEP_RATIO = 4.0  # to the step that sets the pace
@@ -25,8 +25,7 @@ UPLOADS_AT_ONCE = 2  # one fills the line while the other is encoded or waits fo
 DOWNLOADS_AT_ONCE = 4
 
 
-@dataclass(frozen=True, slots=True)
-class Pace:
+class Pace(Value):
     """The durations that decide when the next round opens and how long its window lasts.
 
     Step, upload and fetch times are those of the live learners, the quorum time is from opening to
@@ -183,13 +182,14 @@ def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Lea
     step_max = AWAITED_STEP_RATIO * step if _passes_slow_learners(state) else math.inf
     present = [each for each in live if not each.is_absent]
     fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
-    seconds_max = _awaited_share(state.settings) * state.settings.inner_steps * step
+    settings = state.settings
+    seconds_max = _awaited_share(settings) * settings.inner_steps * step
     return tuple(
         each
         for each in present
         if (each.step_seconds or 0) <= step_max
         if (seconds := each.upload_seconds or 0.0) <= UPLOAD_MARGIN * fastest
-        or (seconds <= seconds_max and keeps_up(each.line, state.layout, state.settings, step))
+        or (seconds <= seconds_max and keeps_up(each.line, state.layout, settings, step))
     )
 
 

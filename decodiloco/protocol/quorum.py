@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from decodiloco.protocol.pace import awaited_learners
 from decodiloco.protocol.rounds import offers_for_round
 from decodiloco.protocol.state import Learner, Round, RunState
 from decodiloco.rules_versions import rules_of
 from streams.events import QuorumChanged
-from streams.fast_dataclass import replace
+from streams.value import Value, replace
 
 AWAITED_ANSWERED = "all awaited answered"
 
 
-@dataclass(frozen=True, slots=True)
-class WindowDecision:
+class WindowDecision(Value):
     """`wait` for the quorum, `close` now, or close `later` when the grace window ends.
 
     `quorum_at` is the position of the K-th learner's offer, or 0 below the quorum. `missed` are

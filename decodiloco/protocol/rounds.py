@@ -24,7 +24,7 @@ from decodiloco.protocol.token_accounts import TokenFate
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, MergeAbandoned, RoundOpened, WindowClosed
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 STRIKE_POINTS = 4
 DISTRUST_POINTS = 2 * STRIKE_POINTS
@@ -89,9 +89,9 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
 
 def _newly_absent(state: RunState, round_: Round) -> dict[str, Learner]:
     """Learners that a window awaited in vain are probably paused: later windows do not wait."""
-    if not rules_of(state.rules).fits_the_lines:
-        return {}
     answered = {offer.learner for offer in offers_for_round(state, round_)}
+    if len(answered) == len(state.learners) or not rules_of(state.rules).fits_the_lines:
+        return {}
     return {
         learner.id: replace(learner, is_absent=True)
         for learner in awaited_learners(state)

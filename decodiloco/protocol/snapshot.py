@@ -6,20 +6,20 @@ Snapshots contain the Python field names of the state's dataclasses.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
 from operator import attrgetter
 from typing import Any
 
 from blake3 import blake3
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import TypeAdapter, ValidationError
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.protocol.state import Learner, RetentionState, Round, RunState
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
-from streams.codec import pack, pack_plain, unpack
+from streams.codec import pack_plain, unpack
 from streams.errors import Unreadable
 from streams.sanitize import describe_first_error, sanitize
+from streams.value import Value
 
 SCHEMA = 1
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
@@ -49,7 +49,6 @@ _OPTIONAL_FIELDS = {
     "low_rate": 1.0,
     "earlier_incarnations": (),
 }
-_NO_DEFAULT = object()
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
 _PLAIN_TYPES = frozenset((bool, int, float, str, bytes, type(None)))
 _STATE = TypeAdapter(RunState)
@@ -62,8 +61,9 @@ def state_digest(state: RunState) -> bytes:
     residual, open rounds with their offers, inbox cursors, changed settings, and for each learner
     the incarnation, message number, penalty points, last merged steps and token fates.
     FragmentMerged carries the digest of the state before it. Caching the encoded rows of unchanged
-    accounts costs more than it saves (205 instead of 127 µs per merge).
+    accounts costs more than it saves.
     """
+    learners = [state.learners[name] for name in sorted(state.learners)]
     plain: tuple[Any, ...] = (
         state.rules,
         state.run,
@@ -74,11 +74,10 @@ def state_digest(state: RunState) -> bytes:
         [each.parameters.digest for each in state.fragments],
         [b"" if each.momentum is None else each.momentum.digest for each in state.fragments],
         [_round_values(state, state.rounds[number]) for number in sorted(state.rounds)],
-        [_learner_values(state.learners[name]) for name in sorted(state.learners)],
+        list(map(_learner_values, learners)),
         [(inbox, *state.inboxes[inbox]) for inbox in sorted(state.inboxes)],
     )
     if rules_of(state.rules).digests_quorums_and_stretches:
-        learners = [state.learners[name] for name in sorted(state.learners)]
         plain += (
             state.lowered_quorum,
             [state.rounds[number].lowered_quorum for number in sorted(state.rounds)],
@@ -123,7 +122,7 @@ def encode_state(state: RunState) -> bytes:
     Fields that were added later are omitted at their default, so that older snapshots keep their
     bytes.
     """
-    payload = pack([SCHEMA, _to_plain(state)])
+    payload = pack_plain([SCHEMA, _to_plain(state)])
     assert len(payload) <= SNAPSHOT_BYTES_MAX
     return payload
 
@@ -145,16 +144,16 @@ def decode_state(opening: Opening, payload: bytes) -> RunState:
 
 
 def _to_plain(value: Any) -> Any:
-    if isinstance(value, BaseModel) or type(value) in _PLAIN_TYPES:
-        return value
+    if isinstance(value, Value):
+        return {
+            name: item if type(item) in _PLAIN_TYPES else _to_plain(item)
+            for name, item in vars(value).items()
+            if name != "opening"
+            and not (name in _OPTIONAL_FIELDS and item == _OPTIONAL_FIELDS[name])
+        }
     if isinstance(value, tuple):
-        return [_to_plain(item) for item in value]
+        return [item if type(item) in _PLAIN_TYPES else _to_plain(item) for item in value]
     if isinstance(value, Mapping):
         # Sorted pairs: the bytes must not depend on the order of insertion.
         return [[key, _to_plain(value[key])] for key in sorted(value)]
-    return {
-        field.name: _to_plain(item)
-        for field in fields(value)
-        if field.name != "opening"
-        and (item := getattr(value, field.name)) != _OPTIONAL_FIELDS.get(field.name, _NO_DEFAULT)
-    }
+    return value

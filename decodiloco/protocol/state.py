@@ -1,8 +1,6 @@
 """The state of a run, computed from the events on its tape and nothing else.
 
-Snapshots store the field names of these classes, so a field must not be renamed. As msgspec
-structs the states would save 3 to 4 µs per event; snapshots, `replay diff` and the tests rely on
-dataclasses.
+Snapshots store the field names of these classes, so a field must not be renamed.
 
 A position is the number of an event on the tape. The first is 1, so 0 means "none". The run's
 `step` counts merges; a `learner_step` counts optimizer steps.
@@ -15,11 +13,12 @@ that adding or removing one copies only the offers of its fragment.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from itertools import chain
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Literal, cast
 
+from msgspec import field
 from pydantic import GetCoreSchemaHandler
 from pydantic_core import CoreSchema, core_schema
 
@@ -31,16 +30,15 @@ from decodiloco.rules_versions import RULE_SETS, rules_of
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import LineRates, ScriptWork, Traffic
 from streams.events import RunClosed
-from streams.fast_dataclass import replace
 from streams.manifest import Manifest
+from streams.value import Value, replace
 
 KNOWN_RULES = tuple(RULE_SETS)
 RULES_VERSION = max(KNOWN_RULES)  # of new runs; a run keeps the version in its RunOpened
 TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are capped to it
 
 
-@dataclass(frozen=True)
-class PendingOffer:
+class PendingOffer(Value):
     """An admitted offer that is neither merged nor discarded yet."""
 
     position: int  # of its DeltaOffered; windows and merges name an offer by it
@@ -78,7 +76,7 @@ class PendingOffers(Mapping[int, PendingOffer]):
         raise KeyError(position)
 
     def __iter__(self) -> Iterator[int]:
-        return iter(sorted(position for held in self._by_fragment.values() for position in held))
+        return iter(sorted(chain.from_iterable(self._by_fragment.values())))
 
     def __len__(self) -> int:
         return sum(map(len, self._by_fragment.values()))
@@ -118,8 +116,7 @@ def _from_fragments(by_fragment: dict[int, dict[int, PendingOffer]]) -> PendingO
     return made
 
 
-@dataclass(frozen=True)
-class Learner:
+class Learner(Value):
     """A learner id: its newest incarnation, progress, and what became of its tokens.
 
     An id is never removed, so that a restarted process continues its data and its accounts.
@@ -170,8 +167,7 @@ class Learner:
         return totals
 
 
-@dataclass(frozen=True)
-class Round:
+class Round(Value):
     """A round that is not merged yet. An abandoned merge opens it again."""
 
     number: int
@@ -193,8 +189,7 @@ class Round:
         return self.closed_at == 0
 
 
-@dataclass(frozen=True)
-class FragmentVersion:
+class FragmentVersion(Value):
     """The newest version of a fragment. Version 0 has no momentum, an opening's no merge report."""
 
     version: int
@@ -205,8 +200,7 @@ class FragmentVersion:
     residual: Manifest | None = None  # what patches have lost so far; the next one adds it
 
 
-@dataclass(frozen=True)
-class SnapshotReference:
+class SnapshotReference(Value):
     """A stored state: its position and manifest, and a lower bound of the merges in it."""
 
     position: int
@@ -214,8 +208,7 @@ class SnapshotReference:
     manifest: Manifest
 
 
-@dataclass(frozen=True)
-class Horizon:
+class Horizon(Value):
     """Blobs of events up to `position` may be deleted, except those of the `kept` events.
 
     `raised_at` is the position of its HorizonRaised event. Until the store is swept, `after` and
@@ -231,8 +224,7 @@ class Horizon:
     kept_before: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True)
-class RetentionState:
+class RetentionState(Value):
     """Retention of blobs. `asked` is the operator's number of merges to keep; None: as configured.
 
     `next` is the snapshot that becomes the horizon when enough merges follow it. `best` is merge
@@ -245,8 +237,7 @@ class RetentionState:
     best: tuple[int, float] | None = None
 
 
-@dataclass(frozen=True)
-class Timings:
+class Timings(Value):
     """Exponential moving averages (factor 0.5) of durations; None before the first measurement."""
 
     quorum_seconds: float | None = None  # from a round's opening to its K-th offer
@@ -254,8 +245,7 @@ class Timings:
     vain_points: int = 0  # for recent windows that waited in vain; see `decodiloco.protocol.pace`
 
 
-@dataclass(frozen=True)
-class LineReview:
+class LineReview(Value):
     """The slowest lines that the run fits itself to: whose, and their bytes per step.
 
     A direction that nobody has measured has no learner. The longest latencies, in steps, may be
@@ -271,8 +261,7 @@ class LineReview:
     down_latency: tuple[str, float] = ("", 0.0)
 
 
-@dataclass(frozen=True)
-class RunState:
+class RunState(Value):
     """A run up to `position`."""
 
     opening: Opening  # config and layout; constant, so snapshots omit it
@@ -285,24 +274,24 @@ class RunState:
     store: str = ""  # URL from RunOpened
     step: int = 0  # merges so far, of all fragments together
     fragments: tuple[FragmentVersion, ...] = ()
-    rounds: Mapping[int, Round] = field(default_factory=dict)  # unmerged ones, by number
+    rounds: Mapping[int, Round] = {}  # unmerged ones, by number
     next_round: int = 1
     last_opened: int = 0  # position of the last RoundOpened; the next round is paced from there
     offers: PendingOffers = field(default_factory=PendingOffers)  # waiting or in a closed window
     # Position and fragment of replaced offers. The next WindowClosed of the fragment names them, so
     # that their learners stop tracking them.
     superseded: tuple[tuple[int, int], ...] = ()
-    learners: Mapping[str, Learner] = field(default_factory=dict)
+    learners: Mapping[str, Learner] = {}
     # Incarnation and number of the last message of each sender that is not a learner, to ignore
     # resent messages.
-    speakers: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    speakers: Mapping[str, tuple[int, int]] = {}
     earlier_incarnations: tuple[tuple[str, int, int], ...] = ()  # the same with the sender's name
     # Id and last recorded sequence of each inbox. They move with the event that a message became,
     # so a new leader neither skips a valid message nor admits one twice.
-    inboxes: Mapping[str, tuple[str, int]] = field(default_factory=dict)
-    timings: Timings = field(default_factory=Timings)
+    inboxes: Mapping[str, tuple[str, int]] = {}
+    timings: Timings = Timings()
     snapshot_step: int = 0  # `step` at the last SnapshotStored; the next one is due from there
-    retention: RetentionState = field(default_factory=RetentionState)
+    retention: RetentionState = RetentionState()
     # Position of the last join, leave, loss or return. A closing run without a quorum waits from
     # there, so that a restarting learner can still take part in the last pass.
     liveness_changed: int = 0
@@ -355,7 +344,7 @@ class RunState:
     @property
     def versions(self) -> tuple[int, ...]:
         """The newest version of each fragment."""
-        return tuple(fragment.version for fragment in self.fragments)
+        return tuple([fragment.version for fragment in self.fragments])
 
     @property
     def parameters(self) -> tuple[Manifest, ...]:
@@ -376,11 +365,8 @@ class RunState:
     @property
     def live_learners(self) -> tuple[Learner, ...]:
         """Learners that have joined and neither left nor were lost, in id order."""
-        return tuple(
-            self.learners[name]
-            for name in sorted(self.learners)
-            if self.learners[name].status == "live"
-        )
+        live = [each for each in self.learners.values() if each.status == "live"]
+        return tuple(sorted(live, key=attrgetter("id")))
 
     def with_learner(self, learner: Learner, changes_liveness: bool = False) -> RunState:
         """The state with one learner added or replaced."""
@@ -391,7 +377,7 @@ class RunState:
     def waiting_offers(self, fragment: int) -> tuple[PendingOffer, ...]:
         """Offers of a fragment that are in no closed window, one per learner, in id order."""
         round_ = self.round_of(fragment)
-        closed = round_.offers if round_ else ()
+        closed = frozenset(round_.offers if round_ else ())
         found = [
             offer
             for position, offer in self.offers.of_fragment(fragment).items()

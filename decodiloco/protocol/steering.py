@@ -35,8 +35,8 @@ from streams.events import (
     RunClosing,
     SettingsChanged,
 )
-from streams.fast_dataclass import replace
 from streams.sanitize import describe_first_error
+from streams.value import replace
 
 KEEP_MERGES = "retention.keep_merges"
 BUDGET, STATES_MB = "retention.budget_mb", "retention.states_mb"

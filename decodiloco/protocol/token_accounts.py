@@ -12,10 +12,9 @@ settled ones as totals. The fate of a token is, in this order:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass
 from typing import Literal
 
-from streams.fast_dataclass import construct, replace
+from streams.value import Value, replace
 
 TokenFate = Literal["merged", "left_out", "refused", "superseded", "dropped", "lost"]
 SpanUpdate = Callable[["TokenSpan"], "TokenSpan"]
@@ -30,8 +29,7 @@ TOKEN_FATES: tuple[TokenFate, ...] = (
 _FATE_INDEX = {fate: place for place, fate in enumerate(TOKEN_FATES)}
 
 
-@dataclass(frozen=True)
-class TokenSpan:
+class TokenSpan(Value):
     """Tokens `begin + 1 .. end`, which share the same history.
 
     `offer` is the position of the pending offer that covers them, or 0. `fate` is that of the last
@@ -59,8 +57,7 @@ class TokenSpan:
         return self.fate or "dropped"
 
 
-@dataclass(frozen=True)
-class FragmentAccount:
+class FragmentAccount(Value):
     """A learner's tokens for one fragment."""
 
     merged_step: int = 0  # its step in the last merged offer; no offer may begin before it
@@ -71,10 +68,7 @@ class FragmentAccount:
     def with_offer(self, begin: int, end: int, position: int) -> FragmentAccount:
         """Records an admitted offer at `position` that covers tokens begin + 1 .. end."""
         if begin == self._last_known_token and begin < end:  # the common case: only new tokens
-            span = construct(
-                TokenSpan, begin=begin, end=end, offer=position, fate=None, by=0, gone=""
-            )
-            return self._with_spans((*self.spans, span))
+            return replace(self, spans=(*self.spans, TokenSpan(begin, end, position)))
         return self._update_spans(begin, end, lambda span: replace(span, offer=position))
 
     def with_refusal(self, begin: int, end: int, position: int) -> FragmentAccount:
@@ -140,26 +134,11 @@ class FragmentAccount:
         """The last token that is settled or in a span."""
         return self.spans[-1].end if self.spans else self.settled_tokens
 
-    def _with_spans(self, spans: tuple[TokenSpan, ...]) -> FragmentAccount:
-        return construct(
-            FragmentAccount,
-            merged_step=self.merged_step,
-            settled_tokens=self.settled_tokens,
-            counts=self.counts,
-            spans=spans,
-        )
-
     def _settle_up_to(self, fate: TokenFate, end: int, merged_step: int) -> FragmentAccount:
         """Settles all unsettled tokens up to `end` with this fate."""
         counts = list(self.counts)
         counts[_FATE_INDEX[fate]] += end - self.settled_tokens
-        return construct(
-            FragmentAccount,
-            merged_step=merged_step,
-            settled_tokens=end,
-            counts=tuple(counts),
-            spans=(),
-        )
+        return FragmentAccount(merged_step, end, tuple(counts), ())
 
     def _update_spans(self, begin: int, end: int, paint: SpanUpdate) -> FragmentAccount:
         begin = max(begin, self.settled_tokens)
@@ -193,13 +172,7 @@ class FragmentAccount:
             counts, settled_tokens = _add_counts(counts, spans[:done]), spans[done - 1].end
         rest = _join_equal_spans(spans[done:])
         assert not rest or rest[0].begin == settled_tokens, "an account has a gap"
-        return construct(
-            FragmentAccount,
-            merged_step=merged_step,
-            settled_tokens=settled_tokens,
-            counts=counts,
-            spans=rest,
-        )
+        return FragmentAccount(merged_step, settled_tokens, counts, rest)
 
 
 def _add_counts(counts: Iterable[int], settled: Iterable[TokenSpan]) -> tuple[int, ...]:

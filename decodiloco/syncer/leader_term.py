@@ -50,6 +50,8 @@ from streams.tape import BATCH_MAX, Appended, AppendRefused, Tape, append_confir
 T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
+GATHERING_LEARNERS_MIN = 32
+GATHERING_SECONDS = 1e-4  # for each learner
 
 PENDING_MAX = 10_000  # checkpoints per list; older ones are left to the horizon
 
@@ -164,6 +166,10 @@ class LeaderTerm:
         await self._write_batch(drafts)
         for key, _ in done:
             runner.forget(key)
+        # A batch costs two round trips, a sync and a look at every learner, however small it is.
+        # So in a large run, messages gather (group commit), though not past a deadline.
+        if len(state.learners) > GATHERING_LEARNERS_MIN and self._messages.qsize() < BATCH_SHARE:
+            await asyncio.sleep(min(GATHERING_SECONDS * len(state.learners), due_seconds / 2))
 
     async def _write_batch(self, drafts: list[EventDraft]) -> None:
         """Appends the drafts as one batch; retries until it is stored or the term ends.

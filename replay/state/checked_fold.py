@@ -6,7 +6,6 @@ That is the rules version, the state digest of each merge, and that each event c
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from decodiloco.protocol.machine import fold, initial_state
@@ -17,11 +16,10 @@ from decodiloco.store.run.opening import Opening, opening_mismatch
 from replay.errors import Differs
 from streams.envelope import Envelope
 from streams.events import EventBase, FragmentMerged, LearnerJoined, RunOpened, SyncerTookOver
-from streams.fast_dataclass import construct
+from streams.value import Value
 
 
-@dataclass(frozen=True)
-class FoldedEvent:
+class FoldedEvent(Value):
     """One event, with the state before and after it."""
 
     before: RunState
@@ -44,7 +42,7 @@ def fold_checked(
         if inspect is not None:
             inspect(state, envelope)
         after = next_state(state, envelope)
-        yield construct(FoldedEvent, before=state, envelope=envelope, after=after)
+        yield FoldedEvent(before=state, envelope=envelope, after=after)
         state = after
 
 

@@ -23,8 +23,8 @@ from streams.events import (
     SyncerTookOver,
     WindowClosed,
 )
-from streams.fast_dataclass import replace
 from streams.sanitize import sanitize
+from streams.value import replace
 
 TraceEntry = dict[str, object]
 Group = Literal["syncer", "learners"]

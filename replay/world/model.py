@@ -105,7 +105,7 @@ class ToyModel(nn.Module):
         if idle is not None:
             part = self._parts[idle.part]
             step[part] = np.float32(-idle.decay) * self.values[part]
-        self.values += step
+        np.add(self.values, step, out=self.values)
         for exact, rounded in self._rounded:
             rounded.copy_(exact)
         return loss

@@ -18,6 +18,7 @@ from streams.codec import SCHEMA, decode_envelope, encode_envelope, pack, pack_p
 from streams.envelope import Envelope, Source
 from streams.errors import Unreadable
 from streams.events import EVENTS
+from streams.value import replace
 from tests.support import strategies
 from tests.support.builders import lost, offered, one_of_each, sealed
 from tests.support.reference_codec import reference_decode
@@ -51,7 +52,9 @@ def assert_decoders_agree(payload: bytes) -> None:
     assert actual == outcome(payload, codec._decode_reference)
     assert actual.startswith("unreadable") == (reference is None)
     if reference is not None:
-        assert repr(decode_envelope(payload)) == repr(reference)
+        assert repr(decode_envelope(payload)) == repr(
+            replace(reference, digest=codec.digest_of(payload))
+        )
 
 
 @no_deadline
@@ -197,3 +200,25 @@ def slots(value: Any) -> Iterator[tuple[Any, Any]]:
         yield value, key
         if isinstance(value[key], (list, dict)):
             yield from slots(value[key])
+
+
+@pytest.mark.parametrize("name", type(offered()).model_fields)
+def test_messages_and_stated_defaults_decode_as_without_the_fast_decoder(name, monkeypatch):
+    def outcomes():
+        for each in ODD:
+            *head, fields = msgpack.unpackb(encode_envelope(sealed(offered())))
+            assert_decoders_agree(codec.pack([*head, fields | {name: each}]))
+            try:
+                yield repr(codec.decode_message(codec.pack([1, head[-1], fields | {name: each}])))
+            except Unreadable as error:
+                yield str(error)
+
+    fast = list(outcomes())
+    monkeypatch.setattr(fast_decoder, "try_decode_event", lambda *_: None)
+    assert fast == list(outcomes())
+
+
+@no_deadline
+@given(strategies.envelopes)
+def test_both_encoders_give_the_same_bytes(envelope):
+    assert codec.pack_plain(envelope.event) == codec.pack(envelope.event)

@@ -65,11 +65,11 @@ from streams.codec import (
 )
 from streams.event_parts import CURSOR_BYTES_MAX, FRAGMENTS_MAX
 from streams.events import DeltaRefused, LearnerMessage
-from streams.fast_dataclass import replace
 from streams.framing import LENGTH, encode_file_header
 from streams.heartbeats import HEARTBEAT_BYTES_MAX, decode_heartbeat
 from streams.manifest import Manifest
 from streams.subjects import check_name
+from streams.value import replace
 from tests.support.builders import adopted, closing, fault_injected, joined, offered
 from tests.support.syncer_driver import ELEMENTS, SyncerDriver
 

@@ -22,7 +22,7 @@ from decodiloco.learner.machine.state import (
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import ParentCheckpoint
 from streams.events import CheckpointStored, CheckpointWritten
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
 TIME_PER_WRITING_TIME = 20
@@ -85,8 +85,10 @@ def disk_commands(state: LearnerState) -> Iterator[UploadCheckpoint | PruneDisk]
     if _is_upload_due(state):
         assert state.disk.newest is not None
         yield UploadCheckpoint(state.disk.newest)
-    if not state.checkpointing:
-        needed, present = _needed(state), state.disk.present
+    present = state.disk.present
+    # Between two checkpoints the disk has only the newest, which is needed.
+    if not state.checkpointing and present != (state.disk.newest,) and present != ():
+        needed = _needed(state)
         if present is None or any(record not in needed for record in present):
             yield PruneDisk(needed)
 
@@ -186,9 +188,12 @@ def _is_upload_due(state: LearnerState) -> bool:
         return seconds > 0 and traffic.upload_seconds(state, disk.newest.bytes) <= seconds
     if disk.has_failed and _needs_message(state):
         return True
-    moved = traffic.total(state)
-    spent_bytes = moved.checkpoints_up + disk.failed_bytes + disk.newest.bytes
-    return not state.closing and DELTA_BYTES_PER_CHECKPOINT_BYTE * spent_bytes <= moved.deltas_up
+    own, earlier = state.moved, state.moved_earlier
+    spent_bytes = (
+        own.checkpoints_up + earlier.checkpoints_up + disk.failed_bytes + disk.newest.bytes
+    )
+    delta_bytes = own.deltas_up + earlier.deltas_up
+    return not state.closing and DELTA_BYTES_PER_CHECKPOINT_BYTE * spent_bytes <= delta_bytes
 
 
 def _needed(state: LearnerState) -> tuple[CheckpointRecord, ...]:

@@ -37,7 +37,7 @@ from decodiloco.learner.machine.state import (
 )
 from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 # Copies and waiting versions, beside the anchors. With residuals, a large model takes
 # under 2.2 times its size, and a small one 2.5.
@@ -82,7 +82,7 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
         if state.learner_step >= fragment.offered_step + fragment.wait_steps
         and state.tokens_trained > fragment.anchor.tokens_trained
         and _is_free(fragment, fragment.anchor.version, fragment.anchor.learner_step)
-        and fragment.newest - fragment.anchor.version <= _staleness_limit(state, fragment)
+        and not _is_too_stale(state, fragment, fragment.anchor.version)
     ]
     count = uploads_within_step(state)
     if ready and _is_memory_limited(state):
@@ -96,11 +96,10 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
 def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
     """Whether an offer of this copy could be merged: it has unmerged work and is not too stale."""
     fragment = state.fragments[copy.fragment]
-    stale = fragment.newest - copy.base.version
     return (
-        copy.tokens > 0
-        and copy.learner_step >= fragment.offered_step + fragment.wait_steps
-        and stale <= _staleness_limit(state, fragment)
+        copy.learner_step >= fragment.offered_step + fragment.wait_steps
+        and copy.tokens > 0
+        and not _is_too_stale(state, fragment, copy.base.version)
         and _is_free(fragment, copy.base.version, copy.base.learner_step)
     )
 
@@ -228,11 +227,9 @@ def _versions_held(state: LearnerState) -> int:
 
 def _missing_versions(state: LearnerState) -> Iterator[FetchVersion]:
     for index, fragment in enumerate(state.fragments):
-        held = fragment.fetched
         # A refresh downloads even the version that the model holds, to undo the steps since.
-        if not state.refresh:
-            held = max(held, fragment.anchor.version)
-        if fragment.fetching < 0 and fragment.newest > held:
+        is_wanted = fragment.newest > fragment.anchor.version or state.refresh
+        if is_wanted and fragment.fetching < 0 and fragment.newest > fragment.fetched:
             yield fetch_newest(index, fragment)
 
 
@@ -242,21 +239,23 @@ def _offers(state: LearnerState) -> Iterator[OfferDelta]:
         return
     busy = [copy.fragment for copy in state.making]
     free = uploads_free(state)
-    for index, number in due_offers(state) if free else ():
-        copy = state.fragments[index].copy
-        if free and copy is not None and index not in busy and is_mergeable(state, copy):
+    copies = [each.copy for each in state.fragments if each.copy] if free else []
+    ready = {x.fragment: x for x in copies if x.fragment not in busy and is_mergeable(state, x)}
+    for index, number in due_offers(state) if ready else ():
+        if free and (copy := ready.get(index)):
             free -= 1
             held = residuals.to_add(state, copy)
             yield OfferDelta(number, replace(copy, residuals=held) if held else copy)
 
 
-def _staleness_limit(state: LearnerState, fragment: FragmentState) -> int:
-    run = state.opening.run
-    if not rules_of(state.rules).fits_the_lines:
-        return run.merge.staleness_versions_max
+def _is_too_stale(state: LearnerState, fragment: FragmentState, base_version: int) -> bool:
+    run, stale = state.opening.run, fragment.newest - base_version
+    is_beyond_usual = stale > run.merge.staleness_versions_max
+    if not (is_beyond_usual and rules_of(state.rules).fits_the_lines):
+        return is_beyond_usual
     cycle_seconds = run.inner_steps * pacing_step_seconds(state)
     seconds = (state.step_seconds or 0.0) + (state.upload_seconds or 0.0) + fragment.fetch_seconds
-    return staleness_limit(run, seconds, cycle_seconds)
+    return stale > staleness_limit(run, seconds, cycle_seconds)
 
 
 def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool:

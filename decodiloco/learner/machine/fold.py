@@ -25,7 +25,7 @@ from decodiloco.protocol.pace import moving_average
 from decodiloco.store.run.opening import Opening
 from streams import events
 from streams.envelope import Envelope
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps contains a pause
 

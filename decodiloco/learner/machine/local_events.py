@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from decodiloco.learner.machine.state import (
     RUN_START,
     CheckpointRecord,
@@ -16,10 +14,10 @@ from decodiloco.learner.machine.state import (
 from streams.event_parts import ScriptWork
 from streams.events import LearnerMessage
 from streams.manifest import Manifest
+from streams.value import Value
 
 
-@dataclass(frozen=True, slots=True)
-class ModelLoaded:
+class ModelLoaded(Value):
     """Before joining: one version of each fragment was written into the model.
 
     `nonce` identifies the `LearnerJoined` to come; `clock` is that of the newest version.
@@ -30,15 +28,13 @@ class ModelLoaded:
     clock: RunClock = RUN_START
 
 
-@dataclass(frozen=True, slots=True)
-class ResidualsRestored:
+class ResidualsRestored(Value):
     """Before joining: the residuals of these positions were read from the last checkpoint."""
 
     residuals: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class StepTrained:
+class StepTrained(Value):
     """The training loop made one inner step."""
 
     tokens: int
@@ -50,15 +46,13 @@ class StepTrained:
     work: ScriptWork | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class FragmentsCopied:
+class FragmentsCopied(Value):
     """These fragments were copied to host memory, and all earlier copies dropped."""
 
     fragments: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class VersionsAdopted:
+class VersionsAdopted(Value):
     """These versions, as pairs of fragment and version, were written into the live parameters.
 
     `clock` is that of the newest of them.
@@ -69,23 +63,20 @@ class VersionsAdopted:
     clock: RunClock = RUN_START
 
 
-@dataclass(frozen=True, slots=True)
-class VersionsPinned:
+class VersionsPinned(Value):
     """These versions are to be evaluated; none when that is over."""
 
     versions: tuple[FetchVersion, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class OfferStarted:
+class OfferStarted(Value):
     """The delta of this copy is being computed and uploaded for this round."""
 
     round: int
     copy: FragmentCopy
 
 
-@dataclass(frozen=True, slots=True)
-class OfferStored:
+class OfferStored(Value):
     """The delta is durable; `upload_seconds` includes its computation.
 
     `line_seconds` is its share of the time in which the line was busy, and `movement` the root mean
@@ -100,24 +91,21 @@ class OfferStored:
     movement: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class OfferFailed:
+class OfferFailed(Value):
     """The upload of this copy's delta was given up."""
 
     round: int
     copy: FragmentCopy
 
 
-@dataclass(frozen=True, slots=True)
-class FetchStarted:
+class FetchStarted(Value):
     """The download of a merged version started."""
 
     fragment: int
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class FetchCompleted:
+class FetchCompleted(Value):
     """A merged version is in host memory."""
 
     fragment: int
@@ -125,37 +113,32 @@ class FetchCompleted:
     fetch_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class FetchFailed:
+class FetchFailed(Value):
     """The download of a merged version was given up."""
 
     fragment: int
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointCaptured:
+class CheckpointCaptured(Value):
     """The inner state of this step was copied and is being stored."""
 
     learner_step: int
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointSaved:
+class CheckpointSaved(Value):
     """A checkpoint went straight to the store, and is durable."""
 
     checkpoint: CheckpointRecord
 
 
-@dataclass(frozen=True, slots=True)
-class CaptureTimed:
+class CaptureTimed(Value):
     """Training stood still for so long at the boundary of the last checkpoint."""
 
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointKept:
+class CheckpointKept(Value):
     """A checkpoint is on the disks of all ranks; unless `is_durable`, some process holds a part."""
 
     checkpoint: CheckpointRecord
@@ -164,43 +147,37 @@ class CheckpointKept:
     seconds: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointFailed:
+class CheckpointFailed(Value):
     """The checkpoint was given up; the next one is due at its usual step."""
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointUploadStarted:
+class CheckpointUploadStarted(Value):
     """A checkpoint is being copied from the disk to the store."""
 
     checkpoint: CheckpointRecord
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointUploadEnded:
+class CheckpointUploadEnded(Value):
     """That checkpoint is durable in the store, or was given up."""
 
     checkpoint: CheckpointRecord
     is_stored: bool
 
 
-@dataclass(frozen=True, slots=True)
-class DiskPruned:
+class DiskPruned(Value):
     """All other checkpoints are deleted before the next one is written."""
 
     kept: tuple[CheckpointRecord, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class LatencyMeasured:
+class LatencyMeasured(Value):
     """The time of a request without bytes, which `line_seconds` leaves out; 0 if unknown."""
 
     up_seconds: float
     down_seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class Downloaded:
+class Downloaded(Value):
     """So many bytes came from the store; `line_seconds` as in `OfferStored`."""
 
     patch_bytes: int = 0
@@ -209,20 +186,17 @@ class Downloaded:
     line_seconds: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class MessageSent:
+class MessageSent(Value):
     """This message is in flight to the inbox."""
 
     message: LearnerMessage
 
 
-@dataclass(frozen=True, slots=True)
-class InFlightReleased:
+class InFlightReleased(Value):
     """The inbox has the message in flight, and a leaving learner does not wait for the tape."""
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveRequested:
+class LeaveRequested(Value):
     """The learner stops training."""
 
     leaving: Leaving

@@ -23,26 +23,31 @@ from streams.events import (
     LearnerLeft,
     LearnerMessage,
 )
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 ADOPTIONS_MAX = 64  # in one field of a message
 
 
-def next_message(state: LearnerState) -> LearnerMessage | None:
-    """The message to send now; None while one is in flight or there is nothing to send.
+def has_message(state: LearnerState) -> bool:
+    """Whether there is one to send, and none in flight.
 
     `LearnerLeft` is an incarnation's last message, so it waits for a checkpoint being stored.
     """
     if not state.incarnation or state.ended_by or state.left or state.in_flight is not None:
+        return False
+    may_leave = state.leaving and (state.closed or not checkpoints.is_under_way(state))
+    return bool(state.drafts or may_leave)
+
+
+def next_message(state: LearnerState) -> LearnerMessage | None:
+    """The message to send now, if there is one."""
+    if not has_message(state):
         return None
-    if state.drafts:
-        draft = state.drafts[0]
-        if isinstance(draft, DraftOffer):
-            return _delta_offered(state, draft)
-        return _checkpoint_message(state, draft)
-    if state.leaving is not None and (state.closed or not checkpoints.is_under_way(state)):
+    if not state.drafts:
         return _learner_left(state)
-    return None
+    if isinstance(draft := state.drafts[0], DraftOffer):
+        return _delta_offered(state, draft)
+    return _checkpoint_message(state, draft)
 
 
 def join_message(
@@ -181,6 +186,8 @@ def _reportable_adoptions(state: LearnerState, draft: DraftOffer) -> tuple[Adopt
             for other in waiting
         )
     ]
+    if len(free) <= ADOPTIONS_MAX:
+        return tuple(free)
     free.sort(key=lambda adoption: adoption.fragment != copy.fragment)
     chosen = free[:ADOPTIONS_MAX]
     return tuple(adoption for adoption in state.adoptions if adoption in chosen)

@@ -24,7 +24,7 @@ from decodiloco.store.formats.quantization import Floats, pad_to_blocks
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 from streams.event_parts import KEPT_MAX, RESIDUALS_MAX
 from streams.events import DeltaOffered
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 CodedResidual = Mapping[str, bytes | memoryview]  # the coded elements of each tensor
 

@@ -42,7 +42,7 @@ from streams.events import (
     RoundOpened,
     WindowClosed,
 )
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
 UNREPORTED_ADOPTIONS_MAX = 64  # bounds the state while no message is admitted

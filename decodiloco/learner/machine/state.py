@@ -17,8 +17,8 @@ from decodiloco.config.settings import EndConfig
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import Adoption, ScriptWork, Shares, Traffic
 from streams.events import BuffersStored, DeltaOffered, LearnerJoined, LearnerMessage, RunClosed
-from streams.fast_dataclass import replace
 from streams.manifest import Manifest
+from streams.value import Value, replace
 
 LeaveReason = Literal["finished", "asked", "preempted", "failed"]
 Refresh = Literal["", "heal", "close"]
@@ -39,8 +39,7 @@ class RunClock:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class OthersTokens:
+class OthersTokens(Value):
     """What all other learners and a parent run have trained, as the openings of rounds tell it."""
 
     reported: int = 0
@@ -68,8 +67,7 @@ NO_TRAFFIC = Traffic(
 )
 
 
-@dataclass(frozen=True)
-class Anchor:
+class Anchor(Value):
     """The version that deltas are computed against, and the learner's counters at that point.
 
     The counters are those of the adoption. Under *carry* they are those of the learner's copy that
@@ -81,8 +79,7 @@ class Anchor:
     tokens_trained: int
 
 
-@dataclass(frozen=True)
-class FragmentCopy:
+class FragmentCopy(Value):
     """A fragment as copied at a step boundary, and the anchor of its delta.
 
     `residuals` names the offers, by position, whose residuals are added to the delta.
@@ -107,8 +104,7 @@ class FragmentCopy:
         return self.tokens_trained - self.base.tokens_trained
 
 
-@dataclass(frozen=True)
-class PendingRound:
+class PendingRound(Value):
     """A fragment's round that is not merged yet.
 
     `collecting`: offers are still accepted. `tokens`: trained by the run when the round opened.
@@ -119,12 +115,11 @@ class PendingRound:
     collecting: bool
     tokens: int = 0
     # How long its window waits, and the learner's step at its opening.
-    grace_seconds: float = field(default=0.0, compare=False)
-    opened_step: int = field(default=0, compare=False)
+    grace_seconds: float = 0.0
+    opened_step: int = 0
 
 
-@dataclass(frozen=True)
-class SentOffer:
+class SentOffer(Value):
     """An offer of this learner that is on the tape, neither merged nor dropped yet."""
 
     position: int
@@ -135,8 +130,7 @@ class SentOffer:
     residuals: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Residual:
+class Residual(Value):
     """The coding error of a merged offer, until a later merge includes it."""
 
     position: int
@@ -144,16 +138,14 @@ class Residual:
     learner_step: int
 
 
-@dataclass(frozen=True, slots=True)
-class Patch:
+class Patch(Value):
     """The patch that leads from the version `base` to the next one."""
 
     base: Manifest
     manifest: Manifest
 
 
-@dataclass(frozen=True)
-class FragmentState:
+class FragmentState(Value):
     """One fragment as this learner sees it. A version of -1 means none."""
 
     newest: int  # with `manifest` and `clock`, the newest version on the tape
@@ -186,8 +178,7 @@ class FragmentState:
         return self.merged_step if is_merged and is_newer else None
 
 
-@dataclass(frozen=True)
-class DraftOffer:
+class DraftOffer(Value):
     """An offer to send once its turn comes; its delta is durable."""
 
     round: int
@@ -196,8 +187,7 @@ class DraftOffer:
     movement: float
 
 
-@dataclass(frozen=True)
-class DraftCheckpoint:
+class DraftCheckpoint(Value):
     """The same for a checkpoint. One that `is_on_disk` also has `tokens_trained`."""
 
     record: CheckpointRecord
@@ -205,8 +195,7 @@ class DraftCheckpoint:
     tokens_trained: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Leaving:
+class Leaving(Value):
     """Why the learner leaves, and the digest of its live tensors if the run is finished.
 
     A checkpoint on the disk is uploaded if writing and uploading fit into `checkpoint_seconds`.
@@ -235,8 +224,7 @@ class CheckpointRecord:
         return sum(manifest.bytes for manifest in (self.manifest, *self.parts))
 
 
-@dataclass(frozen=True)
-class DiskState:
+class DiskState(Value):
     """This learner's checkpoints on its own disk."""
 
     recorded: CheckpointRecord | None = None  # the newest on the tape: a restart looks for it
@@ -251,8 +239,7 @@ class DiskState:
     since_seconds: float = 0.0  # of training since it was captured
 
 
-@dataclass(frozen=True)
-class LearnerState:
+class LearnerState(Value):
     """Everything that decides what a learner does next."""
 
     opening: Opening
@@ -317,7 +304,7 @@ class LearnerState:
     checkpointed_step: int = 0  # of the last attempt, so that a failed one is not retried at once
     checkpointing: bool = False  # one is being stored; the next one and LearnerLeft wait for it
     # The newest of every learner: one that joins without its own borrows another's.
-    checkpoints: Mapping[str, CheckpointRecord] = field(default_factory=dict)
+    checkpoints: Mapping[str, CheckpointRecord] = {}
     disk: DiskState = DiskState()
     residuals: tuple[Residual, ...] = ()  # error feedback: coding errors that no merge contains yet
     restored: tuple[int, ...] = ()  # positions of those whose tensors the checkpoint had
@@ -375,15 +362,13 @@ class LearnerState:
         return replace(self, fragments=fragments)
 
 
-@dataclass(frozen=True, slots=True)
-class CopyFragments:
+class CopyFragments(Value):
     """Copy these fragments to host memory and drop all earlier copies."""
 
     fragments: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class AdoptVersions:
+class AdoptVersions(Value):
     """Write fetched versions, as pairs of fragment and version, into the live parameters.
 
     A refresh overwrites them whatever `run.adoption` says; *heal* also zeroes the moments.
@@ -393,16 +378,14 @@ class AdoptVersions:
     refresh: Refresh = ""
 
 
-@dataclass(frozen=True, slots=True)
-class OfferDelta:
+class OfferDelta(Value):
     """Compute the delta of a copy, store it, and offer it for this round."""
 
     round: int
     copy: FragmentCopy
 
 
-@dataclass(frozen=True, slots=True)
-class FetchVersion:
+class FetchVersion(Value):
     """Download a merged version of a fragment; `clock` is the run's at that merge."""
 
     fragment: int
@@ -412,29 +395,25 @@ class FetchVersion:
     patches: tuple[Patch, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class StoreCheckpoint:
+class StoreCheckpoint(Value):
     """Store the optimizer's state and the random states as of this step."""
 
     learner_step: int
 
 
-@dataclass(frozen=True, slots=True)
-class UploadCheckpoint:
+class UploadCheckpoint(Value):
     """Copy a checkpoint from the disk to the store, whenever no delta needs the line."""
 
     checkpoint: CheckpointRecord
 
 
-@dataclass(frozen=True, slots=True)
-class PruneDisk:
+class PruneDisk(Value):
     """Delete all checkpoints on the disk but these."""
 
     kept: tuple[CheckpointRecord, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Leave:
+class Leave(Value):
     """The model holds the run's last versions: report its digest and leave."""
 
 

@@ -9,7 +9,7 @@ from decodiloco.config.times import UPLOAD_OVERHEAD_SECONDS
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LineRates, Traffic
-from streams.fast_dataclass import replace
+from streams.value import replace
 
 RATES_KEPT = 7  # their median passes over a stall that hit all transfers under way
 RATE_MAX = 2**40

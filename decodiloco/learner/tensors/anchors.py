@@ -145,8 +145,12 @@ def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
     """Carries progress over: live <- merged + (live - since), in float32, then the live dtype."""
     for name in merged:
         for tile, new, old in _tiles(live[name], merged[name], since[name]):
-            # `float` gives the tile itself, if that is float32.
-            tile.copy_(tile.float().sub_(old.to(tile.device)).add_(new.to(tile.device)))
+            if old.device != tile.device or new.device != tile.device:
+                old, new = old.to(tile.device), new.to(tile.device)
+            if tile.dtype == torch.float32:
+                tile.sub_(old).add_(new)
+            else:
+                tile.copy_(tile.float().sub_(old).add_(new))
 
 
 def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:

@@ -18,7 +18,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -34,7 +34,7 @@ from decodiloco.learner.machine.residuals import (
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, split_range
 from decodiloco.process import kernel_loading
-from decodiloco.process.threads import SharedWork
+from decodiloco.process.threads import run_tasks
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import Bytes, allocate_bytes
 from decodiloco.store.formats.codecs import (
@@ -48,6 +48,7 @@ from decodiloco.store.formats.codecs import (
 from decodiloco.store.formats.header import parse_header
 from decodiloco.store.formats.rotated import BLOCK, Q4, RotatedQuantizer
 from decodiloco.store.formats.tensors import PreparedBlob, blob_of_encoded
+from streams.value import Value
 
 Shapes = Mapping[str, tuple[int, ...]]
 
@@ -56,8 +57,7 @@ ACTIVE_PER_GROWN = 3  # more than 2, so that a dense gradient counts as all elem
 GROWTH_SHARE_MIN = 1 / 8  # carried decay grows the few elements whose sign a merge has changed
 
 
-@dataclass(frozen=True, slots=True)
-class Uncoded:
+class Uncoded(Value):
     """Flat elements of one tensor from the start of a block on, and what to code them with."""
 
     base: torch.Tensor
@@ -119,10 +119,10 @@ def code_differences(differences: Sequence[Uncoded], threads: int) -> list[Coded
         for each in differences
     ]
     # Residuals live for a cycle. Small ones of their own would pin down each thread's heap.
-    *residuals, _ = np.split(allocate_bytes(sum(sizes)), [*accumulate(sizes)])
+    residuals, places = allocate_bytes(sum(sizes)), pairwise(accumulate(sizes, initial=0))
     results = [
-        Coded.allocate(len(each.live), each.codec, residual)
-        for each, residual in zip(differences, residuals, strict=True)
+        Coded.allocate(len(each.live), each.codec, residuals[start:stop])
+        for each, (start, stop) in zip(differences, places, strict=True)
     ]
     tiles = [
         (difference, result, tile)
@@ -130,8 +130,8 @@ def code_differences(differences: Sequence[Uncoded], threads: int) -> list[Coded
         for tile in split_range(range(len(difference.live)), TILE_ELEMENTS)
     ]
     threads = min(threads, sum(len(each.live) for each in differences) // THREAD_ELEMENTS_MIN)
-    work = SharedWork([partial(_code, *each) for each in tiles], threads)
-    for (_, result, _), growth in zip(tiles, work.results(), strict=True):
+    growths = run_tasks([partial(_code, *each) for each in tiles], threads)
+    for (_, result, _), growth in zip(tiles, growths, strict=True):
         result.growth = add_growth([result.growth, growth])
     return results
 
@@ -159,9 +159,7 @@ def movement_of(delta: PreparedBlob) -> float:
 
 def _code(difference: Uncoded, result: Coded, tile: range) -> Growth:
     codec, held_codec = difference.codec, residual_codec(difference.codec)
-    base, live = (
-        each[tile.start : tile.stop].float().numpy() for each in (difference.base, difference.live)
-    )
+    base, live = _floats(difference.base, tile), _floats(difference.live, tile)
     held = [each[byte_range(tile, held_codec)] for each in difference.residuals or ()]
     out = Coded(
         result.payload[byte_range(tile, codec)],
@@ -187,6 +185,12 @@ def _code(difference: Uncoded, result: Coded, tile: range) -> Growth:
     with np.errstate(all="ignore"):  # the merge detects and records non-finite values
         _code_tile(base - live, held, codec, out)
     return measure_growth(base, live)
+
+
+def _floats(flat: torch.Tensor, tile: range) -> Floats:
+    if flat.dtype == torch.float32:  # a call of torch costs ten times one of numpy
+        return flat.numpy()[tile.start : tile.stop]
+    return flat[tile.start : tile.stop].float().numpy()
 
 
 def _code_tile(values: Floats, residuals: Sequence[Part], codec: str, out: Coded) -> None:

@@ -23,7 +23,7 @@ from decodiloco.exact import TILE_ELEMENTS, Floats, checksum
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, Share, split_range
-from decodiloco.process.threads import SharedWork
+from decodiloco.process.threads import SharedWork, run_tasks
 from decodiloco.store.blobs import LazyParts, Part
 from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.formats.codecs import LOSSLESS
@@ -157,7 +157,7 @@ class VersionPart:
                 self._write(disk, partial(self._add, source, patches))
             else:
                 tasks = [partial(self._copy, source, at) for at in range(len(layout.chunks))]
-                SharedWork(tasks, self._threads).results()
+                run_tasks(tasks, self._threads)
             return self.finish()
         except Corrupt as error:
             try:
@@ -179,7 +179,7 @@ class VersionPart:
             for name, tensor in self._staged.items()
             if tensor.dtype != torch.float32
         ]
-        SharedWork(tasks, self._threads).results()
+        run_tasks(tasks, self._threads)
         self._staged.version_key = self._version.key
         self._staged.checksum = checksum(self._checksums) if self._checksums else None
         return self._staged

@@ -52,6 +52,7 @@ STRIP_BITS = 18  # a sum of 2^17 products of two such integers is exact
 WEIGHT_BITS = 28  # and so is one of 2^7 products of those with these
 
 FLOAT64_BITS = 53
+PANEL_COLUMNS = 1024  # of a product at a time, so that its result stays in the cache
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +109,10 @@ def flatten_spectrum(strip: Floats, how: Flattening) -> None:
     if mean := tree_sum(gram.diagonal()) / len(gram):
         weights = _weights(gram / mean, how)
         weights, weight_unit = to_integers(weights, WEIGHT_BITS, how.has_kernels)
-        strip[...] = (weights * (unit * weight_unit)) @ integers  # the units are powers of two
+        weights *= unit * weight_unit  # the units are powers of two
+        for first in range(0, strip.shape[1], PANEL_COLUMNS):
+            panel = slice(first, first + PANEL_COLUMNS)
+            strip[:, panel] = weights @ integers[:, panel]
         strip += np.float32(0)  # the sign of a sum of zeros depends on the BLAS
 
 

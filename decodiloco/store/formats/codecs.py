@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
+from functools import lru_cache
 from typing import Literal
 
 import numpy as np
@@ -28,6 +29,7 @@ QUANTIZERS: dict[str, BlockQuantizer | RotatedQuantizer] = {
 }
 CODECS: tuple[str, ...] = (*ELEMENT_BYTES, *QUANTIZERS)
 LOSSLESS = "fp32"
+SHAPES_CACHED_MAX = 1024  # every event and tile asks for sizes, and a model has few shapes
 
 # Part of the formats q4 and q2: such tensors are stored in bf16.
 SMALL_VECTOR_ELEMENTS_MAX = 4096  # norms and biases: few bytes, and each element counts
@@ -36,6 +38,7 @@ SMALL_TENSOR_ELEMENTS_MAX = 255  # less than a block
 assert sys.byteorder == "little", "blobs are little-endian, and are read without a copy"
 
 
+@lru_cache(SHAPES_CACHED_MAX)
 def tensor_codec(codec: str, shape: tuple[int, ...]) -> str:
     """The codec of one tensor in a blob of `codec`: q4 and q2 keep small ones in bf16."""
     if codec not in ("q4", "q2"):
@@ -44,11 +47,13 @@ def tensor_codec(codec: str, shape: tuple[int, ...]) -> str:
     return "bf16" if math.prod(shape) <= small_max else codec
 
 
+@lru_cache(SHAPES_CACHED_MAX)
 def tensor_bytes(codec: str, shape: tuple[int, ...]) -> int:
     """The stored size of one tensor in a blob of `codec`."""
     return encoded_bytes(math.prod(shape), tensor_codec(codec, shape))
 
 
+@lru_cache(SHAPES_CACHED_MAX)
 def encoded_bytes(elements: int, codec: str) -> int:
     """The encoded size of this many elements; for a tensor of a blob see `tensor_bytes`."""
     quantizer = QUANTIZERS.get(codec)

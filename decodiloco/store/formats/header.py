@@ -10,11 +10,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
 from decodiloco.errors import BlobCorrupt
+from streams.value import Value
 
 FORMAT = 1
 LENGTH_BYTES = 8
@@ -39,8 +39,7 @@ _PARSE_ERRORS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class TensorEntry:
+class TensorEntry(Value):
     """One tensor of a blob; `start` and `stop` are bytes within the payload."""
 
     name: str
@@ -50,8 +49,7 @@ class TensorEntry:
     stop: int
 
 
-@dataclass(frozen=True, slots=True)
-class BlobHeader:
+class BlobHeader(Value):
     """A blob's tensors, the blake3 of each 8 MiB of payload, and the tensors' sums of squares.
 
     `squares` is in tensor order and only set for deltas. `shapes` is only set for quantized blobs,

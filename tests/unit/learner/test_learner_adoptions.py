@@ -4,7 +4,7 @@ from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
 from decodiloco.learner.machine.state import OfferDelta
 from streams import event_parts, events
-from streams.fast_dataclass import replace
+from streams.value import replace
 from tests.support.builders import abandoned, left_out
 from tests.unit.learner.learner_driver import DELTA, LearnerDriver
 

@@ -6,7 +6,7 @@ from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.residuals import at_positions, in_use, to_store
 from decodiloco.learner.machine.state import CheckpointRecord, Leaving, OfferDelta, Residual
 from streams import event_parts, events
-from streams.fast_dataclass import replace
+from streams.value import replace
 from tests.support.builders import joined, left_out, manifest
 from tests.unit.learner.learner_driver import LearnerDriver
 

@@ -19,7 +19,7 @@ from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.event_parts import LeftOut
 from streams.events import Event
-from streams.fast_dataclass import replace
+from streams.value import replace
 from tests.support.builders import (
     RUN,
     closed,

@@ -15,8 +15,8 @@ from replay.cli.read import TableName
 from replay.tables.rows import incarnation_rows, merge_rows
 from replay.tables.trace import trace_entries
 from streams.events import FragmentMerged
-from streams.fast_dataclass import replace
 from streams.framing import SEAL_BYTES
+from streams.value import replace
 from tests.golden.make_tapes import FOLDER
 from tests.support import builders as build
 from tests.support.forged_tapes import blob_key, flip_byte, records_of, store_path, write_tape

@@ -4,7 +4,7 @@ import pytest
 
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.shares import EXPECTED_VERSIONS_MAX, attendance_of
-from streams.fast_dataclass import replace
+from streams.value import replace
 from tests.support.syncer_driver import with_learners
 
 

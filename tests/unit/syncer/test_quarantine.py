@@ -15,7 +15,7 @@ from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
 from streams.envelope import Envelope
 from streams.event_parts import LeftOut
-from streams.fast_dataclass import replace
+from streams.value import replace
 from tests.support.builders import checkpointed, left, left_out
 from tests.support.syncer_driver import SyncerDriver, with_learners
 

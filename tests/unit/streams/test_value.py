@@ -1,7 +1,8 @@
-"""The fast `replace` and `construct` behave like their standard counterparts."""
+"""Values can be used as the frozen dataclasses that earlier releases handed out."""
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 
 import pytest
@@ -10,8 +11,8 @@ from decodiloco.learner.machine.fold import begin as begin_learner
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import FragmentVersion, Round
 from decodiloco.protocol.token_accounts import FragmentAccount, TokenSpan
-from streams.fast_dataclass import construct, replace
-from tests.support.builders import manifest
+from streams.value import replace
+from tests.support.builders import manifest, offered, opened, tape_of
 from tests.support.syncer_driver import opening_of
 
 VALUES = {
@@ -39,12 +40,16 @@ def test_replace_rejects_an_unknown_field():
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_construct_equals_the_constructor(name):
+def test_a_value_has_fields_and_cannot_be_changed(name):
     value, _ = VALUES[name]
     fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    assert construct(type(value), **fields) == value
+    assert vars(value) == fields and type(value)(**fields) == value
+    assert copy.deepcopy(value) == value
+    with pytest.raises(AttributeError):
+        setattr(value, next(iter(fields)), 0)
 
 
-def test_construct_rejects_a_missing_field():
-    with pytest.raises(TypeError, match="offer"):
-        construct(TokenSpan, begin=0, end=1)
+def test_records_are_compared_without_their_digests():
+    first, second = tape_of([opened(), offered()])
+    assert len({first, replace(first, digest=b""), second}) == 2
+    assert (first != replace(first, digest=b""), first != replace(first, fence=9)) == (False, True)
