@@ -113,6 +113,10 @@ class RuleSet:
     """A window of idle deltas is compared with the history at full activity, since a gradient may
     shrink all of a few elements. Otherwise such a delta is left out after faint ones."""
 
+    compares_like_ages: bool = _since(5)
+    """A delta's direction is judged only if most of its window is as old. Otherwise, once the outer
+    momentum overshoots, sound deltas outvote an older or a fresher one."""
+
 
 def _rule_set(version: int) -> RuleSet:
     return RuleSet(**{each.name: version in each.metadata["versions"] for each in fields(RuleSet)})

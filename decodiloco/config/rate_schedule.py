@@ -68,7 +68,7 @@ def outer_cooldown(run: RunConfig, step: int, tokens: int, inner_share: float) -
     `decay_share` of the run. The paper's step has none.
     """
     done, length = progress(run.end, step, tokens), run.training.decay_share
-    if run.outer.method == "nesterov" or done is None or 1 - done >= length:
+    if not run.outer.cools_down or done is None or 1 - done >= length:
         return 1.0
     limit = RATE_FLOOR + (1 - RATE_FLOOR) * (1 - done) / length
     return round(limit / inner_share, 2) if inner_share > limit else 1.0

@@ -130,6 +130,31 @@ class OuterConfig(ConfigTable):
         return (self.method, self.lr, self.momentum).__hash__()
 
     @property
+    def is_papers(self) -> bool:
+        """The paper's step comes with the paper's method: none of the following four."""
+        return self.method == "nesterov"
+
+    @property
+    def allows_for_absences(self) -> bool:
+        """The step shrinks with a window's attendance, so no window waits for slow learners."""
+        return not self.is_papers
+
+    @property
+    def weighs_by_length(self) -> bool:
+        """See `Contribution.is_weighed_by_length`."""
+        return not self.is_papers
+
+    @property
+    def cools_down(self) -> bool:
+        """The outer rate falls at the end of a run whose inner rate stays high."""
+        return not self.is_papers
+
+    @property
+    def marks_hidden_matrices(self) -> bool:
+        """The layout says which tensors the step may flatten."""
+        return not self.is_papers
+
+    @property
     def has_auto(self) -> bool:
         """Whether a value is still to be chosen; never in an opening."""
         return "auto" in (self.method, self.lr, self.momentum)

@@ -59,7 +59,7 @@ def partition(
         if min(sizes) and max(sizes) < max(_sizes(tensors, run.fragments)):
             tensors = sorted(split, key=lambda tensor: tensor.name)
     has_only_tables = all(spec.is_embedding for spec in specs if len(spec.shape) > 1)
-    if has_only_tables and run.divides_batch and run.outer.method != "nesterov":
+    if has_only_tables and run.divides_batch and run.outer.marks_hidden_matrices:
         # A matrix factorization. Unless it is flattened, its weak factors grow too slowly.
         tensors = [each.model_copy(update={"is_hidden": len(each.shape) > 1}) for each in tensors]
     return Layout(fragments=run.fragments, tensors=tuple(tensors))
@@ -74,7 +74,7 @@ def _entry(spec: TensorSpec, fragment: int, run: RunConfig) -> LayoutTensor:
         fragment=fragment,
         rule=run.merge.embedding_rule if spec.is_embedding else run.merge.rule,
         aliases=spec.aliases,
-        is_hidden=is_hidden and run.outer.method != "nesterov",
+        is_hidden=is_hidden and run.outer.marks_hidden_matrices,
     )
 
 

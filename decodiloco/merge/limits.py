@@ -71,7 +71,7 @@ class WindowLimits:
         usual_steps = median(self._last.window_steps)
         self.work = MergeWindow(order.version, offers, order.attendance, usual_steps)
         self._unclipped = Clipping(None, votes="working" if self._is_like_work else "equal")
-        if offers[0].cycle_steps:
+        if offers[0].is_weighed_by_length:
             far = FAR_RATIO * median_low([each for each in lengths if each] or [1.0])
             fades_min = tuple(far / max(far, each) for each in lengths)
             self._unclipped = Clipping(None, votes="by length", fades_min=fades_min)

@@ -33,6 +33,14 @@ class Contribution:
     cooldown: float = 1.0  # see DeltaOffered
     low_rate: float = 1.0
     cycle_steps: int = 0  # see FragmentMerged
+    is_unlike: bool = False  # see `Round.unlike`
+
+    @property
+    def is_weighed_by_length(self) -> bool:
+        """Instead of the paper's weights and equal votes: it weighs the tokens of one cycle, has a
+        say in the radial direction by its length, and fades out if it is far too long.
+        """
+        return self.cycle_steps > 0
 
     @property
     def weight(self) -> Fraction:

@@ -42,8 +42,10 @@ def token_weight(
     """
     if tokens < 1 or inner_steps < 1:
         raise ValueError(f"tokens and inner_steps must be >= 1, got {tokens} and {inner_steps}")
-    amount = min(inner_steps, cycle_steps) or tokens
-    return Fraction(tokens * amount, inner_steps * (1 + max(0, versions_behind)) ** 2)
+    discount = (1 + max(0, versions_behind)) ** 2
+    if cycle_steps:
+        return Fraction(tokens * min(inner_steps, cycle_steps), inner_steps * discount)
+    return Fraction(tokens * tokens, inner_steps * discount)
 
 
 def merge_tensor(

@@ -40,6 +40,7 @@ _UNUSED = {
     "versions_behind": 0,
     "cooldown": 1.0,
     "low_rate": 1.0,
+    "is_unlike": False,
     "attendance": 1.0,
     "cycle_steps": 0,
     "step": "nesterov",

@@ -377,4 +377,5 @@ def _contribution(state: RunState, round_: Round, offer: PendingOffer) -> Contri
         cooldown=offer.cooldown,
         low_rate=offer.low_rate,
         cycle_steps=cycle_steps_of(state, round_),
+        is_unlike=offer.position in round_.unlike,
     )

@@ -9,6 +9,7 @@ from operator import attrgetter
 from decodiloco.protocol.pace import moving_average
 from decodiloco.protocol.state import Learner, PendingOffer, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount, TokenFate
+from decodiloco.rules_versions import rules_of
 from streams.event_parts import Adoption
 from streams.events import DeltaOffered, DeltaRefused
 from streams.value import replace
@@ -60,7 +61,9 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         state,
         learners={**state.learners, event.learner: with_adoptions(learner, later, carry)},
         liveness_changed=state.liveness_changed if before.status == "live" else state.position,
-        offers=state.offers.with_offer(_pending_offer(event, state.position)),
+        offers=state.offers.with_offer(
+            _pending_offer(state, event, learner.anchor_steps[fragment])
+        ),
     )
     return supersede_offers(state, fragment, older) if older else state
 
@@ -75,9 +78,10 @@ def _older_offers(state: RunState, fragment: int, learner: str) -> list[int]:
     return ours
 
 
-def _pending_offer(event: DeltaOffered, position: int) -> PendingOffer:
+def _pending_offer(state: RunState, event: DeltaOffered, base_step: int) -> PendingOffer:
+    is_carried = 2 * (event.learner_step - base_step) < event.inner_steps
     return PendingOffer(
-        position=position,
+        position=state.position,
         learner=event.learner,
         incarnation=event.incarnation,
         round=event.round,
@@ -89,6 +93,7 @@ def _pending_offer(event: DeltaOffered, position: int) -> PendingOffer:
         manifest=event.manifest,
         cooldown=event.cooldown,
         low_rate=event.low_rate,
+        is_carried=is_carried and rules_of(state.rules).compares_like_ages,
     )
 
 

@@ -117,10 +117,13 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
 
 
 def next_vain_points(state: RunState, has_waited_in_vain: bool) -> int:
+    points = vain_points_after(state.timings.vain_points, has_waited_in_vain)
+    return points if _passes_slow_learners(state) else 0
+
+
+def vain_points_after(points: int, has_waited_in_vain: bool) -> int:
     """They rise while over a quarter of the windows close without an awaited learner."""
-    if not _passes_slow_learners(state):
-        return 0
-    points = state.timings.vain_points + (VAIN_POINTS if has_waited_in_vain else -1)
+    points += VAIN_POINTS if has_waited_in_vain else -1
     return max(0, min(points, 2 * VAIN_POINTS_TOLERATED))
 
 
@@ -200,7 +203,7 @@ def _passes_slow_learners(state: RunState) -> bool:
     """
     config = state.config
     is_under_way = state.step >= config.fragments
-    return is_under_way and config.adoption.carry and config.outer.method != "nesterov"
+    return is_under_way and config.adoption.carry and config.outer.allows_for_absences
 
 
 def _awaited_share(settings: RunConfig) -> float:

@@ -6,6 +6,7 @@
 - A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
 - With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its offers.
 - With `discounts_stale_deltas`, direction adds none if the delta or most of its window is stale.
+- With `compares_like_ages`, it adds none either if the delta is unlike most in age.
 - From 8 points on, deltas with a doubtful direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
@@ -13,6 +14,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from decodiloco.merge.gates import DIRECTION, STORE_REASONS
@@ -58,10 +60,11 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
     assert round_.is_open, "a window closes once"
     held = state.offers.of_fragment(round_.fragment)
     assert all(position in held for position in event.offers), "offers are of this fragment"
+    window = [held[position] for position in event.offers]
     distrusted = tuple(
-        position for position in event.offers if is_distrusted(state, held[position])
+        [each.position for each in window if _points_of(state, each) >= DISTRUST_POINTS]
     )
-    present = {held[position].learner for position in event.offers}
+    present = {each.learner for each in window}
     reported = frozenset(event.superseded)
     absent = _newly_absent(state, round_)
     return replace(
@@ -73,6 +76,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 round_,
                 offers=event.offers,
                 distrusted=distrusted,
+                unlike=_unlike_offers(state, window),
                 attendance=attendance_of(state, round_.fragment, present),
                 closed_at=state.position,
                 lowered_quorum=0 if state.quorum == state.opening.run.quorum else state.quorum,
@@ -84,6 +88,19 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
             quorum_seconds=moving_average(state.timings.quorum_seconds, event.quorum_seconds),
             vain_points=next_vain_points(state, bool(absent)),
         ),
+    )
+
+
+def _unlike_offers(state: RunState, window: Sequence[PendingOffer]) -> tuple[int, ...]:
+    """A strike ends the allowance: work that was left out is carried, and so grows old."""
+    ages = [(each.base_version, each.is_carried) for each in window]
+    if len(frozenset(ages)) < 2 or not rules_of(state.rules).compares_like_ages:
+        return ()
+    counts = Counter(ages)
+    return tuple(
+        each.position
+        for each, age in zip(window, ages, strict=True)
+        if 2 * counts[age] <= len(window) and _points_of(state, each) < STRIKE_POINTS
     )
 
 
@@ -107,9 +124,7 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
     assert event.step == state.step + 1
     assert frozenset(event.doubted) <= frozenset(event.contributions)
     # Penalties look up the offers, which settling removes.
-    state = apply_penalties(
-        state, round_.offers, event.contributions, event.doubted, event.left_out
-    )
+    state = apply_penalties(state, round_, event.contributions, event.doubted, event.left_out)
     state = offers.settle_offers(state, _offer_fates(event.contributions, event.left_out))
     fragments = list(state.fragments)
     fragments[event.fragment] = FragmentVersion(
@@ -139,10 +154,16 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
     """
     round_ = state.rounds[event.round]
     assert not round_.is_open, "only a closed round is abandoned"
-    state = apply_penalties(state, round_.offers, (), (), event.left_out)
+    state = apply_penalties(state, round_, (), (), event.left_out)
     state = offers.settle_offers(state, _offer_fates((), event.left_out))
     again = replace(
-        round_, offers=(), distrusted=(), closed_at=0, lowered_quorum=0, since=state.position
+        round_,
+        offers=(),
+        distrusted=(),
+        unlike=(),
+        closed_at=0,
+        lowered_quorum=0,
+        since=state.position,
     )
     state = replace(state, rounds={**state.rounds, event.round: again})
     # While the window was closed, its offers were exempt from superseding and from quarantine.
@@ -172,17 +193,17 @@ def _without_round(open_rounds: Mapping[int, Round], number: int) -> dict[int, R
 
 def apply_penalties(
     state: RunState,
-    window: Sequence[int],
+    round_: Round,
     merged: Iterable[int],
     doubted: Iterable[int],
     left_out: Iterable[LeftOut],
 ) -> RunState:
-    """Updates the points after a merge of the offers in `window`, which are not settled yet."""
+    """Updates the points after a merge of the round's offers, which are not settled yet."""
     doubts, left_out = frozenset(doubted), tuple(left_out)
     if not (doubts or left_out or any(each.marks for each in state.learners.values())):
         return state  # the common case: nobody has points
-    stale = [position for position in window if state.versions_behind(position)]
-    excused = window if 2 * len(stale) > len(window) else stale
+    stale = [position for position in round_.offers if state.versions_behind(position)]
+    excused = round_.offers if 2 * len(stale) > len(round_.offers) else (*stale, *round_.unlike)
     for position in merged:
         if position not in doubts:
             state = _add_points(state, position, -1, "")
@@ -196,10 +217,10 @@ def apply_penalties(
     return state
 
 
-def is_distrusted(state: RunState, offer: PendingOffer) -> bool:
-    """Whether this delta is left out if its direction is doubtful."""
+def _points_of(state: RunState, offer: PendingOffer) -> int:
+    """Those of the incarnation that made it; 0 once that is replaced."""
     learner = state.learners[offer.learner]
-    return learner.incarnation == offer.incarnation and learner.marks >= DISTRUST_POINTS
+    return learner.marks if learner.incarnation == offer.incarnation else 0
 
 
 def is_due_for_quarantine(state: RunState, learner: Learner) -> bool:
@@ -239,5 +260,4 @@ def _is_new_stretch(learner: Learner, offer: PendingOffer, inner_steps: int) -> 
 def cycle_steps_of(state: RunState, round_: Round) -> int:
     """H; or 0 for the paper's weights, which would give a third of a divided batch a ninth."""
     settings = state.settings_of(round_.number)
-    is_papers = settings.outer.method == "nesterov" and not settings.divides_batch
-    return 0 if is_papers else settings.inner_steps
+    return settings.inner_steps if settings.outer.weighs_by_length or settings.divides_batch else 0

@@ -42,7 +42,7 @@ def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
 
 def attendance_of(state: RunState, fragment: int, present: Collection[str]) -> float:
     """The tokens per second of these learners, over those of all whose work is still expected."""
-    if not present or state.config.outer.method == "nesterov":
+    if not present or not state.config.outer.allows_for_absences:
         return 1.0
     held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
     missing = ordered_sum(

@@ -47,6 +47,8 @@ _OPTIONAL_FIELDS = {
     "cooldown": 1.0,
     "attendance": 1.0,
     "low_rate": 1.0,
+    "is_carried": False,
+    "unlike": (),
     "earlier_incarnations": (),
 }
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")

@@ -53,6 +53,7 @@ class PendingOffer(Value):
     manifest: Manifest
     cooldown: float = 1.0
     low_rate: float = 1.0
+    is_carried: bool = False  # most of its steps precede its base; see `Round.unlike`
 
 
 NO_OFFERS: Mapping[int, PendingOffer] = MappingProxyType({})
@@ -179,6 +180,9 @@ class Round(Value):
     # points or quorum, so later events cannot change the result of a merge that is under way.
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
+    # Offers of another age than most, from learners without a strike. They answer to other
+    # parameters, so their direction is not judged.
+    unlike: tuple[int, ...] = ()
     attendance: float = 1.0  # see `decodiloco.protocol.shares`
     closed_at: int = 0  # tells two windows of the same round apart; 0 while open
     lowered_quorum: int = 0  # the quorum, if quarantines or an operator have changed it

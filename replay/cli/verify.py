@@ -142,15 +142,15 @@ def _verify_once(
             fields |= {"ok": agrees is not False, "parent_agrees": agrees}
             print(line)
     if invariants and fields["ok"]:
-        fields["ok"], fields["invariants"] = _check_invariants(source, not result.synthetic)
+        fields |= _check_invariants(source, not result.synthetic)
     if as_json:
         print_json(fields)
     if not fields["ok"]:
         raise typer.Exit(1)
 
 
-def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[str, int]]:
-    """Checks and prints every invariant. Returns whether all held, and the counts by name."""
+def _check_invariants(source: TapeSource, with_bytes: bool) -> dict[str, object]:
+    """Checks and prints every invariant. Returns the fields for `--json`."""
     from replay.invariants.recorded_run import check_recorded_run
 
     with progress("invariants") as report_progress:
@@ -158,9 +158,13 @@ def _check_invariants(source: TapeSource, with_bytes: bool) -> tuple[bool, dict[
     for each in invariants.all:
         if each.checked:
             print(f"{each.checked:>12,}  {each.name}: {each.description()}")
+    unchecked = {each.name: each.unchecked for each in invariants.all if each.unchecked}
+    for name, why in unchecked.items():
+        print(f"UNCHECKED: {name}: {why}; only its own code has recomputed it")
     if broken is not None:
         print(f"BROKEN: {broken}")
-    return broken is None, {each.name: each.checked for each in invariants.all if each.checked}
+    counts = {each.name: each.checked for each in invariants.all if each.checked}
+    return {"ok": broken is None, "invariants": counts, "invariants_unchecked": unchecked}
 
 
 def follow(

@@ -1,8 +1,9 @@
 """Simulates merge rounds over failure histories: contributors, overwritten work and waiting.
 
-This is a simplified model of the protocol: rounds open at the median learner's pace, close after a
-quorum and a grace window, and at most `overlap` are unmerged at once. Codecs and H do not change.
-`replay simulate` runs the real state machines. Rounds do not affect the times of failures.
+This is a simplified model of a run with the default outer step: rounds open at the median learner's
+pace, close after a quorum and a grace window, and at most `overlap` are unmerged at once. Codecs
+and H do not change, and staleness costs no weight. `replay simulate` runs the real state machines.
+Rounds do not affect the times of failures.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from decodiloco.protocol.pace import (
     AWAITED_STEP_RATIO,
     UPLOAD_MARGIN,
     UPLOADS_AT_ONCE,
+    VAIN_POINTS_TOLERATED,
     moving_average,
+    vain_points_after,
 )
 from replay.goodput.learner import LearnerHistory, SteppingIntervals
 from replay.goodput.settings import Scenario
@@ -86,7 +89,7 @@ class RoundsSimulation:
         self.has_open_round = [False] * self.sync.fragments
         self.next_opening, self.quorum_seconds = 0.0, self.step_seconds
         self.contributors = [0] * (len(histories) + 1)
-        self.weights = 0.0
+        self.weights, self.vain_points = 0.0, 0
 
     def run(self) -> RoundsOutcome:
         """Processes events ordered by time, then kind, then learner or round."""
@@ -171,7 +174,10 @@ class RoundsSimulation:
         fetch = median(each.down_seconds for each in self.learners) + sync.fetch_seconds
         uploads = (each.upload_seconds for each in self._awaited())
         answer = step + UPLOAD_MARGIN * max(uploads, default=0.0)
-        if sync.carry and all(each.step_seconds <= self._pause_seconds for each in self._awaited()):
+        is_worth_it = sync.carry and self.vain_points <= VAIN_POINTS_TOLERATED
+        if is_worth_it and all(
+            each.step_seconds <= self._pause_seconds for each in self._awaited()
+        ):
             answer = max(answer, self._pause_seconds)
         busy = max(quorum + fetch + step, answer) + sync.merge_seconds
         needed = max(1, min(sync.fragments - 1, math.ceil(busy / self.pace_seconds)))
@@ -223,8 +229,10 @@ class RoundsSimulation:
         if round_.closed:
             return
         round_.closed = True
-        for learner in self._awaited():
-            learner.is_absent = learner not in round_.in_time
+        absent = [each for each in self._awaited() if each not in round_.in_time]
+        self.vain_points = vain_points_after(self.vain_points, bool(absent))
+        for learner in absent:
+            learner.is_absent = True
         round_.in_time.clear()
         for other in self.unmerged:
             self._close_if_answered(now, other)
@@ -415,7 +423,7 @@ class RoundsLearner:
         self.settled_tokens["merged"] += delta.tokens
         account.merged, account.merged_round = delta, number
         account.merged_tokens = delta.at_tokens
-        return delta.tokens * delta.tokens / delta.steps
+        return delta.tokens * min(1.0, self.sync.inner_steps / delta.steps)  # as `token_weight`
 
     def tokens_by_outcome(self) -> dict[str, float]:
         """Totals over all fragments. They sum to the trained tokens times P."""

@@ -38,7 +38,6 @@ from replay.invariants.reference_merge import (
     find_outlier,
     positive_median,
     remember,
-    rounding_error,
     stepped_gradient,
 )
 from replay.tape.checkpoints import is_superseded_in
@@ -108,10 +107,7 @@ class MergeMatchesDeltas(Invariant):
             report = self._reports[event.fragment] = self._read_report(run, event)
             deltas = [self._read(key_of_offer(run, offer), offer.manifest) for offer in offers]
             before = self._read_fragment(ledger, event)
-            key = global_key(run, event.fragment, event.version, event.parameters)
-            parameters = self._read(key, event.parameters)
-            key = outer_key(run, event.fragment, event.version, event.momentum)
-            momentum = self._read(key, event.momentum)
+            parameters, momentum = (self._read(*each) for each in blobs_named_by(run, event)[:2])
             stepped, lost = self._undo_patch(ledger, event, before[0], parameters, position)
         except Corrupt as error:
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
@@ -120,7 +116,8 @@ class MergeMatchesDeltas(Invariant):
         config, steps = ledger.rounds[event.round].config, [each.inner_steps for each in offers]
         history = self._histories.setdefault(event.fragment, NormHistory())
         window = ReferenceWindow(ledger.rules, deltas, steps, history, activities)
-        fault = find_outlier(window, config.gates, event.left_out)
+        unlike = [at in ledger.rounds[event.round].unlike for at in event.contributions]
+        fault = find_outlier(window, config.gates, event.left_out, unlike)
         self.require(not fault, fault, position)
         tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
         clips = window.clip(tensors, math.inf if bound == "none" else bound, before[0])
@@ -146,14 +143,18 @@ class MergeMatchesDeltas(Invariant):
                 tensor.rule, list(says / says.sum()), clipped, ledger.rules, bool(event.cycle_steps)
             )
             velocity = before[1][name].astype(np.float64)
-            gradient = stepped_gradient(config.outer, tensor, event.version, mean, velocity)
-            if gradient is None:
+            if config.outer.method not in ("nesterov", "isotropic"):
+                self.unchecked = (
+                    f"the outer step {config.outer.method} has no second implementation"
+                )
                 continue
+            gradient, rounding = stepped_gradient(
+                config.outer, tensor, event.version, mean, velocity
+            )
             step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]
             # A residual is rounded to bf16.
             slack = 2.0**-8 * float(np.abs(lost[name]).max()) if lost else 0.0
-            rounding = rounding_error(tensor, mean)
             slacks = {"values": slack + lr * (1 + mu) * rounding, "momentum": rounding}
             for array, other, what in zip(merged, expected, slacks, strict=True):
                 fault = f"{name}: {what} differ from the recomputed merge"
@@ -190,8 +191,6 @@ class MergeMatchesDeltas(Invariant):
         is_nesterov = round_.config.outer.method == "nesterov"
         cycle = 0 if is_nesterov and not round_.config.divides_batch else round_.inner_steps
         self.require(event.cycle_steps == cycle, f"not weighted by {cycle} steps", position)
-        is_explained = event.attendance == 1 or (round_.lacks_learners and not is_nesterov)
-        self.require(is_explained, f"a full window has attendance {event.attendance}", position)
         for at in event.contributions:
             tokens, steps = ledger.offers[at].tokens, ledger.offers[at].inner_steps
             weight = Fraction(tokens, steps) * (min(cycle, steps) if cycle else tokens)
@@ -282,6 +281,6 @@ def _merge(
     return direction * (radial / length), mean
 
 
-def _is_close(found: npt.NDArray[np.float32], expected: Float64s, slack: float) -> bool:
+def _is_close(found: npt.NDArray[np.float32], expected: Float64s, slack: Float64s) -> bool:
     scale = max(float(np.abs(expected).max()), 1e-6)
-    return bool(np.abs(found - expected).max() <= TOLERANCE * scale + slack)
+    return bool((np.abs(found - expected) <= TOLERANCE * scale + slack).all())

@@ -63,6 +63,7 @@ EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     rounds.QuorumReached,
     rounds.SettingsWithinLimits,
     rounds.OffersJudgedOnce,
+    rounds.ParticipationAsReported,
     rounds.StepsMergedOnce,
     rounds.VersionsNeverDecrease,
     rounds.BaseVersionWasAdopted,

@@ -17,6 +17,7 @@ class Invariant:
 
     def __init__(self) -> None:
         self.checked = 0
+        self.unchecked = ""  # what it had to leave out, and why
 
     @classmethod
     def description(cls) -> str:

@@ -8,6 +8,7 @@ awaited. It is as independent of `decodiloco.protocol`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -17,7 +18,7 @@ from decodiloco.fragments.layout import Layout
 from decodiloco.store.formats.codecs import tensor_bytes
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.event_parts import Adoption, LeftOut, LineRates
+from streams.event_parts import ATTENDANCE_MIN, Adoption, LeftOut, LineRates
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -56,6 +57,7 @@ class LearnerRecord:
     """
 
     incarnation: int
+    slot: int
     region: str
     joined_step: int
     joined_tokens: int
@@ -75,6 +77,13 @@ class LearnerRecord:
     points_before_stretch: int = 0
     has_contributed: bool = False
     has_missed_window: bool = False  # that awaited it, since its last offer
+
+    @property
+    def tokens_per_second(self) -> float:
+        """As reported, or else over this incarnation; 0 before its first offer."""
+        seconds = (self.step - self.joined_step) * (self.durations.step_seconds or 0)
+        measured = (self.tokens - self.joined_tokens) / max(seconds, 1e-9)
+        return (self.durations.speed or measured) if seconds else 0.0
 
     def adopt(self, adoptions: Iterable[Adoption]) -> None:
         """Records adopted versions."""
@@ -105,7 +114,8 @@ class UnmergedRound:
     quorum: int = 0
     patch_codec: str = ""
     inner_steps: int = 0
-    lacks_learners: bool = False  # some live learner has not answered it
+    attendance: float = 1.0  # of its window, before rounding
+    unlike: tuple[int, ...] = ()  # offers of its window whose direction must not count
 
 
 @dataclass(slots=True)
@@ -126,6 +136,7 @@ class Ledger:
     rounds: dict[int, UnmergedRound] = field(default_factory=dict)
     rounds_opened: int = 0
     offers: dict[int, DeltaOffered] = field(default_factory=dict)
+    carried: set[int] = field(default_factory=set)  # offers with most steps before their base
     merged_steps: dict[tuple[str, int], int] = field(default_factory=dict)
     merged_tokens: dict[tuple[str, int], int] = field(default_factory=dict)
     unreported_superseded: dict[int, int] = field(default_factory=dict)
@@ -217,6 +228,41 @@ class Ledger:
             return usual
         return usual + explained_versions(run, offer, before, self._step_seconds())
 
+    def shares(self, fragment: int) -> dict[int, float]:
+        """By slot, the speed of each expected learner over that of the fastest; only of scripts."""
+        has_work = any(each.durations.speed is not None for each in self.learners.values())
+        if self.rules < 5 or not (has_work or self.config.is_scripted):
+            return {}
+        speeds = {each.slot: each.durations.speed for each in self._expected(fragment).values()}
+        known = [each for each in speeds.values() if each] or [1.0]
+        usual, fastest = sum(known) / len(known), max(known)
+        return {slot: (speed or usual) / fastest for slot, speed in speeds.items()}
+
+    def _expected(self, fragment: int) -> dict[str, LearnerRecord]:
+        """The live learners that hold one of the fragment's last eight versions."""
+        newest, learners = self.versions[fragment], self.learners.items()
+        return {id_: x for id_, x in learners if x.is_live and newest - x.adopted[fragment] < 8}
+
+    def _attendance(self, event: WindowClosed) -> float:
+        """An absent learner counts as at most 16 of those present."""
+        present = {self.offers[each].learner for each in event.offers}
+        held = math.fsum(self.learners[name].tokens_per_second for name in present)
+        if not held or self.config.outer.method == "nesterov":
+            return 1.0
+        absent = (x for name, x in self._expected(event.fragment).items() if name not in present)
+        missing = sum(min(each.tokens_per_second, 16 * held / len(present)) for each in absent)
+        return max(ATTENDANCE_MIN, held / (held + missing))
+
+    def _unlike(self, event: WindowClosed) -> tuple[int, ...]:
+        by_age: dict[tuple[int, bool], list[int]] = {}
+        for at in event.offers if self.rules >= 5 else ():
+            by_age.setdefault((self.versions_behind(at), at in self.carried), []).append(at)
+        few = (at for each in by_age.values() if len(each) <= len(event.offers) / 2 for at in each)
+        struck = {
+            x.incarnation for x in self.learners.values() if x.penalty_points >= STRIKE_POINTS
+        }
+        return tuple(at for at in few if self.offers[at].incarnation not in struck)
+
     def _step_seconds(self) -> float:
         live = (each.durations for each in self.learners.values() if each.is_live)
         return paced_step_seconds(self.config, live)
@@ -299,10 +345,11 @@ class Ledger:
         learner.penalty_points = total
 
     def _excused_offers(self, round_number: int) -> set[int]:
-        """Those whose direction earns no points: the stale ones, or all if most are stale."""
-        window = set(self.rounds[round_number].window or ())
+        """Whose direction earns no points: stale and unlike offers, or all if most are stale."""
+        round_ = self.rounds[round_number]
+        window = set(round_.window or ())
         stale = set(filter(self.versions_behind, window))
-        return window if len(stale) > len(window - stale) else stale
+        return window if len(stale) > len(window - stale) else stale.union(round_.unlike)
 
     def _add_strikes(self, left_out: Iterable[LeftOut], excused: set[int]) -> None:
         for each in left_out:
@@ -314,6 +361,7 @@ class Ledger:
         before = self.learners.get(event.learner)
         self.learners[event.learner] = LearnerRecord(
             incarnation=self.position,
+            slot=event.slot,
             region=event.region,
             joined_step=event.learner_step,
             joined_tokens=event.tokens_trained,
@@ -328,6 +376,9 @@ class Ledger:
 
     def _offer(self, event: DeltaOffered) -> None:
         learner = self.learners[event.learner]
+        learner.adopt(each for each in event.adopted if each.learner_step < event.learner_step)
+        if learner.anchors[event.fragment] > event.learner_step - event.inner_steps / 2:
+            self.carried.add(self.position)
         learner.adopt(event.adopted)
         learner.advance(event.learner_step, event.tokens_trained)
         learner.update_cursor(event.cursor, event.learner_step)
@@ -359,9 +410,9 @@ class Ledger:
             case WindowClosed():
                 for name in self.awaited_in_vain(event):
                     self.learners[name].has_missed_window = True
-                self.rounds[event.round].window = event.offers
-                self.rounds[event.round].lacks_learners = bool(self.without_answer(event))
-                self.rounds[event.round].quorum = self.quorum
+                round_ = self.rounds[event.round]
+                round_.window, round_.quorum = event.offers, self.quorum
+                round_.attendance, round_.unlike = self._attendance(event), self._unlike(event)
                 for position in event.superseded:
                     self.unreported_superseded.pop(position, None)
             case MergeAbandoned():
@@ -404,6 +455,7 @@ class Ledger:
         self.momentum[event.fragment] = event.momentum
         self.residuals[event.fragment] = event.residual
         self.step = event.step
+        self.carried &= self.offers.keys()
         del self.rounds[event.round]
 
 
@@ -415,6 +467,7 @@ class Durations:
     upload_seconds: float | None = None
     fetch_seconds: float | None = None
     line: LineRates | None = None
+    speed: float | None = None  # tokens per second, if it runs a script
 
     def add(self, offer: DeltaOffered) -> None:
         """Records an admitted offer."""
@@ -423,6 +476,7 @@ class Durations:
         for adoption in offer.adopted:
             self.fetch_seconds = _average(self.fetch_seconds, adoption.fetch_seconds)
         self.line = offer.line or self.line
+        self.speed = offer.work.speed if offer.work else None
 
 
 def paced_step_seconds(run: RunConfig, live: Iterable[Durations]) -> float:

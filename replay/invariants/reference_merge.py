@@ -26,6 +26,7 @@ from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.report import Report
 from streams.event_parts import LeftOut
 
+SLOPE_STEP = 1e-6
 COHORT_MIN = 3
 HISTORY_VERSIONS = 8
 NORM_MIN = 2.0**-100  # a shorter delta has no direction
@@ -206,10 +207,16 @@ def _vectors(deltas: Deltas) -> list[Float64s]:
     ]
 
 
-def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence[LeftOut]) -> str:
+def find_outlier(
+    window: ReferenceWindow,
+    gates: GatesConfig,
+    left_out: Sequence[LeftOut],
+    unlike: Sequence[bool] = (),
+) -> str:
     """Returns why one of these merged deltas should have been left out, or "".
 
-    Under rules 1 fewer than three deltas are not checked.
+    Under rules 1 fewer than three deltas are not checked. `unlike` says for each delta whether
+    its age excuses its direction.
     """
     deltas = window.deltas
     if window.rules == 1 and len(deltas) < COHORT_MIN:
@@ -224,24 +231,26 @@ def find_outlier(window: ReferenceWindow, gates: GatesConfig, left_out: Sequence
     ):
         return ""
     least = positive_median(list(window.working.values())) / 8 or math.inf
-    judged = (at for at, norm in enumerate(window.norms) if at in window.working or norm > least)
-    vectors = _vectors([deltas[at] for at in judged])
-    norms = [float(np.linalg.norm(vector)) for vector in vectors]
+    judged = [
+        at
+        for at, norm in enumerate(window.norms)
+        if (at in window.working or norm > least) and norm * window.steps[at] >= NORM_MIN
+    ]
     removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
     if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
         return ""
-    pairs = zip(vectors, norms, strict=True)
-    units = [vector / norm for vector, norm in pairs if norm >= NORM_MIN]
     is_only_doubted = window.rules >= 4 and all(each.ndim < 2 for each in deltas[0].values())
-    if len(units) < COHORT_MIN or is_only_doubted:
+    if len(judged) < COHORT_MIN or is_only_doubted:
         return ""
-    cosines = np.array([[unit @ other for other in units] for unit in units])
+    vectors, others = np.array(_vectors([deltas[at] for at in judged])), len(judged) - 1
+    units = vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+    cosines = (units @ units.T).sum(axis=1) - 1  # of each with all others
     agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
     gap = 0.4 + 8.0 / math.sqrt(vectors[0].size) if window.rules >= 4 else 0.0
-    for index in range(len(units)):
-        others = np.delete(np.delete(cosines, index, 0), index, 1)
-        rest = float(np.mean(others[np.triu_indices(len(others), 1)]))
-        own = float(np.mean(np.delete(cosines[index], index)))
+    for at, summed in zip(judged, cosines.tolist(), strict=True):
+        own, rest = summed / others, (cosines.sum() - 2 * summed) / (others * (others - 1))
+        if unlike and unlike[at]:
+            continue
         if rest >= agreement_min and own < min(rest - gap, -gates.direction * rest) - TOLERANCE:
             return f"merges a delta of mean cosine {own:.3f} to the others, which have {rest:.3f}"
     return ""
@@ -288,18 +297,17 @@ ROBUST_RULES: dict[str, Callable[[Sequence[Float64s], Sequence[float]], Float64s
 
 def stepped_gradient(
     outer: OuterConfig, tensor: LayoutTensor, version: int, gradient: Float64s, momentum: Float64s
-) -> Float64s | None:
-    """What enters Nesterov's formula; None for a step that only `replay verify` can check."""
-    if outer.method != "isotropic":
-        return gradient if outer.method == "nesterov" else None
-    scale = outer.options["plain_scale"]
-    if not tensor.is_hidden:
-        return scale * gradient
+) -> tuple[Float64s, Float64s]:
+    """What enters Nesterov's formula, and how far the merge's rounding may move each element."""
+    scale = outer.options["plain_scale"] if outer.method == "isotropic" else 1.0
+    plain = scale * gradient, np.zeros(())
+    if not tensor.is_hidden or outer.method != "isotropic":
+        return plain
     is_stacked = gradient.ndim == 3 and gradient.shape[2] >= 32
     matrices = gradient if is_stacked else gradient.reshape(1, len(gradient), -1)
     _, rows, columns = matrices.shape
     if min(rows, columns) == 1 or columns > 65_536:
-        return scale * gradient
+        return plain
     count = max(1, rows // (4096 if columns < 128 else 64))
     borders = np.arange(1, count) * rows // count
     sample = slice(0, 2**18, min(gradient.size, 2**18) // 2**15 * 2 + 1)
@@ -310,7 +318,8 @@ def stepped_gradient(
         for each in matrices
         for strip in np.split(each, borders)
     ]
-    return np.concatenate(strips).reshape(gradient.shape)
+    result, error = np.concatenate(strips, axis=1).reshape(2, *gradient.shape)
+    return result, error
 
 
 def by_work(
@@ -329,21 +338,32 @@ def by_work(
     return step, momentum - spent * (1 - mu) * momentum + gradient
 
 
-def rounding_error(tensor: LayoutTensor, gradient: Float64s) -> float:
-    """A strip is rounded at 2^-18 of its largest element; flattening mixes and amplifies that."""
-    return 2.0**-12 * float(np.abs(gradient).max()) if tensor.is_hidden else 0.0
-
-
 def _flattened(strip: Float64s, version: int, cosine: float, scale: float) -> Float64s:
-    """By singular value decomposition; the formula is in docs/explanation/outer-step.md."""
+    """The result by singular value decomposition, stacked on the bound of its rounding.
+
+    docs/explanation/outer-step.md has the formula, and derives the bound.
+    """
     if not strip.any():
-        return strip
+        return np.stack((strip, strip))
     left, values, right = np.linalg.svd(strip, full_matrices=False)
-    squares = values**2 / np.mean(values**2)
-    shifted = squares + 1 / 64
-    gains = squares**2 / shifted**3 + 1.6 / np.sqrt(len(values)) + max(0, 3 * cosine - 0.75)
-    gains /= max(1, np.sqrt(np.mean(squares * gains**2)))
-    share = np.clip(8 * np.mean(squares**14 / shifted**15) - 1, 0, 1)
-    share *= max(0, 1 - 16 / len(values) / version)
-    result: Float64s = (left * (values * (share * gains + (1 - share) * scale))) @ right
-    return result
+    # The second row of each of these is a little further on, which gives the slopes.
+    sizes = values / _root_mean_square(values) + np.array([[0.0], [SLOPE_STEP]])
+    shifted, root = sizes**2 + 1 / 64, math.sqrt(len(values))
+    gains = sizes**4 / shifted**3 + 1.6 / root + max(0, 3 * cosine - 0.75)
+    levels, bands = sizes * gains, 8 * sizes**28 / shifted**15 - 1
+    growth, warmth = max(1, _root_mean_square(levels[0])), max(0, 1 - 16 / len(values) / version)
+    flat = (left * (values * gains[0] / growth)) @ right
+
+    unit = 2.0**-18 * np.abs(strip).max()
+    shift = 2 * unit / _root_mean_square(strip)
+    level_slopes, band_slopes = ((each[1] - each[0]) / SLOPE_STEP for each in (levels, bands))
+    reach = shift * _root_mean_square(band_slopes) * np.array([-1, 0, 1])
+    low, share, high = warmth * np.clip(bands[0].mean() + reach, 0, 1)
+    gain = high * max(gains.max(), np.abs(level_slopes).max()) / growth + (1 - low) * scale
+    error = unit * root * (gain + 2 * high) + (high - low) * np.abs(flat - scale * strip)
+    error += high * shift * _root_mean_square(level_slopes) * np.abs(flat)
+    return np.stack((share * flat + (1 - share) * scale * strip, error))
+
+
+def _root_mean_square(values: Float64s) -> float:
+    return float(np.linalg.norm(values)) / math.sqrt(values.size)

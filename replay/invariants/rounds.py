@@ -17,6 +17,7 @@ from replay.invariants.rules import (
     window_fault,
 )
 from streams.envelope import Envelope
+from streams.event_parts import SHARE_MAX
 from streams.events import (
     DeltaOffered,
     DeltaRefused,
@@ -31,6 +32,7 @@ from streams.events import (
 )
 
 CLOCK_ERROR_SECONDS = 1e-6  # a wait is measured as a difference of two floats
+ATTENDANCE_ROUNDING = 0.5e-3 + 1e-9  # it is recorded with three decimals
 
 
 class RoundsInOrder(Invariant):
@@ -56,6 +58,27 @@ class RoundsInOrder(Invariant):
         self.require(ledger.closed is None, "a round opens in a closed run", position)
         fault = f"round {number} has {event.tokens} tokens; learners trained {ledger.tokens}"
         self.require(event.tokens == ledger.tokens, fault, position)
+
+
+class ParticipationAsReported(Invariant):
+    """A round's shares and a merge's attendance follow from the speeds that learners reported."""
+
+    name = "participation as reported"
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        match event := envelope.event:
+            case RoundOpened():
+                found = {slot: each for slot, each in enumerate(event.shares) if each}
+                due = {slot: SHARE_MAX * x for slot, x in ledger.shares(event.fragment).items()}
+                is_right = found.keys() == due.keys() and all(
+                    abs(found[x] - due[x]) <= 1 for x in due
+                )
+                self.require(is_right, f"the shares are {found}, not {due}", envelope.position)
+            case FragmentMerged():
+                exact = ledger.rounds[event.round].attendance
+                is_right = abs(event.attendance - exact) <= ATTENDANCE_ROUNDING
+                fault = f"the attendance is {event.attendance}, not {exact:.3f}"
+                self.require(is_right, fault, envelope.position)
 
 
 class VersionsIncreaseByOne(Invariant):

@@ -1,8 +1,8 @@
 """Invariants that hold in a simulation, whose learners are honest and whose faults are known.
 
-`StaleVerdictsAreRare` excuses the one wrong verdict that needs no fault, and nothing else. Once the
-outer momentum overshoots, a sound delta of an older version opposes the others. The direction gate
-cannot tell it from a reversed one, and its strike can quarantine the learner.
+Once the outer momentum overshoots, a sound delta of an older version opposes the others. The
+direction gate of rules 1 to 4 cannot tell it from a reversed one, and its strike can quarantine the
+learner. Released rules do not change, so `StaleVerdictsAreRare` excuses that for them alone.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ VERDICTS_SHARE_MAX = 0.1  # of the judged deltas
 
 
 class StaleVerdictsAreRare(Invariant):
-    """Before the first fault, at most 8 and a tenth of all deltas are left out as stale."""
+    """Before the first fault, no delta is left out for its direction. Under rules 1 to 4, at most 8
+    and a tenth of all deltas are left out as stale.
+    """
 
     name = "stale verdicts are rare"
 
@@ -39,15 +41,10 @@ class StaleVerdictsAreRare(Invariant):
         self._branches = branches
         self._judged = 0
         self._verdicts: Counter[int] = Counter()  # by incarnation
-        self._adopted_at: dict[tuple[int, int, int], int] = {}  # by incarnation, fragment, version
         self._was_quorum_lowered = False
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         match event := envelope.event:
-            case DeltaOffered():
-                for each in event.adopted:
-                    adopted = event.incarnation, each.fragment, each.version
-                    self._adopted_at[adopted] = each.learner_step
             case FragmentMerged() | MergeAbandoned():
                 self._count(event, envelope.position)
             case LearnerLost(reason="quarantined") if self._verdicts[event.incarnation]:
@@ -64,19 +61,21 @@ class StaleVerdictsAreRare(Invariant):
             return bool(names) and self.quarantined.issuperset(names)
         return self._was_quorum_lowered and warning.endswith("after a quarantine")
 
-    def is_stale(self, offer: DeltaOffered) -> bool:
+    def is_stale(self, position: int) -> bool:
         """Also if its base is the newest, but most of its steps were carried over to that base."""
-        if offer.base_version < self._ledger.versions[offer.fragment]:
-            return True
-        step = self._adopted_at.get((offer.incarnation, offer.fragment, offer.base_version))
-        return step is not None and 2 * (offer.learner_step - step) < offer.inner_steps
+        ledger, offer = self._ledger, self._ledger.offers[position]
+        return offer.base_version < ledger.versions[offer.fragment] or position in ledger.carried
 
     def _count(self, event: FragmentMerged | MergeAbandoned, position: int) -> None:
         self._judged += len(event.left_out)
         self._judged += len(event.contributions) if isinstance(event, FragmentMerged) else 0
         for each in event.left_out:
             offer = self._ledger.offers[each.position]
-            if each.reason.startswith("direction") and self.is_stale(offer):
+            if not each.reason.startswith("direction"):
+                continue
+            fault = f"a sound delta of {offer.learner} is left out: {each.reason}"
+            self.require(self._ledger.rules < 5, fault, position)
+            if self.is_stale(each.position):
                 self._branches["a stale delta points elsewhere"] += 1
                 self._verdicts[offer.incarnation] += 1
         count = self._verdicts.total()
@@ -86,7 +85,7 @@ class StaleVerdictsAreRare(Invariant):
 
 class QuietWithoutFaults(Invariant):
     """Before the first fault no standby takes over, no learner is lost and no syncer warns,
-    except of slow learners and of a quarantine for a stale delta.
+    except of slow learners and, under rules 1 to 4, of a quarantine for a stale delta.
     """
 
     name = "quiet without faults"

@@ -152,7 +152,7 @@ def opposed(world, spy, is_wanted):
         offer = ledger.offers[position]
         if offer.base_version < ledger.versions[offer.fragment]:
             return "stale"
-        return "carried" if verdicts.is_stale(offer) else "fresh"
+        return "carried" if verdicts.is_stale(position) else "fresh"
 
     def look(envelope):
         event = envelope.event

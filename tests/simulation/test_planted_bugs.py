@@ -15,7 +15,7 @@ from tests.support.reference_fold import ReferenceFold
 
 # The state machine asserts these before an event is written; unit tests break them directly.
 ASSERTED_EARLIER = {"versions by one", "facts follow", "bounded state", "refusals tell why"}
-BROKEN_WITHOUT_A_BUG = {"model stays bounded", "stale verdicts are rare"}  # each has a test
+BROKEN_WITHOUT_A_BUG = {"model stays bounded"}  # it has a test
 
 
 @pytest.mark.long

@@ -12,6 +12,7 @@ from tests.simulation import find
 from tests.simulation.cases import CASES
 from tests.simulation.planted_bugs import BUGS
 from tests.simulation.stored import SCENARIO, as_entry, entries, how_to_find, stored
+from tests.support.reference_fold import ReferenceFold
 
 
 @pytest.mark.long
@@ -57,3 +58,18 @@ def test_too_many_verdicts_on_stale_deltas_are_not_excused(monkeypatch):
     monkeypatch.setattr(invariants, "VERDICTS_SHARE_MAX", 0.001)
     broken = World(stored("a stale delta quarantines its learner")).play().broken
     assert broken.invariant == "stale verdicts are rare"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "name",
+    [
+        "carried deltas quarantine a sound learner",
+        "stale deltas outvote a fresh one",
+        "most steps of a delta were trained before its base",
+    ],
+)
+def test_under_rules_5_no_sound_delta_is_outvoted(name):
+    world = World(replace(stored(name), rules=5), ReferenceFold)
+    assert world.play().broken is None
+    assert not any(getattr(each.event, "left_out", ()) for each in world.checks.records)

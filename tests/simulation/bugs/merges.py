@@ -9,7 +9,7 @@ from decodiloco.merge import direction, gates, merge_pass, tensor_compiled
 from decodiloco.merge.order import MergedFragment
 from decodiloco.merger import request as merge_request
 from decodiloco.merger import service as jobs
-from decodiloco.protocol import commands, machine
+from decodiloco.protocol import commands, draft_events, machine, rounds
 from decodiloco.protocol import commands as merge_inputs
 from decodiloco.protocol.rounds import STRIKE_POINTS
 from tests.simulation.bugs.registry import after, around, bug, constant, given
@@ -114,3 +114,21 @@ def settings_of_its_own():
 def every_norm_is_extreme():
     """The norm gate takes a delta for a thousand times as long as it is."""
     yield around(gates, "check_norm", lambda check, norm: check(1000 * norm))
+
+
+@bug("participation as reported", faults=(), rules_min=4)
+def absence_counts_twice():
+    """A window that lacks a learner has too low an attendance, and so too short an outer step."""
+    yield after(rounds, "attendance_of", lambda share: max(0.1, share * share))
+
+
+@bug("participation as reported", faults=(), rules_min=5)
+def one_takes_the_batch():
+    """A round gives the whole batch to the first learner."""
+    yield constant(draft_events, "shares_of", (10_000,))
+
+
+@bug("stale verdicts are rare", faults=(), rules_min=5)
+def ages_are_ignored():
+    """The direction gate lets deltas outvote one of another age."""
+    yield constant(rounds, "_unlike_offers", ())

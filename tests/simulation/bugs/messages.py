@@ -160,8 +160,8 @@ def adopts_backwards():
         return replace(state, adoptions=tuple(old))
 
     yield after(versions, "on_versions_adopted", change)
-    yield constant(offer_gates, "adoption_error", None)
-    yield without_gates("base")
+    yield without_gates("adoptions", "base")
+    yield constant(offer_gates, "_check_adoptions", None)  # a leave is checked by it too
 
 
 @bug("residuals once")

@@ -18,7 +18,7 @@ from decodiloco.store import byte_buffer
 from decodiloco.store.formats.codecs import decode, encode
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.training.gpt import build_gpt
-from replay.invariants.reference_merge import rounding_error, stepped_gradient
+from replay.invariants.reference_merge import stepped_gradient
 from replay.retrain.merged_model import tensors_of
 from tests.support.merge_orders import (
     ISOTROPIC_SETTINGS,
@@ -75,7 +75,7 @@ def test_a_merge_is_close_to_the_singular_value_decomposition_in_float64(shape):
     before = np.zeros(shape)
     for version, result, gradient in zip((1, 2), (first, second), deltas, strict=True):
         momentum = tensors_of(result.momentum)["w"].astype(np.float64)
-        expected = stepped_gradient(OUTER, tensor, version, gradient.astype(np.float64), before)
+        expected, _ = stepped_gradient(OUTER, tensor, version, gradient.astype(np.float64), before)
         assert np.abs(momentum - 0.5 * before - expected).max() < 5e-5 * np.abs(expected).max()
         before = momentum
 
@@ -86,8 +86,26 @@ def test_outliers_and_heavy_tails_stay_within_the_rounding_error(seed):
     heavy = outlier * np.exp(noise(64, 1, seed=seed) + noise(1, 256, seed=seed + 1))
     outlier[0, 0] = 100 * seed
     for strip in (outlier, heavy):
-        expected = stepped_gradient(OUTER, tensor, LATE, strip.astype(np.float64), 0 * strip)
-        assert np.abs(flattened(strip) - expected).max() < rounding_error(tensor, strip)
+        expected, bound = stepped_gradient(OUTER, tensor, LATE, strip.astype(np.float64), 0 * strip)
+        assert (np.abs(flattened(strip) - expected) < bound).all()
+
+
+def test_equal_magnitudes_beside_an_outlier_raise_no_false_alarm():
+    """They all round the same way, which moves the spectrum."""
+    tensor, strip, errors = hidden("w", (64, 256)), 0.7 * np.sign(noise(64, 256)), []
+    for strip[0, 0] in np.geomspace(30, 3000, 60):
+        expected, bound = stepped_gradient(OUTER, tensor, LATE, strip.astype(np.float64), 0 * strip)
+        error = np.abs(flattened(strip) - expected)
+        assert (error < bound).all()
+        errors.append(error.max() / strip.max())
+    assert max(errors) > 2**-12
+
+
+def test_a_large_strip_excuses_no_error_in_a_small_one():
+    gradient = noise(128, 256).astype(np.float64)
+    gradient[:64] *= 1000
+    _, bound = stepped_gradient(OUTER, hidden("w", (128, 256)), LATE, gradient, 0 * gradient)
+    assert bound[64:].max() < 2**-12 * np.abs(gradient[64:]).max()
 
 
 def test_steep_directions_lose_their_lead_and_the_length_stays():

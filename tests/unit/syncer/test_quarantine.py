@@ -9,7 +9,7 @@ import pytest
 from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.admission import Ignored
 from decodiloco.protocol.commands import CloseWindow, DeclareLost, merge_order
-from decodiloco.protocol.rounds import STRIKE_POINTS, is_distrusted
+from decodiloco.protocol.rounds import STRIKE_POINTS
 from replay.errors import InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
@@ -82,7 +82,6 @@ def test_a_doubted_delta_costs_one_point_and_eight_make_a_learner_distrusted():
     order = merge_order(run.state, number)
     distrusted = [(each.learner, each.distrusted) for each in order.contributions]
     assert distrusted == [("a", False), ("b", False), ("c", True)]
-    assert not is_distrusted(run.state, run.state.offers[run.state.rounds[number].offers[0]])
 
 
 def test_three_strikes_make_a_quarantine_pending_at_once():
