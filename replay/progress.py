@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from replay.times import PROGRESS_LINE_SECONDS
+PROGRESS_LINE_SECONDS = 60.0  # for a command without a terminal; then: it prints its progress
 
 ReportProgress = Callable[[int, int], None]
 Notify = Callable[[str], None]

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
 from streams.chain import truncated_error
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable, Trouble
 from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS, doubling_pauses
+from streams.value import Value
 
 BATCH_MAX = 200
 END_CHECKS_MAX = 5
@@ -35,22 +35,19 @@ ONLY_READS = f"NATS answers reads but stores nothing. Likeliest cause: disk full
 """A server whose disk fills while it runs sends no error."""
 
 
-@dataclass(frozen=True, slots=True)
-class Appended:
+class Appended(Value):
     """The whole batch is on the tape."""
 
     last: int
 
 
-@dataclass(frozen=True, slots=True)
-class AppendRefused:
+class AppendRefused(Value):
     """Nothing of the batch is on the tape: another writer used its first position."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class AppendUnknown:
+class AppendUnknown(Value):
     """No reply came, or the server has no space: the batch may be on the tape or not."""
 
     why: str

@@ -1,115 +1,59 @@
-"""All time-outs of the log and of NATS, each with what it waits for and what happens next.
+"""The time-outs of the log and of NATS that depend on one another, or that several modules share.
 
-Time-outs of a run are in `decodiloco.config.times`. docs/reference/times.md is generated from all.
+All others stand where they are used. docs/reference/times.md is generated from their comments.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 
-class Timeout(float):
-    """A number of seconds, with what it waits for and what happens when it is over."""
-
-    __slots__ = ("then", "waits_for")
-
-    waits_for: str
-    then: str
-
-    def __new__(cls, seconds: float, waits_for: str, then: str) -> Timeout:
-        """`waits_for` and `then` are parts of a sentence: no capital letter, no full stop."""
-        timeout = super().__new__(cls, seconds)
-        timeout.waits_for = waits_for
-        timeout.then = then
-        return timeout
-
-    @property
-    def nanoseconds(self) -> int:
-        """The unit of JetStream."""
-        return round(self * 1_000_000_000)
+def nanoseconds(seconds: float) -> int:
+    """The unit of JetStream."""
+    return round(seconds * 1_000_000_000)
 
 
 def doubling_pauses(first_seconds: float, seconds_max: float) -> Iterator[float]:
     """The pauses of an exponential back-off, without end: each twice the last, up to a limit."""
-    pause_seconds = float(first_seconds)
+    pause_seconds = first_seconds
     while True:
         yield pause_seconds
-        pause_seconds = min(2 * pause_seconds, float(seconds_max))
-
-
-def timeouts_in(names: Mapping[str, object]) -> dict[str, Timeout]:
-    """The time-outs among a module's names, in the order of their definition."""
-    return {name: value for name, value in names.items() if isinstance(value, Timeout)}
+        pause_seconds = min(2 * pause_seconds, seconds_max)
 
 
 # Links:
-CONNECT_SECONDS = Timeout(2.0, "a NATS server to accept a link", "the next attempt, or an error")
-WEBSOCKET_CONNECT_SECONDS = Timeout(
-    8.0, "a link over a WebSocket, which takes seven round trips", "the next attempt, or an error"
-)
-FIRST_CONNECT_SECONDS = Timeout(2.0, "the first link, with retries", "server unreachable: exit 3")
-REFUSED_PAUSE_SECONDS = Timeout(0.1, "a server that starts or reloads", "the next attempt")
-CLOSE_SECONDS = Timeout(1.0, "a link to close", "its socket is dropped")
-PING_SECONDS = Timeout(0.5, "the time between two pings", "the server is pinged")
-HEALTHY_SECONDS = Timeout(1.5, "the reply to a ping", "the silence of others is ignored")
-PONG_SECONDS_MAX = Timeout(3.0, "the reply to a ping", "the link is replaced")
-RECONNECT_PAUSE_SECONDS_MAX = Timeout(
-    1.0, "a server that does not accept a link; doubled from 0.02 s", "the next attempt"
-)
+CONNECT_SECONDS = 2.0  # for a NATS server to accept a link; then: the next attempt, or an error
+REFUSED_PAUSE_SECONDS = 0.1  # for a server that starts or reloads; then: the next attempt
+PING_SECONDS = 0.5  # for the time between two pings; then: the server is pinged
+HEALTHY_SECONDS = 1.5  # for the reply to a ping; then: the silence of others is ignored
+PONG_SECONDS_MAX = 3.0  # for the reply to a ping; then: the link is replaced
+# For a server that does not accept a link; doubled from 0.02 s; then: the next attempt.
+RECONNECT_PAUSE_SECONDS_MAX = 1.0
 
 # Requests:
-API_SECONDS = Timeout(5.0, "a reply of JetStream, or a live link", "server unreachable")
-API_RETRY_SECONDS = Timeout(0.5, "the reply to an idempotent request", "the request is repeated")
-APPEND_SECONDS = Timeout(
-    3.0,  # less than a cluster needs to elect a leader, so reading the outcome costs no extra time
-    "the reply to an append, plus the time to send its bytes at 1 MB/s",
-    "the outcome is unknown, and is read from the tape",
-)
-LINK_SECONDS = Timeout(5.0, "a live link to append on", "the outcome is unknown: nothing was sent")
-APPEND_CONFIRM_SECONDS = Timeout(60.0, "the outcome of an append", "trouble: check the server")
-END_CHECK_PAUSE_SECONDS = Timeout(
-    0.3, "a leader that knows the end of the tape", "another check; the last one raises an error"
-)
-STREAM_SECONDS = Timeout(10.0, "a stream to be created or deleted", "server unreachable")
-STREAM_RETRY_SECONDS = Timeout(2.0, "the reply to a stream's creation", "the request is repeated")
-ELECTION_SECONDS = Timeout(30.0, "a cluster that started to elect a leader", "server unreachable")
-PEERS_SECONDS = Timeout(10.0, "enough servers for a new stream", "trouble: too few servers")
-CALL_SECONDS = Timeout(2.0, "the reply of another process to a call", "the call returns no reply")
+API_SECONDS = 5.0  # for a reply of JetStream, or a live link; then: server unreachable
+API_RETRY_SECONDS = 0.5  # for the reply to an idempotent request; then: the request is repeated
+# For the reply to an append, plus the time to send its bytes at 1 MB/s; then: the outcome is
+# unknown, and is read from the tape.
+APPEND_SECONDS = 3.0  # less than a cluster needs to elect a leader, so that read adds no time
+APPEND_CONFIRM_SECONDS = 60.0  # for the outcome of an append; then: trouble: check the server
+# For a leader that knows the end of the tape; then: another check; the last one raises an error.
+END_CHECK_PAUSE_SECONDS = 0.3
+STREAM_SECONDS = 10.0  # for a stream to be created or deleted; then: server unreachable
+CALL_SECONDS = 2.0  # for the reply of another process to a call; then: the call returns no reply
 
 # Inboxes:
-SEND_SECONDS = Timeout(10.0, "an inbox to store a message", "trouble; it may be sent again")
-SEND_ATTEMPT_SECONDS = Timeout(
-    3.0, "the reply to one attempt to send a message", "the next attempt"
-)
-INBOX_SECONDS_MAX = Timeout(7 * 24 * 3600.0, "a syncer to read a message", "the message is deleted")
-INBOX_DUPLICATE_WINDOW_SECONDS = Timeout(
-    600.0, "the same message to arrive again", "it is stored again, but admitted only once"
-)
-TAPE_DUPLICATE_WINDOW_SECONDS = Timeout(
-    120.0, "nothing, as the tape uses no message ids", "nothing; this is the server's default"
-)
+SEND_SECONDS = 10.0  # for an inbox to store a message; then: trouble; it may be sent again
+SEND_ATTEMPT_SECONDS = 3.0  # for the reply to one attempt to send a message; then: the next attempt
+INBOX_SECONDS_MAX = 7 * 24 * 3600.0  # for a syncer to read a message; then: the message is deleted
+# For the same message to arrive again; then: it is stored again, but admitted only once.
+INBOX_DUPLICATE_WINDOW_SECONDS = 600.0
+# For nothing, as the tape uses no message ids; then: nothing; this is the server's default.
+TAPE_DUPLICATE_WINDOW_SECONDS = 120.0
 
 # Followers:
-PULL_EXPIRES_SECONDS = Timeout(30.0, "the records of one pull request", "the request is repeated")
-HEARTBEAT_SECONDS = Timeout(1.0, "a record", "the server reports that the consumer exists")
-CONSUMER_SILENCE_SECONDS_MAX = Timeout(
-    3.5, "a record or a heartbeat of a consumer", "the consumer is created again"
-)
-INACTIVE_SECONDS = Timeout(30.0, "a request on a consumer", "the server deletes the consumer")
-PULL_PAUSE_SECONDS_MAX = Timeout(
-    1.0, "a server that fails to create a consumer; doubled from 0.02 s", "the next attempt"
-)
-RESET_SECONDS = Timeout(1.0, "a durable consumer to be reset", "a check whether it exists")
-FOLLOW_SECONDS = Timeout(5.0, "the records of a learner's request", "the request is repeated")
-READ_SECONDS = Timeout(2.0, "each record that a durable consumer has", "the read is repeated")
-SHARED_CONSUMER_PAUSE_SECONDS_MAX = Timeout(
-    0.3, "another incarnation on the same consumer; random from 0 s", "the next request"
-)
-POLL_SECONDS = Timeout(0.2, "a record on a polled tape", "the next poll")
-
-# Local nats-server:
-START_SECONDS_MAX = Timeout(
-    15.0, "a local nats-server to start", "trouble, with the end of its log"
-)
-STOP_SECONDS_MAX = Timeout(10.0, "a local nats-server to stop", "it is killed")
-PROBE_SECONDS = Timeout(1.0, "a local nats-server to answer a probe", "it is probed again")
+PULL_EXPIRES_SECONDS = 30.0  # for the records of one pull request; then: the request is repeated
+HEARTBEAT_SECONDS = 1.0  # for a record; then: the server reports that the consumer exists
+# For a record or a heartbeat of a consumer; then: the consumer is created again.
+CONSUMER_SILENCE_SECONDS_MAX = 3.5
+INACTIVE_SECONDS = 30.0  # for a request on a consumer; then: the server deletes the consumer

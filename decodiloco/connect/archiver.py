@@ -14,12 +14,7 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass
 
-from decodiloco.config.times import (
-    ARCHIVE_COMPLETE_SECONDS,
-    ARCHIVE_DENIED_SECONDS_MAX,
-    ARCHIVE_POLL_SECONDS,
-    ARCHIVE_STOP_SECONDS_MAX,
-)
+from decodiloco.config.times import ARCHIVE_STOP_SECONDS_MAX
 from decodiloco.connect.archive import encode_archive_segment, find_archive_end
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
 from decodiloco.connect.tape_check import compare_with_store
@@ -35,6 +30,10 @@ from streams.events import RunClosed
 from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
 
+ARCHIVE_DENIED_SECONDS_MAX = 600.0  # for a store that denies access; then: the archive fails
+ARCHIVE_POLL_SECONDS = 1.0  # for new events to archive; then: another look
+# For LearnerLeft events after RunClosed; then: the archive is complete.
+ARCHIVE_COMPLETE_SECONDS = 5.0
 END_READS_MAX = 4  # a just-deposed stream leader may still serve stale reads
 GAP_POLLS = 3  # after so many missed polls, events may have been written and lost unseen
 

@@ -11,13 +11,7 @@ from contextlib import suppress
 from structlog.contextvars import bind_contextvars
 
 from decodiloco.config import Config
-from decodiloco.config.times import (
-    GATEWAY_NAME_SECONDS,
-    HOST_LOG_SECONDS,
-    HOST_POLL_SECONDS,
-    HOST_WAIT_SECONDS,
-    REJOINS_RESET_SECONDS,
-)
+from decodiloco.config.times import GATEWAY_NAME_SECONDS, HOST_WAIT_SECONDS
 from decodiloco.errors import (
     BlobMissing,
     LifeEnded,
@@ -31,6 +25,9 @@ from decodiloco.process.logs import get_logger
 from streams.access.invitation import Invitation, read_invitation
 from streams.errors import RunForked, ServerUnreachable, Trouble
 
+HOST_POLL_SECONDS = 1.0  # for an invitation's host, between requests; then: another request
+HOST_LOG_SECONDS = 300.0  # for an invitation's host; then: another line in the log
+REJOINS_RESET_SECONDS = 3600.0  # for a guest that keeps training; then: its rejoin count is reset
 OUTAGES = (Orphaned, ServerUnreachable, StoreUnreachable, RunForked, TextLate)
 REJOINS_MAX = 3  # in a row, after an outage of a host that answers again with the same run
 

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from decodiloco.config import TimesConfig
-from decodiloco.config.times import TAPE_RECHECK_SECONDS, own_heartbeat_seconds_max
+from decodiloco.config.times import own_heartbeat_seconds_max
 from decodiloco.connect.archive import SegmentName, read_segment
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable, TapeBehind, TapeLost
@@ -35,6 +35,7 @@ from streams.manifest import manifest_of
 from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
 
+TAPE_RECHECK_SECONDS = 0.2  # for a tape that is behind the store; then: it is read again
 RECHECKS = 4  # a deposed stream leader may still answer for a moment, with old data
 FIRST_READ_RECORDS = 32
 READS_MAX = 100

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 
 from decodiloco.config import Config
-from decodiloco.config.times import OPEN_LOG_SECONDS, OPEN_POLL_SECONDS
+from decodiloco.config.times import OPEN_POLL_SECONDS
 from decodiloco.connect.backends import Backends, connect_role, opened_store
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
@@ -23,6 +23,7 @@ from streams.nats.connection import Connection
 from streams.nats.link import NoResponders
 from streams.tape import read_existing
 
+OPEN_LOG_SECONDS = 30.0  # for the run to be opened; then: a line in the log, a look at the store
 CHECKED_ROLES = ("evaluator", "archive")
 """These refuse an old tape here. Syncer and learner check it themselves; the exporter shows it."""
 

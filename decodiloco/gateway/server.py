@@ -26,13 +26,7 @@ from urllib.parse import urlsplit
 
 from aiohttp import WSMsgType, web
 
-from decodiloco.config.times import (
-    GATEWAY_ACCEPT_PAUSE_SECONDS,
-    GATEWAY_IDLE_SECONDS,
-    GATEWAY_PROOF_SECONDS,
-    GATEWAY_STOP_SECONDS,
-    GATEWAY_SWEEP_SECONDS,
-)
+from decodiloco.config.times import GATEWAY_PROOF_SECONDS
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.s3 import BODY_BYTES_MAX, S3Service, s3_error
 from decodiloco.process.logs import get_logger
@@ -41,6 +35,10 @@ from streams.access.invitation import RUN_HEADER
 from streams.access.key_file import Key, gateway_secret
 from streams.errors import Failure
 
+GATEWAY_IDLE_SECONDS = 60.0  # for the next request on a gateway's connection; then: it is closed
+GATEWAY_STOP_SECONDS = 1.0  # for the requests of a gateway that stops; then: they are cancelled
+GATEWAY_ACCEPT_PAUSE_SECONDS = 0.1  # for a gateway without free descriptors; then: it accepts again
+GATEWAY_SWEEP_SECONDS = 1.0  # for an upload to expire or be revoked; then: another look
 CHUNK_BYTES = 256 * 1024
 DISK_THREADS = 32  # writes that wait for a slow disk must not hold up reads
 

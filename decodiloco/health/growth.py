@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
-from decodiloco.config.times import GROWTH_WINDOW_SECONDS, RATE_WINDOW_SECONDS
+from decodiloco.config.times import RATE_WINDOW_SECONDS
 from streams import events
 from streams.envelope import Envelope
 
+# For more events for the growth of store and log; then: older events no longer count.
+GROWTH_WINDOW_SECONDS = 3600.0
 DAY = 86400  # seconds
 BLOB_BYTES_MAX = 2**62  # a sum of false sizes must still fit into msgpack
 

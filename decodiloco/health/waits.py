@@ -11,17 +11,16 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-from decodiloco.config.times import (
-    OPEN_POLL_SECONDS,
-    START_DENIED_RETRY_SECONDS,
-    START_DENIED_SECONDS_MAX,
-)
+from decodiloco.config.times import OPEN_POLL_SECONDS
 from decodiloco.errors import StoreDenied
 from decodiloco.health.problems import KINDS, Problem, kind_of_wait
 from decodiloco.health.relay import wait_values
 from decodiloco.process.host import REAL_HOST, Host
 from streams.errors import ServerUnreachable
 from streams.heartbeats import HeartbeatValue
+
+START_DENIED_SECONDS_MAX = 30.0  # for a store that denies access at the start; then: exit code 3
+START_DENIED_RETRY_SECONDS = 1.0  # for that store, between requests; then: another request
 
 T = TypeVar("T")
 

@@ -15,11 +15,7 @@ from blake3 import blake3
 from decodiloco.config import Config
 from decodiloco.config.availability import Availability
 from decodiloco.config.resolving import continued_config, resolve_config
-from decodiloco.config.times import (
-    LEARNERS_LEAVE_SECONDS_MAX,
-    SLOW_TAPE_IDLE_SECONDS_MAX,
-    TAPE_IDLE_SECONDS_MAX,
-)
+from decodiloco.config.times import LEARNERS_LEAVE_SECONDS_MAX, TAPE_IDLE_SECONDS_MAX
 from decodiloco.launch.cluster import LocalMachine
 from decodiloco.launch.earlier_run import is_replaceable, set_aside, stored_settings
 from decodiloco.launch.folder import (
@@ -43,6 +39,8 @@ from streams.errors import AskedWrongly
 from streams.inbox import Inbox
 from streams.tape import Tape
 
+# For any event of a run with model.from or training.compile; then: the command fails.
+SLOW_TAPE_IDLE_SECONDS_MAX = 1800.0
 TENSORS_PER_LAYER = 6  # of the built-in decoder
 
 ProcessAction = Callable[[ProcessSpec], Coroutine[Any, Any, None]]

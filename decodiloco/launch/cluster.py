@@ -13,11 +13,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from decodiloco.config import Config
-from decodiloco.config.times import (
-    LAST_EVENTS_SECONDS_MAX,
-    LEARNERS_JOIN_SECONDS_MAX,
-    SUPERVISOR_POLL_SECONDS,
-)
+from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
 from decodiloco.connect.tape_check import last_position
@@ -40,6 +36,11 @@ from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats.server import NatsServer
 from streams.tape import Tape
+
+# For all learners to join before the first round; then: the run starts without the others.
+LEARNERS_JOIN_SECONDS_MAX = 60.0
+# For the last events of a run that `up` has stopped; then: it names the last merge that it saw.
+LAST_EVENTS_SECONDS_MAX = 20.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from decodiloco.config.times import PROGRESS_LOG_SECONDS, SCRIPT_BAR_SECONDS
+from decodiloco.config.times import SCRIPT_BAR_SECONDS
 from decodiloco.health.budget import StoreBudget
 from decodiloco.health.problems import format_time_left
 from decodiloco.launch.narration import event_text, status_line
@@ -25,6 +25,7 @@ from decodiloco.monitor.status.report import StatusReport
 from decodiloco.process.logs import get_logger
 from streams.events import Event, LearnerJoined
 
+PROGRESS_LOG_SECONDS = 4.0  # for the next progress line without a terminal; then: a line
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}
 STATE_STYLES |= {"starting": "yellow", "stopped": "yellow"}

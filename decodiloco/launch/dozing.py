@@ -10,7 +10,9 @@ import asyncio
 import selectors
 import time
 
-from decodiloco.config.times import DOZE_AFTER_SECONDS, SUPERVISOR_POLL_SECONDS
+from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
+
+DOZE_AFTER_SECONDS = 0.01  # for more work for the launcher; then: it sleeps until its next look
 
 
 class DozingSelector(selectors.DefaultSelector):

@@ -19,7 +19,6 @@ from decodiloco.config.loading import read_tables
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import differing_values, folder_differences
 from decodiloco.config.table import setting_name
-from decodiloco.config.times import PORT_CHECK_SECONDS
 from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.launch.config import (
@@ -38,6 +37,7 @@ from streams.errors import AskedWrongly, Trouble
 from streams.json_text import to_json
 from streams.nats.server import NatsServer, stop_orphan
 
+PORT_CHECK_SECONDS = 1.0  # for a local port to answer; then: the port counts as free
 TEXT_ID_FILE = "text.digest"
 OPTIONS_FILE = "options.txt"  # `--ranks` and `--bind` of the last start, for advice
 SUMMARY_KEYS = {  # every release has written these

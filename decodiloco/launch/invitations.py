@@ -14,7 +14,6 @@ from shlex import quote
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config
-from decodiloco.config.times import RELOAD_POLL_SECONDS, RELOAD_SECONDS_MAX
 from decodiloco.gateway.access import FOLDER, OPERATOR, AccessFolder, write_secret
 from decodiloco.gateway.address import is_loopback
 from decodiloco.launch.folder import command_suffix, existing_config
@@ -36,6 +35,8 @@ from streams.nats.connection import connect
 from streams.nats.provision import provision_consumers
 from streams.nats.server import reload_server
 
+RELOAD_POLL_SECONDS = 0.1  # for a NATS server to reload its accounts; then: the key is tried
+RELOAD_SECONDS_MAX = 15.0  # for a NATS server to accept or refuse a key; then: the command fails
 GUESTS_MAX = 200
 _LOCAL_IDS = re.compile(rf"[a-z]|l[0-9]{{3}}|m[0-9]+|(spot|syncer)-[0-9]+|evaluator|{OPERATOR}")
 

@@ -9,11 +9,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from decodiloco.config.times import (
-    KILL_POLL_SECONDS,
-    KILL_TAPE_SECONDS_MAX,
-    KILL_TARGET_SECONDS_MAX,
-)
 from decodiloco.connect.close import random_incarnation
 from decodiloco.errors import ConfigInvalid, Disagreement
 from decodiloco.launch.plan import syncer_ids
@@ -23,6 +18,10 @@ from streams.errors import AskedWrongly, Trouble
 from streams.events import HardshipInjected
 from streams.inbox import Inbox
 
+KILL_POLL_SECONDS = 0.02  # for the merge of a planned kill; then: another look
+KILL_TARGET_SECONDS_MAX = 20.0  # for a process to kill; then: the request is invalid: there is none
+# For an injected fault to be recorded; then: the command fails; see the logs.
+KILL_TAPE_SECONDS_MAX = 20.0
 _KILL_PATTERN = re.compile(r"([a-z0-9][a-z0-9-]{0,47})@([0-9]{1,9})")
 
 

@@ -15,10 +15,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decodiloco.config.times import LOG_POLL_SECONDS, SCRIPT_BAR_SECONDS
+from decodiloco.config.times import SCRIPT_BAR_SECONDS
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
+LOG_POLL_SECONDS = 2.0  # for a log to grow, or to name missing text; then: another look
 LOG_BYTES_MAX = 8 * 2**20
 OLDER_LOGS = 2
 LINE_BYTES_MAX = 64 * 1024

@@ -25,15 +25,7 @@ from typing import Literal
 
 import psutil
 
-from decodiloco.config.times import (
-    FIRST_STEP_POLL_SECONDS,
-    HEAD_START_SECONDS,
-    RANKS_POLL_SECONDS,
-    RANKS_START_POLL_SECONDS,
-    SIGKILL_SECONDS,
-    SIGTERM_SECONDS,
-    SUPERVISOR_POLL_SECONDS,
-)
+from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
 from decodiloco.launch.display import Display
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import GpuWatch
@@ -43,6 +35,10 @@ from decodiloco.process.launch import Launch
 from decodiloco.process.threads import ChangeNotifier
 from streams.errors import AskedWrongly, Failure
 
+FIRST_STEP_POLL_SECONDS = 0.05  # for the first step of a script that has joined; then: another look
+HEAD_START_SECONDS = 0.5  # for the syncer to load; then: further learners begin their imports
+RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; then: another look
+RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
 EARLY_START = Path(__file__).with_name("early_start")
 PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
 

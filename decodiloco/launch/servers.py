@@ -11,7 +11,6 @@ from shlex import quote
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config
-from decodiloco.config.times import PAGE_EXIT_SECONDS
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.config import explicit_settings
@@ -24,6 +23,7 @@ from streams.address import redacted_address
 from streams.errors import AskedWrongly, Trouble
 from streams.nats.server import NatsServer
 
+PAGE_EXIT_SECONDS = 6.0  # for the page to exit after SIGTERM; then: it gets SIGKILL
 LOOPBACK = "127.0.0.1"
 
 

@@ -20,19 +20,17 @@ from typing import cast
 
 import psutil
 
-from decodiloco.config.times import (
-    LEARNER_EXIT_SECONDS_MAX,
-    RESTART_PAUSE_SECONDS,
-    RESTART_PAUSE_SECONDS_MAX,
-    RESTARTS_RESET_SECONDS,
-    SIGKILL_SECONDS,
-    SIGTERM_SECONDS,
-)
+from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
 from decodiloco.launch.plan import ProcessSpec
 from streams.atomic_file import write_atomically
 from streams.errors import Trouble
 from streams.times import doubling_pauses
 
+LEARNER_EXIT_SECONDS_MAX = 10.0  # for a learner that has left to exit; then: it gets SIGTERM
+RESTART_PAUSE_SECONDS = 1.0  # for a process that failed, first pause; then: it is restarted
+RESTART_PAUSE_SECONDS_MAX = 15.0  # for a process that failed, longest pause; then: it is restarted
+# For a restarted process that keeps running; then: its restart count is reset.
+RESTARTS_RESET_SECONDS = 60.0
 RESTARTS_MAX = 5
 BACKGROUND_NICENESS = 10
 LOG_TAIL_BYTES = 4096

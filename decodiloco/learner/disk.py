@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from decodiloco.config import Config
-from decodiloco.config.times import DISK_SILENCE_SECONDS_MAX
 from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.process.host import REAL_HOST, Host
@@ -36,6 +35,10 @@ from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.sweep import StagingStore
 from streams.errors import Failure, Trouble
 from streams.manifest import Manifest
+
+# For a read or write of a learner's disk to make progress; then: the disk counts as unwritable
+# until it answers.
+DISK_SILENCE_SECONDS_MAX = 30.0
 
 T = TypeVar("T")
 

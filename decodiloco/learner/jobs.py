@@ -29,10 +29,10 @@ from decodiloco.store.formats.header import CHUNK_BYTES
 from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob, open_tensors
 from decodiloco.store.keys import checkpoint_key, delta_key, global_key, patch_key
 from streams.manifest import Manifest
+from streams.value import Value
 
 
-@dataclass(frozen=True, slots=True)
-class StoredDelta:
+class StoredDelta(Value):
     """A delta that is durable, its residual under error feedback, and its `movement_of`."""
 
     manifest: Manifest
@@ -76,8 +76,7 @@ class OfferJob:
         return StoredDelta(encoded.manifest, residual, movement_of(encoded))
 
 
-@dataclass(frozen=True, slots=True)
-class FetchedVersion:
+class FetchedVersion(Value):
     """A version's tensors, and the bytes that were downloaded for it."""
 
     arrays: Handle[HostTensors]
@@ -102,8 +101,7 @@ class FetchJob:
         return FetchedVersion(arrays, fetch.patch_bytes, fetch.version_bytes)
 
 
-@dataclass(frozen=True, slots=True)
-class CheckpointJob:
+class CheckpointJob(Value):
     """Store the inner state that was captured at a boundary, and residuals by their positions."""
 
     tensors: LearnerTensors
@@ -124,8 +122,7 @@ class CheckpointJob:
         return WrittenCheckpoint(record, is_durable)
 
 
-@dataclass(frozen=True, slots=True)
-class WriteJob:
+class WriteJob(Value):
     """Write a checkpoint to the disk instead. Jobs of the disk must run one after another."""
 
     checkpoint: CheckpointJob
@@ -137,16 +134,14 @@ class WriteJob:
         return self.checkpoint.run_on(self.disk)
 
 
-@dataclass(frozen=True, slots=True)
-class WrittenCheckpoint:
+class WrittenCheckpoint(Value):
     """Unless `is_durable`, a disk did not take its part, which the process holds instead."""
 
     record: CheckpointRecord
     is_durable: bool
 
 
-@dataclass(frozen=True, slots=True)
-class PruneJob:
+class PruneJob(Value):
     """Delete all checkpoints but these from the disk."""
 
     tensors: LearnerTensors
@@ -160,8 +155,7 @@ class PruneJob:
         return ()
 
 
-@dataclass(frozen=True, slots=True)
-class UploadJob:
+class UploadJob(Value):
     """Copy a checkpoint from the disks of all ranks to the store."""
 
     tensors: LearnerTensors
@@ -181,8 +175,7 @@ class UploadJob:
         return ()
 
 
-@dataclass(frozen=True, slots=True)
-class FetchCheckpointJob:
+class FetchCheckpointJob(Value):
     """Fetch a checkpoint that the tape names, to take moments from; from `disk` if given."""
 
     tensors: LearnerTensors

@@ -14,8 +14,6 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import Values
 from decodiloco.config.rate_schedule import progress
 from decodiloco.config.times import (
-    HOLD_POLL_SECONDS,
-    HOLD_SECONDS,
     LEAVE_RECORDED_SECONDS_MAX,
     LEAVE_SECONDS_MAX,
     REPORT_SECONDS_MAX,
@@ -43,6 +41,10 @@ from decodiloco.store.run.opening import Opening
 from streams.errors import Failure
 from streams.event_parts import BatchPart, ScriptWork
 
+# For a merge, while a learner holds back; doubled each time that none comes; then: it trains one
+# step.
+HOLD_SECONDS = 10.0
+HOLD_POLL_SECONDS = 0.5  # for the same, between looks at signals and ranks; then: another look
 CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should the store hang
 
 

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
 from typing import Literal
 
-from decodiloco.config.times import JOIN_FETCH_SECONDS_MAX, RETRY_SECONDS_MAX, RETRY_SECONDS_MIN
+from streams.value import Value, replace
+
+RETRY_SECONDS_MIN = 0.25  # for a store or inbox that failed, first pause; then: another attempt
+RETRY_SECONDS_MAX = 8.0  # for a store or inbox that failed, longest pause; then: another attempt
+# For any download of a joining learner to make progress, once one has failed; then: the learner
+# fails to join.
+JOIN_FETCH_SECONDS_MAX = 60.0
 
 Cause = Literal["trouble", "corrupt", "withheld"]
 """The store failed; the blob is damaged or missing; the store denies it but gives others."""
@@ -15,8 +20,7 @@ Verdict = Literal["retry", "give up", "fail"]
 """The learner goes on without a job that is given up, and ends with one that fails."""
 
 
-@dataclass(frozen=True, slots=True)
-class Stall:
+class Stall(Value):
     """The first failure since transfers last made progress, which `moves` counts."""
 
     moves: int = -1
@@ -26,8 +30,7 @@ class Stall:
         return self if moves == self.moves else Stall(moves, now_seconds)
 
 
-@dataclass(frozen=True, slots=True)
-class Failures:
+class Failures(Value):
     """The failed attempts of one job."""
 
     cause: Cause = "trouble"  # of the last one
@@ -53,8 +56,7 @@ class Failures:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class RetryPolicy:
+class RetryPolicy(Value):
     """The limits of one kind of job."""
 
     corrupt_reads_max: int = 3

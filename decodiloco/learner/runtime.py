@@ -18,7 +18,6 @@ from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import (
     CONNECTIONS_CLOSE_SECONDS,
     HOST_WAIT_SECONDS,
-    NETWORK_CALL_MARGIN_SECONDS,
     TRANSFER_WAIT_LOG_SECONDS,
 )
 from decodiloco.connect.backends import Backends, check_key, open_backends
@@ -43,6 +42,9 @@ from decodiloco.store.run.opening import Opening
 from streams.errors import Failure, Trouble
 from streams.event_parts import Moments
 from streams.inbox import Inbox
+
+# For the network thread, beyond the time-out of the call itself; then: the caller continues.
+NETWORK_CALL_MARGIN_SECONDS = 1.0
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import assert_never
 
-from decodiloco.config.times import LATENCY_PROBE_SECONDS_MAX, TRANSFER_WAIT_LOG_SECONDS
+from decodiloco.config.times import TRANSFER_WAIT_LOG_SECONDS
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import (
     BlobMissing,
@@ -46,7 +46,11 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import progress_of
 from decodiloco.store.keys import initial_blobs, prefixes_of
 from streams.errors import Corrupt, Failure, ServerUnreachable, Trouble
+from streams.value import Value
 
+# For a learner's probe of the store's latency, on top of the time of six requests; then: its
+# transfers go on, with the latency that it knew.
+LATENCY_PROBE_SECONDS_MAX = 2.0
 TRANSFERS_AT_ONCE = DOWNLOADS_AT_ONCE  # threads in each direction
 
 Transfer = StoreJob | FetchCheckpointJob
@@ -64,8 +68,7 @@ class _Lane:
     is_probing: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class _Done:
+class _Done(Value):
     """A job's result and its time on the line. A job that is given up has none."""
 
     result: Result

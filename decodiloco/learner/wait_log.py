@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from decodiloco.config.times import DIAGNOSIS_SECONDS, DOWNLOAD_LOG_SECONDS
+from decodiloco.config.times import DIAGNOSIS_SECONDS
 from decodiloco.health.problems import (
     MISSING_LEARNERS,
     Problem,
@@ -19,6 +19,8 @@ from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import REAL_HOST, Host
 from streams.access.invitation import Invitation
 from streams.heartbeats import Heartbeat, HeartbeatValue
+
+DOWNLOAD_LOG_SECONDS = 2.0  # for the first download of a learner; then: its progress is logged
 
 
 class WaitLog:

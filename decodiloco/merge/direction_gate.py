@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 import numpy as np
 
@@ -22,6 +21,7 @@ from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.outer_steps.isotropic import as_matrices
 from decodiloco.merge.plan import median
 from decodiloco.rules_versions import rules_of
+from streams.value import Value
 
 HARMFUL_GAP = 0.4  # rest - own, beyond chance; learners with different data stay below it
 ORTHOGONAL_COSINE_MIN = -0.05
@@ -32,8 +32,7 @@ EXCESS_MIN = 0.25  # over the correlation of random signs
 CHANCE_DEVIATIONS = 6.0
 
 
-@dataclass(frozen=True, slots=True)
-class DirectionVerdict:
+class DirectionVerdict(Value):
     """`doubted` and `outlier` are indices of deltas.
 
     Only the worst outlier is named: it lowers the agreement of all others, which are judged again.

@@ -17,7 +17,6 @@ from functools import cache
 from threading import Lock
 
 from decodiloco.config import HereConfig
-from decodiloco.config.times import MERGE_FETCH_PAUSE_SECONDS, MERGE_FETCH_PAUSE_SECONDS_MAX
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import gates
 from decodiloco.merge.merge_pass import MergePass, PreviousVersion, UnfitDeltas, check_this_thread
@@ -44,6 +43,9 @@ from streams.event_parts import LeftOut
 from streams.manifest import Manifest
 from streams.times import doubling_pauses
 
+MERGE_FETCH_PAUSE_SECONDS = 0.05  # for a delta's missing blob, first pause; then: another read
+# For a delta's missing blob, longest pause; run.times.fetch_seconds_max in all; then: another read.
+MERGE_FETCH_PAUSE_SECONDS_MAX = 1.0
 THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
 STAGED_BYTES_MIN = 8 * 1024 * 1024  # a larger blob is built in the store, if that is a folder
 

@@ -12,7 +12,6 @@ import math
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -67,6 +66,7 @@ from decodiloco.store.formats.blob_builder import BlobBuilder
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encoded_bytes, tensor_codec
 from decodiloco.store.formats.tensors import Part, PreparedBlob, TensorBlob
 from streams.event_parts import LeftOut
+from streams.value import Value
 
 if TYPE_CHECKING:
     from decodiloco.merge.compiled import EncodedElements
@@ -84,8 +84,7 @@ class UnfitDeltas(Exception):
         self.reasons = dict(reasons)
 
 
-@dataclass(frozen=True, slots=True)
-class PreviousVersion:
+class PreviousVersion(Value):
     """The opened blobs of the fragment's previous version."""
 
     parameters: TensorBlob
@@ -94,16 +93,14 @@ class PreviousVersion:
     residual: TensorBlob | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class TensorResult:
+class TensorResult(Value):
     """What a pass found out about one tensor."""
 
     report: TensorReport
     direction_sums: DirectionSums | None
 
 
-@dataclass(frozen=True, slots=True)
-class PassInputs:
+class PassInputs(Value):
     """Blobs that one pass reads from start to end.
 
     `compared_momentum` is the momentum once more, if deltas are compared with it: the comparison

@@ -18,7 +18,6 @@ from typing import Annotated, Literal
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError
 
-from decodiloco.config.times import MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
 from decodiloco.merge.patch import RESIDUAL_CODEC
 from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION
@@ -29,6 +28,10 @@ from streams.errors import Unreadable
 from streams.sanitize import describe_first_error, sanitize
 from streams.times import doubling_pauses
 
+MERGER_POLL_SECONDS = 0.02  # for a merger's result, first pause; then: the merger is asked again
+# For a merger's result, longest pause; then: the merger is asked again, for up to
+# run.times.takeover_seconds.
+MERGER_POLL_SECONDS_MAX = 0.5
 UNANSWERED_MAX = 2  # time alone proves nothing: the leader itself may have been paused
 
 SCHEMA = 1

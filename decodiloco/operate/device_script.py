@@ -23,11 +23,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decodiloco.config import AdoptionConfig
-from decodiloco.config.times import (
-    DEVICE_CHECK_SECONDS_MAX,
-    DEVICE_KILL_PAUSE_SECONDS,
-    DEVICE_STEP_SECONDS,
-)
+from decodiloco.config.times import DEVICE_CHECK_SECONDS_MAX
 from decodiloco.errors import DeviceFailed, Disagreement
 from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.checkpoint.inner_state import fingerprint
@@ -40,6 +36,8 @@ from decodiloco.session.join import join
 from decodiloco.training.devices import build_advice, choose_precision, usable_device
 from decodiloco.training.ranks import Ranks
 
+DEVICE_STEP_SECONDS = 0.03  # for merges to keep up in `doctor --device`; then: the next step
+DEVICE_KILL_PAUSE_SECONDS = 1.0  # for a checkpoint in `doctor --device`; then: the kill
 COPIED_ELEMENTS, ADOPTIONS = 2**24, 4
 QUEUED_KERNELS = 16  # before each copy, so that the device lags behind the host
 LAYERS, WIDTH, BATCH = 4, 64, 64

@@ -13,10 +13,11 @@ from typing import TypeVar
 
 from blake3 import blake3
 
-from decodiloco.config.times import LINE_PROBE_SECONDS_MAX
 from decodiloco.errors import Disagreement, StoreDenied
 from decodiloco.store.blobs import BlobStore
 
+# For more transfers of `doctor` in one direction; then: it takes the rate from those so far.
+LINE_PROBE_SECONDS_MAX = 8.0
 SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 16 * 1024, 16 * 1024 * 1024
 REQUESTS = 5  # the fastest gives the latency: the others have also waited for something else
 BATCH_LATENCIES = 20  # a batch that takes so many hides its latency

@@ -14,7 +14,6 @@ from statistics import median_low
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.changes import allowed_codecs, with_chosen_limits, with_texts
 from decodiloco.config.recipe import with_preset, with_recipe
-from decodiloco.config.times import DOCTOR_READ_SECONDS_MAX
 from decodiloco.connect.backends import open_backends
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
@@ -32,6 +31,8 @@ from streams.nats.endpoint import Endpoint
 from streams.sanitize import sanitize
 from streams.tape import Tape
 
+# For the events from which `doctor` takes the step time; then: it uses those that it has read.
+DOCTOR_READ_SECONDS_MAX = 3.0
 READ_RECORDS = 128
 
 

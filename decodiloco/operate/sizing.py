@@ -22,7 +22,6 @@ import torch
 from threadpoolctl import threadpool_limits
 
 from decodiloco.config import RetentionConfig, RunConfig
-from decodiloco.config.times import SIZING_CPU_SECONDS
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
@@ -55,6 +54,7 @@ from decodiloco.store.formats.tensors import (
 from decodiloco.store.keys import global_key, patch_key
 from streams.errors import Trouble
 
+SIZING_CPU_SECONDS = 3.0  # for further timings of a fragment in `doctor`; then: their median
 SAMPLE_ELEMENTS_MAX = 36 * 10**6  # far above the processor's caches
 TIMED_DELTAS_MAX = 64  # beyond them, the time of a merge is scaled
 TIMINGS_MAX = 5  # a single short one may be off by a third

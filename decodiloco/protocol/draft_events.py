@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
 from decodiloco.protocol.admission import Admitted, InvalidMessage, admit
 from decodiloco.protocol.commands import (
@@ -61,6 +60,8 @@ from streams.manifest import Manifest
 from streams.tape import BATCH_MAX
 from streams.value import Value
 
+# For further invalid messages on one inbox subject; then: one event records their count.
+INVALID_MESSAGES_SECONDS = 10.0
 LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
 SUPERSEDED_MAX = 512  # in one WindowClosed; the others wait for the next window
 SUBJECTS_MAX = 1000  # senders choose their subjects, so the counts need a limit

@@ -117,6 +117,7 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
 
 
 def next_vain_points(state: RunState, has_waited_in_vain: bool) -> int:
+    """The points after this window; 0 where windows wait for slow learners in any case."""
     points = vain_points_after(state.timings.vain_points, has_waited_in_vain)
     return points if _passes_slow_learners(state) else 0
 

@@ -13,11 +13,13 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from decodiloco.config.times import LAST_LINES_SECONDS_MAX, SAVE_SECONDS_MAX, TURN_POLL_SECONDS
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.session import warn
 
+LAST_LINES_SECONDS_MAX = 300.0  # for another script of this machine to end; then: a warning
+SAVE_SECONDS_MAX = 10.0  # for another script of this machine to save; then: both go on
+TURN_POLL_SECONDS = 0.01  # for a turn at the script's files; then: another look
 LAST_LINES, AFTER_EVALUATION = 0, 1
 
 

@@ -20,7 +20,6 @@ from functools import partial
 import numpy as np
 
 from decodiloco.config import HereConfig, TimesConfig
-from decodiloco.config.times import STORE_RETRY_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import Liveness
@@ -75,6 +74,9 @@ from streams.errors import Failure, ServerUnreachable, Trouble
 from streams.event_parts import KEPT_MAX
 from streams.manifest import Manifest
 from streams.times import doubling_pauses
+
+# For a store that does not answer; doubled from 0.2 s; then: the command is retried.
+STORE_RETRY_SECONDS_MAX = 10.0
 
 RetentionCommand = RaiseHorizon | SweepStore
 ComputeCommand = MergeFragment | StoreSnapshot | CloseRun

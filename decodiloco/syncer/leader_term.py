@@ -51,7 +51,7 @@ T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
 GATHERING_LEARNERS_MIN = 32
-GATHERING_SECONDS = 1e-4  # for each learner
+GATHERING_SECONDS = 1e-4  # for more messages, times the learners; then: the next batch
 
 PENDING_MAX = 10_000  # checkpoints per list; older ones are left to the horizon
 

@@ -17,7 +17,7 @@ import numpy as np
 
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
-from decodiloco.config.times import DIAGNOSIS_SECONDS, MERGED_SHARES_SECONDS
+from decodiloco.config.times import DIAGNOSIS_SECONDS
 from decodiloco.connect.backends import Backends, role_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
@@ -43,6 +43,9 @@ from streams.events import SyncerTookOver, WindowClosed
 from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.subjects import check_name
 from streams.tape import Appended
+
+# For the leader's next look at all token accounts; then: a low merged share is logged.
+MERGED_SHARES_SECONDS = 30.0
 
 
 class Syncer:

@@ -16,11 +16,7 @@ from typing import TypeVar
 import torch
 
 from decodiloco.config import Config
-from decodiloco.config.times import (
-    EVALUATION_RECORDED_SECONDS_MAX,
-    EVALUATOR_RETRY_SECONDS,
-    OPEN_WAIT_SECONDS,
-)
+from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.close import random_incarnation
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
@@ -40,6 +36,10 @@ from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunC
 from streams.heartbeats import Heartbeat
 from streams.manifest import Manifest
 from streams.subjects import check_name
+
+EVALUATOR_RETRY_SECONDS = 1.0  # for a store that failed during an evaluation; then: another attempt
+# For the last evaluation to be admitted; then: the evaluator fails: no syncer is running.
+EVALUATION_RECORDED_SECONDS_MAX = 60.0
 
 Value = TypeVar("Value")
 

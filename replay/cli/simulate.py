@@ -19,7 +19,6 @@ import typer
 from decodiloco.process.command_line import AsJson
 from replay.cli.options import print_json
 from replay.progress import progress
-from replay.times import GIT_SECONDS_MAX
 from replay.world.fault_plan import FAULT_KINDS
 from streams.errors import AskedWrongly
 
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from replay.goodput.settings import Clock
     from replay.world.campaign import Campaign
 
+GIT_SECONDS_MAX = 60.0  # for git to report the commit; then: the package version is used
 SEED_RANGE = re.compile(r"(\d{1,15})\.\.(\d{1,15})")
 SEED_MAX = 10**15
 SEEDS_PER_CAMPAIGN_MAX = 1_000_000

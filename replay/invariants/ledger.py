@@ -245,7 +245,7 @@ class Ledger:
 
     def _attendance(self, event: WindowClosed) -> float:
         """An absent learner counts as at most 16 of those present."""
-        present = {self.offers[each].learner for each in event.offers}
+        present = dict.fromkeys(self.offers[each].learner for each in event.offers)
         held = math.fsum(self.learners[name].tokens_per_second for name in present)
         if not held or self.config.outer.method == "nesterov":
             return 1.0

@@ -10,9 +10,9 @@ import math
 from collections.abc import Container
 from dataclasses import dataclass, field
 
+from decodiloco.monitor.rounds import RoundRecord
 from decodiloco.monitor.status.run_view import RunView
 from replay.page.moments import recorded_status
-from replay.tables.rounds import RoundRecord
 from streams.events import DeltaOffered, EvaluationReported
 
 COLUMNS_MAX = 256

@@ -19,6 +19,7 @@ import msgspec
 from pydantic import BaseModel
 
 from decodiloco.config.origins import redacted_text
+from decodiloco.monitor.rounds import RoundFold
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.protocol.snapshot import SNAPSHOT_BYTES_MAX
@@ -28,14 +29,14 @@ from decodiloco.store.run.retention import KeptStates
 from replay.page.columns import EvaluationCurve, MergeColumns, fragments_per_row
 from replay.page.moments import Plain, plain_model, rounded
 from replay.state.checked_fold import next_state
-from replay.tables.rounds import RoundFold
-from replay.times import PAGE_PAUSE_SECONDS
 from streams import events
 from streams.envelope import Envelope
 from streams.errors import Unreadable
 from streams.events import EvaluationReported
 from streams.sanitize import sanitize
 
+# For the next event, or ten times the pace if that is longer; then: the page's time axis stops.
+PAGE_PAUSE_SECONDS = 60.0
 CELLS_MAX = 500
 STEP_MIN, START_STEP_MAX = 0.001, 0.4  # seconds on the axis between two events
 

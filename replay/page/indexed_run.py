@@ -24,6 +24,7 @@ from blake3 import blake3
 
 from decodiloco.connect.archive import ArchiveReader
 from decodiloco.errors import BlobMissing
+from decodiloco.monitor.rounds import RoundFold
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.process.threads import DaemonExecutor
@@ -36,17 +37,17 @@ from replay.page.moments import Plain, plain_moment, plain_round, recorded_statu
 from replay.progress import Notify, ReportProgress, ignore_progress, progress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tables.norms import read_norms
-from replay.tables.rounds import RoundFold
 from replay.tape.file import UNSEALED
 from replay.tape.growing_reader import GrowingFileReader
 from replay.tape.output_file import output_file
 from replay.tape.source import TAPE_NAME, TapeSource
-from replay.times import PAGE_ARCHIVE_SECONDS, PAGE_PROBE_SECONDS
+from replay.times import PAGE_PROBE_SECONDS
 from streams.address import strip_credentials
 from streams.envelope import Envelope
 from streams.errors import Failure, Unreadable
 from streams.sanitize import sanitize
 
+PAGE_ARCHIVE_SECONDS = 30.0  # for new segments of a watched archive; then: it is listed again
 BATCH_EVENTS = 2000
 NO_REPORT = "No norms: the store does not have this merge's report; retention deletes old ones."
 

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from decodiloco.health.merged_share import SHARE_KEYS
+from decodiloco.monitor.rounds import RoundRecord
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.monitor.status.steering import spike_text
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import Learner
 from decodiloco.store.run.opening import Opening
-from replay.tables.rounds import RoundRecord
 from streams.heartbeats import Heartbeat
 from streams.sanitize import sanitize
 

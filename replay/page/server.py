@@ -27,11 +27,13 @@ from decodiloco.process.command_line import PAGE_PORT
 from replay.page.bundle import render_page
 from replay.page.moments import Plain
 from replay.page.watcher import RunWatcher
-from replay.times import PAGE_ANSWER_SECONDS, PAGE_CLOSE_SECONDS, PAGE_READER_SECONDS
+from replay.times import PAGE_READER_SECONDS
 from streams.errors import AskedWrongly, Failure
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
+PAGE_ANSWER_SECONDS = 10.0  # for tape or store, for a browser's request; then: the page says so
+PAGE_CLOSE_SECONDS = 1.0  # for open requests, when the page stops; then: they are cancelled
 READERS_MAX = 128
 REST_PER_WORK = 4
 HEADERS = {

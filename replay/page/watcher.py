@@ -15,16 +15,13 @@ from replay.page.indexed_run import IndexedRun, IndexFile, open_indexed_run
 from replay.page.moments import Plain, plain_moment, recorded_status
 from replay.progress import Notify, progress
 from replay.tape.source import TapeSource
-from replay.times import (
-    PAGE_PROBE_SECONDS,
-    PAGE_READER_SECONDS,
-    PAGE_REFRESH_SECONDS,
-    PAGE_STOP_SECONDS,
-)
+from replay.times import PAGE_PROBE_SECONDS, PAGE_READER_SECONDS
 from streams.errors import AskedWrongly, ChainBroken, Failure, Trouble
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
+PAGE_REFRESH_SECONDS = 1.0  # for the next update of the page; then: the tape's end is read
+PAGE_STOP_SECONDS = 4.0  # for the copy that a stopping page leaves in browsers; then: none is sent
 KEEP_ALIVE = b": no change\n\n"
 
 

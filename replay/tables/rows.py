@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
-from replay.tables.rounds import IncarnationFold, OfferRecord, RoundFold
+from decodiloco.monitor.rounds import IncarnationFold, OfferRecord, RoundFold
 from streams.envelope import Envelope
 from streams.events import DeltaOffered, EvaluationReported, FragmentMerged
 

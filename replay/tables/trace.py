@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from decodiloco.monitor.rounds import IncarnationFold, OfferRecord, RoundFold, RoundRecord, Stamped
 from decodiloco.monitor.status.describe import describe
-from replay.tables.rounds import IncarnationFold, OfferRecord, RoundFold, RoundRecord, Stamped
 from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,

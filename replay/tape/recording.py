@@ -15,12 +15,14 @@ from replay.progress import ReportProgress, ignore_progress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import TapeFileWriter, open_writer
 from replay.tape.source import find_live_run
-from replay.times import CATCH_UP_SECONDS, QUIET_SECONDS, SYNC_SECONDS
+from replay.times import QUIET_SECONDS
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Trouble
 from streams.events import RunClosed, RunOpened
 from streams.tape import BATCH_MAX, Tape, read_existing
 
+SYNC_SECONDS = 0.25  # for more records to share one fsync; then: the file is synced
+CATCH_UP_SECONDS = 5.0  # for the server, when a recorder stops; then: the file is sealed as it is
 QUEUE_MAX = 4 * BATCH_MAX
 
 CLIENT = "replay record"

@@ -35,13 +35,7 @@ from replay.state.checked_fold import FoldedEvent, next_state
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.horizon import NO_HORIZON
 from replay.tape.source import TapeSource
-from replay.times import (
-    BEHIND_SECONDS,
-    LAG_SECONDS,
-    QUIET_SECONDS,
-    SHADOW_STATUS_SECONDS,
-    SHADOW_STORE_SECONDS,
-)
+from replay.times import QUIET_SECONDS
 from replay.verify.check_pool import CheckPool, check_horizon, difference_from
 from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker
@@ -51,6 +45,10 @@ from streams.errors import Corrupt, ServerUnreachable, Trouble
 from streams.events import DeltaOffered, RunOpened, SnapshotStored, SyncerTookOver
 from streams.tape import BATCH_MAX, Tape
 
+LAG_SECONDS = 1.0  # for the next lag measurement; then: the tape's last position is requested
+BEHIND_SECONDS = 10.0  # for a live verifier to check an event; then: it reports falling behind
+SHADOW_STATUS_SECONDS = 30.0  # for a live verifier's next status line; then: it is printed
+SHADOW_STORE_SECONDS = 1.0  # for an unreachable store; then: a live verifier retries its check
 RUNNING_EVENTS_MAX = 10 * BATCH_MAX
 
 STATES_MAX = 4096

@@ -42,7 +42,6 @@ from decodiloco.store.run.stored_opening import find_opening
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
 from replay.progress import ignore_progress
-from replay.times import SEED_SECONDS_MAX, SEED_STALL_SECONDS_MAX
 from replay.world.case import RUN, ForkPlan, WorldScenario
 from replay.world.checks import WorldChecks
 from replay.world.cluster import WorldClients, WorldCluster
@@ -55,6 +54,8 @@ from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.events import DeltaOffered
 
+SEED_SECONDS_MAX = 300.0  # for 200 merges of a simulated run, in CPU time; then: its seed fails
+SEED_STALL_SECONDS_MAX = 180.0  # for half a second of a simulated run; then: its seed fails
 TIME_LIMIT = "time limit"  # in place of the name of an invariant
 LIMIT_MERGES = 200  # a longer run gets more time in proportion
 RECOVERY_SECONDS = 40.0  # a takeover with backoff, a restart and a resent message

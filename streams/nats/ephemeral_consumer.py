@@ -10,7 +10,6 @@ import asyncio
 import json
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from nats.aio.msg import Msg
@@ -23,15 +22,17 @@ from streams.times import (
     HEARTBEAT_SECONDS,
     INACTIVE_SECONDS,
     PULL_EXPIRES_SECONDS,
-    PULL_PAUSE_SECONDS_MAX,
+    nanoseconds,
 )
+from streams.value import Value
 
+# For a server that fails to create a consumer; doubled from 0.02 s; then: the next attempt.
+PULL_PAUSE_SECONDS_MAX = 1.0
 BATCH_MESSAGES = 500  # in one request; two requests are kept open
 QUEUED_MESSAGES_MAX = 4 * BATCH_MESSAGES  # two batches, and status messages
 
 
-@dataclass(frozen=True, slots=True)
-class StreamMessage:
+class StreamMessage(Value):
     """A message as stored in a stream."""
 
     sequence: int
@@ -117,8 +118,8 @@ class EphemeralConsumer:
     async def _request_batch(self) -> None:
         body = {
             "batch": BATCH_MESSAGES,
-            "expires": PULL_EXPIRES_SECONDS.nanoseconds,
-            "idle_heartbeat": HEARTBEAT_SECONDS.nanoseconds,
+            "expires": nanoseconds(PULL_EXPIRES_SECONDS),
+            "idle_heartbeat": nanoseconds(HEARTBEAT_SECONDS),
         }
         self._requests_sent += 1
         self._pending_messages += BATCH_MESSAGES
@@ -193,7 +194,7 @@ def _settings(cursor: int, filters: Sequence[str]) -> dict[str, Any]:
         "replay_policy": "instant",
         "mem_storage": True,
         "num_replicas": 1,
-        "inactive_threshold": INACTIVE_SECONDS.nanoseconds,
+        "inactive_threshold": nanoseconds(INACTIVE_SECONDS),
     }
     if filters:
         config["filter_subjects"] = list(filters)

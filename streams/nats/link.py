@@ -18,7 +18,6 @@ import ssl
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -34,18 +33,15 @@ from streams.errors import KeyRefused, PermissionDenied, ServerUnreachable, Trou
 from streams.nats.endpoint import Endpoint, describe_error
 from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
 from streams.tape import INSUFFICIENT_RESOURCES, explain_full
-from streams.times import (
-    API_RETRY_SECONDS,
-    API_SECONDS,
-    CLOSE_SECONDS,
-    CONNECT_SECONDS,
-    REFUSED_PAUSE_SECONDS,
-    WEBSOCKET_CONNECT_SECONDS,
-)
+from streams.times import API_RETRY_SECONDS, API_SECONDS, CONNECT_SECONDS, REFUSED_PAUSE_SECONDS
+from streams.value import Value
 
 if TYPE_CHECKING:
     from streams.nats.websocket import WebSocket
 
+# For a link over a WebSocket, which takes seven round trips; then: the next attempt, or an error.
+WEBSOCKET_CONNECT_SECONDS = 8.0
+CLOSE_SECONDS = 1.0  # for a link to close; then: its socket is dropped
 VERSION_MIN = (2, 12)
 """Every tape needs atomic batches. A run without keys and regions needs nothing newer."""
 
@@ -108,8 +104,7 @@ class ApiError(Trouble):
         self.description = description
 
 
-@dataclass(frozen=True, slots=True)
-class Message:
+class Message(Value):
     """A message to publish."""
 
     subject: str

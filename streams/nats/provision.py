@@ -31,15 +31,16 @@ from streams.nats.read_only_tape import CONSUMER_NOT_FOUND, WAITING_REQUESTS_MAX
 from streams.nats.tape import RESTORING
 from streams.subjects import check_name, inbox_stream, tape_stream
 from streams.times import (
-    ELECTION_SECONDS,
     INBOX_DUPLICATE_WINDOW_SECONDS,
     INBOX_SECONDS_MAX,
-    PEERS_SECONDS,
-    STREAM_RETRY_SECONDS,
     STREAM_SECONDS,
     TAPE_DUPLICATE_WINDOW_SECONDS,
+    nanoseconds,
 )
 
+STREAM_RETRY_SECONDS = 2.0  # for the reply to a stream's creation; then: the request is repeated
+ELECTION_SECONDS = 30.0  # for a cluster that started to elect a leader; then: server unreachable
+PEERS_SECONDS = 10.0  # for enough servers for a new stream; then: trouble: too few servers
 HEADER_BYTES_MAX = 1024  # NATS counts headers as part of a message
 NAME_IN_USE = 10058
 SUBJECTS_OVERLAP = 10065
@@ -113,7 +114,7 @@ def tape_settings(run: str, replicas: int = 1) -> dict[str, Any]:
         "num_replicas": replicas,
         "max_msg_size": ENVELOPE_BYTES_MAX + HEADER_BYTES_MAX,
         "max_age": 0,
-        "duplicate_window": TAPE_DUPLICATE_WINDOW_SECONDS.nanoseconds,
+        "duplicate_window": nanoseconds(TAPE_DUPLICATE_WINDOW_SECONDS),
         "allow_atomic": True,
         "metadata": {"schema": str(SCHEMA), "genesis": genesis_digest(run).hex()},
     }
@@ -130,8 +131,8 @@ def inbox_settings(run: str, region: str) -> dict[str, Any]:
         **_settings(inbox_stream(run, region), subject),
         "num_replicas": 1,
         "max_msg_size": EVENT_BYTES_MAX + HEADER_BYTES_MAX,
-        "max_age": INBOX_SECONDS_MAX.nanoseconds,
-        "duplicate_window": INBOX_DUPLICATE_WINDOW_SECONDS.nanoseconds,
+        "max_age": nanoseconds(INBOX_SECONDS_MAX),
+        "duplicate_window": nanoseconds(INBOX_DUPLICATE_WINDOW_SECONDS),
         "allow_atomic": False,
         "metadata": {"schema": str(SCHEMA)},
     }

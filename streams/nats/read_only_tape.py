@@ -30,14 +30,13 @@ from streams.nats.link import ApiError, Link, Message, NoAnswer, SubscriptionQue
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.nats.tape import JetStreamTape, decode_envelope_at
 from streams.tape import BATCH_MAX, AppendOutcome
-from streams.times import (
-    FOLLOW_SECONDS,
-    POLL_SECONDS,
-    READ_SECONDS,
-    RESET_SECONDS,
-    SHARED_CONSUMER_PAUSE_SECONDS_MAX,
-)
 
+RESET_SECONDS = 1.0  # for a durable consumer to be reset; then: a check whether it exists
+FOLLOW_SECONDS = 5.0  # for the records of a learner's request; then: the request is repeated
+READ_SECONDS = 2.0  # for each record that a durable consumer has; then: the read is repeated
+# For another incarnation on the same consumer; random from 0 s; then: the next request.
+SHARED_CONSUMER_PAUSE_SECONDS_MAX = 0.3
+POLL_SECONDS = 0.2  # for a record on a polled tape; then: the next poll
 CONSUMER_NOT_FOUND = 10014
 
 WAITING_REQUESTS_MAX = (

@@ -21,7 +21,6 @@ from streams.nats.endpoint import Endpoint
 from streams.nats.link import RELOAD_RETRIES, HandshakeCut, Link, NoAnswer
 from streams.times import (
     API_SECONDS,
-    FIRST_CONNECT_SECONDS,
     HEALTHY_SECONDS,
     PING_SECONDS,
     PONG_SECONDS_MAX,
@@ -29,6 +28,8 @@ from streams.times import (
     REFUSED_PAUSE_SECONDS,
     doubling_pauses,
 )
+
+FIRST_CONNECT_SECONDS = 2.0  # for the first link, with retries; then: server unreachable: exit 3
 
 
 class ReconnectingLink:

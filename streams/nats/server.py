@@ -24,8 +24,10 @@ from typing import IO
 import psutil
 
 from streams.errors import AskedWrongly, Trouble
-from streams.times import PROBE_SECONDS, START_SECONDS_MAX, STOP_SECONDS_MAX
 
+START_SECONDS_MAX = 15.0  # for a local nats-server to start; then: trouble, with the end of its log
+STOP_SECONDS_MAX = 10.0  # for a local nats-server to stop; then: it is killed
+PROBE_SECONDS = 1.0  # for a local nats-server to answer a probe; then: it is probed again
 VERSION_NEEDED = (2, 14)
 """Keys need consumer reset, regions a mirror's durable consumer, our configs `feature_flags`."""
 

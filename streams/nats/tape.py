@@ -31,8 +31,9 @@ from streams.tape import (
     AppendRefused,
     AppendUnknown,
 )
-from streams.times import APPEND_SECONDS, END_CHECK_PAUSE_SECONDS, LINK_SECONDS
+from streams.times import APPEND_SECONDS, END_CHECK_PAUSE_SECONDS
 
+LINK_SECONDS = 5.0  # for a live link to append on; then: the outcome is unknown: nothing was sent
 APPEND_BYTES_PER_SECOND_MIN = 1_000_000
 CONCURRENT_READS_MAX = 50
 END_CHECKS_MAX = 4  # a deposed leader may still answer for a moment, with old data

@@ -13,7 +13,7 @@ import mmap
 import subprocess
 import sys
 import tempfile
-import threading
+import time
 import tracemalloc
 import weakref
 from collections.abc import Iterator
@@ -109,7 +109,7 @@ def _train(folder: Path, kind: str, dtype: torch.dtype) -> tuple[int, int]:
             while not session.finished:
                 local_tensor(next(model.parameters()))[:, :8].mul_(1.01)
                 optimizer.step()
-                threading.Event().wait(STEP_SECONDS)
+                time.sleep(STEP_SECONDS)
                 session.step(tokens=32, loss=1.0)
         buffers = _CountedMapping.peak_bytes + tracemalloc.get_traced_memory()[1]
         return processes.sim_log().pinned_bytes, buffers

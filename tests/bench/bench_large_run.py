@@ -25,7 +25,6 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 from itertools import takewhile
 from pathlib import Path
-from threading import Event
 
 import psutil
 
@@ -111,7 +110,7 @@ class LargeRun:
                 stored, since = now, time.monotonic()
             assert time.monotonic() - since < SILENT_SECONDS_MAX, f"{list(pids)} make no progress"
             assert shutil.disk_usage(self.folder).free > FREE_BYTES_MIN, "the disk is nearly full"
-            Event().wait(POLL_SECONDS)
+            time.sleep(POLL_SECONDS)
 
     def cpu_between(self, began, ended):
         """The CPU seconds of the learner, of the syncer, and of everything else on the machine."""

@@ -138,7 +138,7 @@ def _watch(up: psutil.Process, run: Path) -> tuple[Counter[str], float, float]:
             with suppress(psutil.Error):
                 seen[name, pid] = sum(process.cpu_times()[:2])
                 scripts_ended = time.time() if name.startswith("learner") else scripts_ended
-        threading.Event().wait(POLL_SECONDS)
+        time.sleep(POLL_SECONDS)
     seconds: Counter[str] = Counter()
     for (name, _), used in seen.items():
         seconds[name] += used
@@ -149,7 +149,7 @@ def _browse(output: Path) -> None:
     """Follows the dashboard's updates, as an open tab does."""
     with suppress(OSError, HTTPException):  # the run has ended
         while not (found := re.search(r"http://127\.0\.0\.1:\d+/", output.read_text())):
-            threading.Event().wait(0.5)
+            time.sleep(0.5)
         browser = build_opener(ProxyHandler({}))
         browser.open(found[0]).read()
         for _ in browser.open(f"{found[0]}updates"):

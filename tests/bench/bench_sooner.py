@@ -11,7 +11,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -77,7 +76,7 @@ def paced(root):
     programs = install(root / "installed")
     with ThreadPoolExecutor() as pool, far_machines(programs, root) as far:
         alone = pool.submit(timed, Folder(root), *SCRIPT, *PACED)
-        threading.Event().wait(15)  # its start is not disturbed
+        time.sleep(15)  # its start is not disturbed
         found = {"four learners": up(Folder(root), ("--learners", 4), PACED)}
         slow = partial(guest, Folder(root), (*PACED, "--step_seconds", 1.5))
         passing = partial(guest, Folder(root), PACED, percent=(33, 67))
@@ -93,7 +92,7 @@ def paced(root):
         running = {}
         for name, (host, options, beside) in others.items():
             running[name] = pool.submit(up, host, options, PACED, beside)
-            threading.Event().wait(20)
+            time.sleep(20)
         found |= {name: each.result() for name, each in running.items()}
         for name, result in found.items():
             compare("paced gpt", alone.result(), name, result)
@@ -140,10 +139,10 @@ def guest(machine, words, host, percent=None):
 
     def wait_for(done):
         while max(map(int, re.findall(r"(\d+) % done", host.log("output"))), default=0) < done:
-            threading.Event().wait(0.2)
+            time.sleep(0.2)
 
     while "add a machine" not in host.log("output"):
-        threading.Event().wait(0.1)
+        time.sleep(0.1)
     assert host.start("invite", *OURS, "invite", "home").wait() == 0, host.log("invite")
     (host.folder / "home.invite").rename(machine.folder / "home.invite")
     wait_for(percent[0] if percent else 0)

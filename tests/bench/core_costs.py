@@ -17,7 +17,7 @@ from threading import Event
 WARM_SECONDS, LOAD_SECONDS = 5.0, 10.0
 EVENTS, TRIES = 3000, 10
 STEP_SECONDS, WIDTH = 0.1, 128  # a transformer block of this width has 198,272 parameters
-MERGES, COMMON_RULES = 40, 4
+MERGES, SHARED_RULES = 40, 4
 
 
 def offer_cost(learners):
@@ -122,7 +122,7 @@ def seeds_cost(first, stop):
     begun = time.process_time()
     for seed in range(first, stop):
         scenario = draw_scenario(seed, None, MERGES)
-        outcome = World(replace(scenario, rules=min(scenario.rules, COMMON_RULES))).play()
+        outcome = World(replace(scenario, rules=min(scenario.rules, SHARED_RULES))).play()
         assert outcome.broken is None, (seed, outcome.broken)
     return {"simulator": (time.process_time() - begun) / (stop - first)}
 

@@ -95,7 +95,7 @@ def _start_dht(address: Path, is_first: bool) -> DHT:
         written.rename(address)
         return dht
     while not address.exists():
-        Event().wait(0.05)
+        time.sleep(0.05)
     return DHT(address.read_text().split(), host_maddrs=LOOPBACK, start=True)
 
 

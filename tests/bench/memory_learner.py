@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-import threading
+import time
 from functools import partial
 from pathlib import Path
 
@@ -102,7 +102,7 @@ def _step_without_forward(model: nn.Module, optimizer: torch.optim.Optimizer) ->
         if held.grad is None:
             held.grad = torch.ones_like(held)
     optimizer.step()
-    threading.Event().wait(2.0)
+    time.sleep(2.0)
     return 1.0
 
 

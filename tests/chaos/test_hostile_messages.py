@@ -14,9 +14,9 @@ from itertools import pairwise
 
 import pytest
 
-from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.report import decode_report
+from decodiloco.protocol.draft_events import INVALID_MESSAGES_SECONDS
 from decodiloco.store.blobs import read_small
 from decodiloco.store.keys import key_of_offer, report_key
 from streams.codec import decode_message, encode_event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
+import time
 from collections.abc import Callable
 
 from tests.containers.cluster import ComposeCluster
@@ -29,7 +29,7 @@ def crashed(cluster: ComposeCluster, service: str) -> None:
 def paused(cluster: ComposeCluster, service: str) -> None:
     engine, name = cluster.project.engine, cluster.project.container(service)
     engine.run("pause", name)
-    threading.Event().wait(OUTAGE_SECONDS)
+    time.sleep(OUTAGE_SECONDS)
     engine.run("unpause", name)
 
 
@@ -37,7 +37,7 @@ def cut_off(cluster: ComposeCluster, service: str) -> None:
     """Disconnect the container for a few seconds. It returns with a new address."""
     engine, name = cluster.project.engine, cluster.project.container(service)
     engine.run("network", "disconnect", "--force", cluster.project.network, name)
-    threading.Event().wait(OUTAGE_SECONDS)
+    time.sleep(OUTAGE_SECONDS)
     engine.run("network", "connect", "--alias", service, cluster.project.network, name)
 
 

@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import sys
-import threading
 import time
 from contextlib import contextmanager
 
@@ -69,4 +68,4 @@ def _wait_for(address):
         except DockerException:
             if time.monotonic() > deadline:
                 raise
-            threading.Event().wait(0.1)
+            time.sleep(0.1)

@@ -7,7 +7,6 @@ socket also works; tests/containers/test_testcontainers.py starts one.
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -71,7 +70,7 @@ def _wait_until_ready(endpoint: str) -> None:
         except Trouble:
             if time.monotonic() > deadline:
                 raise
-            threading.Event().wait(0.2)
+            time.sleep(0.2)
 
 
 @contextmanager

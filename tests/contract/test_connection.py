@@ -9,7 +9,8 @@ import pytest
 
 from streams.errors import ServerUnreachable
 from streams.nats.connection import connect
-from streams.times import CONNECT_SECONDS, FIRST_CONNECT_SECONDS
+from streams.nats.reconnecting_link import FIRST_CONNECT_SECONDS
+from streams.times import CONNECT_SECONDS
 
 
 async def _never_reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

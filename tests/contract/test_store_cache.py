@@ -9,7 +9,6 @@ import secrets
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from threading import Event
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
@@ -98,7 +97,7 @@ def await_stale(cache: StoreCache) -> None:
     """Waits until all cache entries need revalidation."""
     cached_seconds = max(path.stat().st_mtime for path in cache.entries())
     while time.time() < cached_seconds + STALE_SECONDS:
-        Event().wait(0.05)
+        time.sleep(0.05)
 
 
 def test_concurrent_reads_fetch_a_blob_once(readers, hub, meter):

@@ -8,7 +8,7 @@ import multiprocessing
 import os
 import signal
 import sys
-import threading
+import time
 from pathlib import Path
 
 import pytest
@@ -127,7 +127,7 @@ def main(style, fault=""):
             print(json.dumps([ids, optimizer.param_groups[0]["lr"]]), file=file)
         if (fault, learner) == ("dies", "b") and log.read_text().count("\n") == 30:
             signal.raise_signal(signal.SIGKILL)
-        threading.Event().wait(0.03)  # as a GPU would take
+        time.sleep(0.03)  # as a GPU would take
 
     model.on_batch = on_batch
     {"loop": loop, "transformers": transformers, "lightning": lightning}[style](model, optimizer)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import time
 from contextlib import contextmanager
-from threading import Event
 
 import pytest
 
@@ -60,7 +60,7 @@ def wait_for(condition):
     for _ in range(WAIT_MS // 20):
         if result := condition():
             return result
-        Event().wait(0.02)
+        time.sleep(0.02)
     raise AssertionError("timed out")
 
 

@@ -16,7 +16,6 @@ import pytest
 from blake3 import blake3
 
 from decodiloco.config import CONFIG_BYTES_MAX, TrainingConfig, load_config, parse_config
-from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.errors import BlobMissing
 from decodiloco.gateway import s3 as gateway_s3
 from decodiloco.gateway import server
@@ -28,7 +27,7 @@ from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
 from decodiloco.operate.keys import KeyRequest, make_keys
 from decodiloco.protocol import offer_gates
 from decodiloco.protocol.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
-from decodiloco.protocol.draft_events import SUBJECTS_MAX
+from decodiloco.protocol.draft_events import INVALID_MESSAGES_SECONDS, SUBJECTS_MAX
 from decodiloco.session.data_order import STATE_BYTES_MAX
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import KEY_BYTES_MAX, SMALL_BYTES_MAX, checked_key, read_small

@@ -2,7 +2,7 @@
 
 import os
 import tempfile
-import threading
+import time
 import traceback
 from collections import Counter
 from contextlib import contextmanager
@@ -90,4 +90,4 @@ def _main(rank, count, folder, pipe, function, arguments, environment):
         traceback.print_exc()
         pipe.send((traceback.format_exc(), None))
     else:
-        threading.Event().wait(SECONDS_MAX)  # the others may still need this rank's sockets
+        time.sleep(SECONDS_MAX)  # the others may still need this rank's sockets

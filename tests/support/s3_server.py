@@ -13,14 +13,13 @@ import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from decodiloco.config.times import PORT_CHECK_SECONDS
+from decodiloco.launch.folder import PORT_CHECK_SECONDS
 from streams.errors import Trouble
 
 if TYPE_CHECKING:
@@ -145,7 +144,7 @@ class S3Server:
         deadline = time.monotonic() + S3_SERVER_SECONDS_MAX
         while not _port_answers(self._port):
             self._check_alive(deadline)
-            threading.Event().wait(0.05)
+            time.sleep(0.05)
         store = self.store("probe", limit_seconds=0)
         try:
             while True:
@@ -153,7 +152,7 @@ class S3Server:
                     return store.put(f"ready/{secrets.token_hex(8)}", [b"ready"])
                 except Trouble:
                     self._check_alive(deadline)
-                    threading.Event().wait(0.1)
+                    time.sleep(0.1)
         finally:
             store.close()
 

@@ -10,6 +10,7 @@ import runpy
 import shutil
 import sys
 import threading
+import time
 from pathlib import Path
 
 from decodiloco.config import times
@@ -27,14 +28,14 @@ def fsync(descriptor):
         status = os.fstat(descriptor)
         new_bytes = 512 * status.st_blocks - synced_bytes.get(status.st_ino, 0)
         synced_bytes[status.st_ino] = 512 * status.st_blocks
-        threading.Event().wait(max(0, new_bytes) / strains.get("bytes_per_second", float("inf")))
+        time.sleep(max(0, new_bytes) / strains.get("bytes_per_second", float("inf")))
     real_fsync(descriptor)
 
 
 def link(source, target):
     while "gate" in strains and Path(strains["gate"]).exists():
         Path(f"{strains['gate']}.reached").touch()
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
     real_link(source, target)
 
 

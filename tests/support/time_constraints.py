@@ -12,7 +12,6 @@ from decodiloco.config import times as run_waits
 from decodiloco.config.run_times import SETTING_ORDER, TimesConfig
 from decodiloco.config.times import close_seconds, own_heartbeat_seconds_max
 from streams import times as stream_waits
-from streams.times import timeouts_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,7 @@ SETTING_CONSTRAINTS = tuple(
 )
 
 
-TIMEOUTS = {**timeouts_in(vars(stream_waits)), **timeouts_in(vars(run_waits))}
+TIMEOUTS = vars(stream_waits) | vars(run_waits)
 
 
 def _fixed(*names: str, factor: int = 1) -> ConstraintSide:

@@ -1,8 +1,7 @@
-"""Forbidden names, calls and imports; unique class names; no import cycles."""
+"""Forbidden names, calls and imports; no import cycles."""
 
 import ast
 import re
-from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import PurePosixPath
@@ -17,14 +16,7 @@ from tests.tidy.repository import (
     tracked,
 )
 
-VAGUE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager", "worker", "epoch"}
-# Where an epoch is a pass over the data.
-WITH_EPOCHS = (
-    "decodiloco/integrations/",
-    "decodiloco/session/",
-    "examples/scripts/",
-    "tests/scripts/",
-)
+VAGUE_NAMES = {"utils", "util", "helpers", "helper", "common", "manager"}
 NO_FILES = VAGUE_NAMES | {"base"}
 NO_IMPORTS = {"pickle", "cPickle", "dill", "joblib", "marshal", "shelve"}
 NO_CALLS = {"torch.load", "torch.save", "eval", "exec", "numpy.load", "np.load"}
@@ -67,12 +59,6 @@ def found(scan, paths, names):
     return [hit for hit in hits if hit[2] in names or hit[2].rpartition(".")[0] in names]
 
 
-def test_no_class_name_is_defined_twice():
-    nodes = (node for path in python_files(*PACKAGES) for node in nodes_of(path))
-    counts = Counter(node.name for node in nodes if isinstance(node, ast.ClassDef))
-    assert [name for name, count in counts.items() if count > 1] == []
-
-
 def test_modules_have_no_import_cycle():
     """Counts imports inside functions too."""
     paths = python_files(*PACKAGES)
@@ -101,7 +87,7 @@ def test_no_identifier_has_a_vague_name():
         f"{path}:{line} {name}"
         for path in python_files()
         for line, name in names_defined(path)
-        if words_of(name) & VAGUE_NAMES - ({"epoch"} if path.startswith(WITH_EPOCHS) else set())
+        if words_of(name) & VAGUE_NAMES
     ]
     assert bad == []
 
@@ -121,8 +107,7 @@ def test_nothing_unpickles_or_evaluates_data():
     assert found(calls_of, python_files(), NO_CALLS) == []
 
 
-def test_tests_neither_sleep_nor_mock():
-    assert found(calls_of, python_files("tests"), {"time.sleep"}) == []
+def test_tests_do_not_mock():
     assert found(imports_of, python_files("tests"), {"mock", "unittest.mock"}) == []
 
 

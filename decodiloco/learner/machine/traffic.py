@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 from statistics import median
 
-from decodiloco.config.times import UPLOAD_OVERHEAD_SECONDS
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LineRates, Traffic
 from streams.value import replace
 
+# For encoding and round trips in the upload of a delta; then: the rest counts as the line's time,
+# by which a leaving learner judges if a checkpoint fits.
+UPLOAD_OVERHEAD_SECONDS = 0.4
 RATES_KEPT = 7  # their median passes over a stall that hit all transfers under way
 RATE_MAX = 2**40
 

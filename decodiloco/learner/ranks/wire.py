@@ -37,15 +37,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import streams.errors
 from decodiloco import errors
-from decodiloco.config.times import (
-    RANK_CLOSE_SECONDS,
-    RANK_LOAD_SECONDS_MAX,
-    RANK_POLL_SECONDS,
-    RANK_WAIT_LOG_SECONDS,
-    RANK_WATCH_SECONDS,
-    RANKS_JOIN_SECONDS_MAX,
-    RANKS_MEET_SECONDS_MAX,
-)
+from decodiloco.config.times import RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS, RANK_WATCH_SECONDS
 from decodiloco.errors import ModelUnfit, RankFailed
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.fragments.trained_tensors import reshard
@@ -55,6 +47,13 @@ from streams.codec import pack, unpack
 from streams.errors import AskedWrongly, Failure
 from streams.event_parts import PARTS_MAX
 
+# For the other ranks of a learner to build their model and call `join`; then: `join` fails.
+RANKS_MEET_SECONDS_MAX = 1800.0
+# For a second rank with the id of an unwrapped model; ranks that have met to connect; then: the
+# process joins alone; `join` fails.
+RANKS_JOIN_SECONDS_MAX = 45.0
+RANK_CLOSE_SECONDS = 0.001  # for a message that no rank sends; then: gloo closes its connections
+RANK_WAIT_LOG_SECONDS = 30.0  # for another rank; then: the log names that rank
 FRAME_BYTES = 2048  # gloo needs the size in advance; the rest of a longer message follows
 LENGTH_BYTES = 4
 MESSAGE_BYTES_MAX = 128 * 1024 * 1024

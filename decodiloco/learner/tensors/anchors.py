@@ -7,7 +7,6 @@ training thread. Arithmetic runs on the model's device, so nothing here waits fo
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 
 import torch
 
@@ -22,12 +21,12 @@ from decodiloco.learner.device_link import (
     Tensors,
 )
 from decodiloco.store.formats.tensors import Floats
+from streams.value import Value
 
 Arrays = dict[str, Floats]
 
 
-@dataclass(frozen=True, slots=True)
-class HostCopy:
+class HostCopy(Value):
     """A fragment at a step boundary, and its anchor. Uploads and later boundaries share both."""
 
     base: HostTensors

@@ -19,11 +19,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector, CollectorRegistry
 
-from decodiloco.config.times import (
-    DISK_PROBE_SECONDS,
-    METRICS_REFRESH_SECONDS,
-    METRICS_SIZES_REFRESH_SECONDS,
-)
+from decodiloco.config.times import DISK_PROBE_SECONDS
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run
 from decodiloco.health.growth import DiskSpace
 from decodiloco.monitor.metrics.families import FAMILIES, PREFIX, Family
@@ -40,6 +36,9 @@ from decodiloco.process.logs import get_logger
 from streams.errors import AskedWrongly, ServerUnreachable, Trouble
 from streams.nats.link import ApiError
 from streams.nats.stream_sizes import StreamSize, read_stream_sizes
+
+METRICS_REFRESH_SECONDS = 1.0  # for the next update of the metrics; then: a new page
+METRICS_SIZES_REFRESH_SECONDS = 5.0  # for the next query of stream sizes; then: a new page
 
 
 class MetricsPage(Collector):

@@ -13,14 +13,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from decodiloco.config.times import (
-    PROBLEM_RECENT_SECONDS,
-    RATE_WINDOW_SECONDS,
-    TRAFFIC_WINDOW_SECONDS,
-)
+from decodiloco.config.times import PROBLEM_RECENT_SECONDS, RATE_WINDOW_SECONDS
 from decodiloco.protocol.state import Learner, RunState
 from streams.event_parts import Traffic
 from streams.events import Event, LearnerJoined, LearnerLeft
+
+# For more reports for the traffic rate of a learner; then: the window before no longer counts.
+TRAFFIC_WINDOW_SECONDS = 300.0
 
 KINDS: Mapping[str, tuple[str, ...]] = {
     "up": ("deltas", "checkpoints"),

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import nullcontext
 from math import isfinite
 
-from decodiloco.config.times import STATUS_REFRESH_SECONDS, STATUS_STORE_SECONDS
+from decodiloco.config.times import STATUS_STORE_SECONDS
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.health.merged_share import share_lines
 from decodiloco.health.problems import format_size, format_time_left
@@ -17,6 +17,7 @@ from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.steering import spike_text
 from streams.json_text import to_json
 
+STATUS_REFRESH_SECONDS = 1.0  # for the next update of `status --watch`; then: a new screen
 VERSIONS_SHOWN_MAX = 32
 SLOW_PACE_RATIO = 1.25  # rounds this much slower than their pace are reported
 

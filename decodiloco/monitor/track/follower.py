@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import TypeVar
 
 from decodiloco.config.origins import redacted_text
-from decodiloco.config.times import TRACK_EVALUATION_SECONDS, TRACK_LOG_SECONDS, TRACK_POLL_SECONDS
 from decodiloco.connect.archive import ArchiveReader
 from decodiloco.connect.run_connection import (
     RunAddress,
@@ -48,6 +47,10 @@ from streams.events import RunOpened
 from streams.nats.connection import Connection
 from streams.sanitize import sanitize
 from streams.tape import BATCH_MAX
+
+TRACK_POLL_SECONDS = 1.0  # for more events for a tracker; then: `track` reads the tape again
+TRACK_LOG_SECONDS = 10.0  # for the next progress line of `track`; then: it is logged
+TRACK_EVALUATION_SECONDS = 600.0  # for the evaluation of a closed run; then: `track` exits
 
 T = TypeVar("T")
 

@@ -5,21 +5,17 @@ They depend on the tape alone, so a point that is sent again after a crash is id
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from dataclasses import dataclass
 
-from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.monitor.metrics.values import RunCounters
+from decodiloco.monitor.rounds import RoundFold, RoundRecord
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.events import (
-    DeltaRefused,
-    EvaluationReported,
-    FragmentMerged,
-    LearnerLost,
-    MergeAbandoned,
-    WindowClosed,
-)
+from streams.events import EvaluationReported, FragmentMerged
+
+TOTALS = "offers/refused", "offers/left_out", "learners/lost"  # the metrics of these names
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,48 +32,36 @@ class PointFold:
     """Folds a tape from its first event."""
 
     def __init__(self, opening: Opening) -> None:
-        self.state = initial_state(opening)
+        self._counters, self._rounds = RunCounters(opening), RoundFold()
+        self.state = self._counters.state
         self.evaluated_step: int | None = None
-        self._waits: dict[int, tuple[float, float]] = {}
-        self._totals = Counter({"offers/refused": 0, "offers/left_out": 0, "learners/lost": 0})
         self._progress: deque[tuple[float, int]] = deque(maxlen=len(opening.fragments) + 1)
 
     def apply(self, envelope: Envelope) -> TrackedPoint | None:
         """Raises ChainBroken if the event does not follow the previous one."""
-        before, self.state = self.state, fold(self.state, envelope)
+        self._counters.apply(envelope)
+        before, self.state = self.state, self._counters.state
         event, now = envelope.event, envelope.time_seconds
-        match event:
-            case WindowClosed():
-                quorum, grace = self._waits.get(event.round, (0.0, 0.0))
-                grace += max(0.0, event.waited_seconds - event.quorum_seconds)
-                self._waits[event.round] = quorum + event.quorum_seconds, grace
-            case FragmentMerged():
-                self._totals["offers/left_out"] += len(event.left_out)
-                values = self._merge_values(event) | _losses(before, event) | self._rate(now)
-                return TrackedPoint(envelope.position, event.step, now, values)
-            case EvaluationReported():
-                self.evaluated_step = max(event.step, self.evaluated_step or 0)
-                values = {f"held_out_loss/{event.speaker}": event.loss}
-                return TrackedPoint(envelope.position, event.step, now, values)
-            case MergeAbandoned():
-                self._totals["offers/left_out"] += len(event.left_out)
-            case DeltaRefused():
-                self._totals["offers/refused"] += 1
-            case LearnerLost():
-                self._totals["learners/lost"] += 1
+        if (record := self._rounds.apply(envelope)) and isinstance(event, FragmentMerged):
+            values = self._merge_values(event, record) | _losses(before, event) | self._rate(now)
+            return TrackedPoint(envelope.position, event.step, now, values)
+        if isinstance(event, EvaluationReported):
+            self.evaluated_step = max(event.step, self.evaluated_step or 0)
+            values = {f"held_out_loss/{event.speaker}": event.loss}
+            return TrackedPoint(envelope.position, event.step, now, values)
         return None
 
-    def _merge_values(self, merge: FragmentMerged) -> dict[str, float]:
-        quorum_seconds, grace_seconds = self._waits.pop(merge.round)
+    def _merge_values(self, merge: FragmentMerged, record: RoundRecord) -> dict[str, float]:
+        counts = self._counters.counts
         return {
             "train/tokens": self.state.tokens,
             "learners/live": len(self.state.live_learners),
             "round/contributions": len(merge.contributions),
-            "round/quorum_seconds": quorum_seconds,
-            "round/grace_seconds": grace_seconds,
+            "round/quorum_seconds": record.quorum_seconds or 0.0,
+            "round/grace_seconds": record.grace_seconds or 0.0,
             "round/merge_seconds": merge.merge_seconds,
             f"outer_gradient_norm/{merge.fragment}": merge.outer_gradient_norm,
-            **self._totals,
+            **{key: sum(counts.get(key.replace("/", "_"), {}).values()) for key in TOTALS},
         }
 
     def _rate(self, now_seconds: float) -> dict[str, float]:

@@ -21,7 +21,6 @@ from pydantic import BaseModel, ValidationError
 
 from decodiloco.config.origins import redacted_text
 from decodiloco.config.resolving import flatten
-from decodiloco.config.times import TRACKER_FINISH_SECONDS
 from decodiloco.monitor.track.points import TrackedPoint
 from streams.address import strip_credentials
 from streams.atomic_file import write_atomically
@@ -29,6 +28,7 @@ from streams.errors import AskedWrongly, Corrupt
 from streams.event_parts import Count
 from streams.sanitize import describe_first_error
 
+TRACKER_FINISH_SECONDS = 300.0  # for W&B to upload its last rows; then: `track` exits with 3
 CURSOR_NAME = "cursor.json"
 
 X_AXIS = "syncer_step"  # of W&B's charts

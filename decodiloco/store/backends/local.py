@@ -23,7 +23,6 @@ from pathlib import Path
 from stat import S_ISREG
 from typing import BinaryIO
 
-from decodiloco.config.times import STAGED_IDLE_SECONDS_MAX
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import (
     BackgroundParts,
@@ -41,6 +40,8 @@ from decodiloco.store.blobs import (
 from decodiloco.store.byte_buffer import Bytes, FileBuffer, map_range
 from streams.atomic_file import sync_folder
 
+# For a merge to write its file in the store; then: the fragment's next merge deletes the file.
+STAGED_IDLE_SECONDS_MAX = 60.0
 MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
 

@@ -35,20 +35,21 @@ from botocore.exceptions import BotoCoreError, ClientError
 from fsspec.asyn import sync
 from s3fs import S3FileSystem
 
-from decodiloco.config.times import (
-    S3_BUFFERED_SECONDS_MAX,
-    S3_CONNECT_SECONDS_MAX,
-    S3_CREDENTIALS_SECONDS,
-    S3_PAUSE_SECONDS_MAX,
-    S3_PAUSE_SECONDS_MIN,
-    S3_PROGRESS_SECONDS,
-    S3_SILENCE_SECONDS_MAX,
-)
+from decodiloco.config.times import S3_CONNECT_SECONDS_MAX, S3_SILENCE_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, is_answer, to_store_error
 from decodiloco.store.blobs import CallProgress, hide_credentials
 from streams.access.invitation import Invitation, read_invitation
 from streams.times import doubling_pauses
+
+S3_PROGRESS_SECONDS = 0.25  # for an S3 request, between looks at its bytes; then: another look
+# For a proxy to pass on an upload, at 2 KiB a second, while the S3 server answers probes; then: the
+# request counts as silent.
+S3_BUFFERED_SECONDS_MAX = 120.0
+S3_PAUSE_SECONDS_MIN = 0.05  # for an S3 server that failed, first pause; then: the next attempt
+S3_PAUSE_SECONDS_MAX = 2.0  # for an S3 server that failed, longest pause; then: the next attempt
+# For new credentials while access is denied; then: they are read again.
+S3_CREDENTIALS_SECONDS = 2.0
 
 T = TypeVar("T")
 

@@ -31,11 +31,13 @@ from botocore.exceptions import (
 from botocore.exceptions import ConnectionError as NoConnection
 from botocore.parsers import ResponseParserError
 
-from decodiloco.config.times import S3_CLOCK_SKEW_SECONDS
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from streams.access.invitation import Invitation
 from streams.errors import Failure, RunForked
 from streams.sanitize import sanitize
+
+# For nothing: the offset from the store's clock; then: a denial is blamed on the clocks.
+S3_CLOCK_SKEW_SECONDS = 300.0
 
 
 class AlreadyExists(StoreUnreachable):

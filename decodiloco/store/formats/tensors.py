@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
@@ -40,6 +39,7 @@ from decodiloco.store.formats.header import (
     render_header,
 )
 from streams.manifest import Manifest
+from streams.value import Value
 
 FIRST_READ_BYTES = 64 * 1024
 RAW = "raw"
@@ -62,8 +62,7 @@ class RangeReader(Protocol):
         """See `BlobStore.read`."""
 
 
-@dataclass(frozen=True, slots=True)
-class PreparedBlob:
+class PreparedBlob(Value):
     """A blob ready to be stored: its parts in order, and the manifest that names it.
 
     Parts may share memory with the source arrays: do not modify those until the blob is stored.

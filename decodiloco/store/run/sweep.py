@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Protocol, runtime_checkable
 
-from decodiloco.config.times import UPLOADS_ABORT_SECONDS_MAX
 from decodiloco.process.host import Host
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
@@ -24,6 +23,8 @@ from streams.envelope import Envelope
 from streams.errors import Failure
 from streams.tape import BATCH_MAX, Tape, read_existing
 
+# For unfinished uploads to be aborted; then: the process continues without waiting.
+UPLOADS_ABORT_SECONDS_MAX = 5.0
 LEARNER_KINDS = ("delta", "checkpoint")
 LARGE_KINDS = (*LEARNER_KINDS, "global", "outer", "snapshot")
 

@@ -28,7 +28,6 @@ import fsspec
 from blake3 import blake3
 from fsspec.implementations.local import LocalFileSystem
 
-from decodiloco.config.times import DOWNLOAD_LOCK_SECONDS, SOURCE_RETRY_SECONDS
 from decodiloco.connect.backends import cache_folder
 from decodiloco.process.logs import get_logger
 from decodiloco.training.text.hf_source import summary_of
@@ -36,6 +35,9 @@ from streams.atomic_file import write_atomically
 from streams.errors import AskedWrongly, Failure, Trouble
 from streams.sanitize import sanitize
 
+SOURCE_RETRY_SECONDS = 5.0  # for a server with training text to recover; then: another attempt
+# For another process to download a part of a file of text; then: this one downloads it too.
+DOWNLOAD_LOCK_SECONDS = 30.0
 FILES_MAX = 1_000_000
 PINNED = "pinned"  # the version of a file whose path names a commit
 ON_HUB = re.compile(r"hf://datasets/([\w.-]+/[\w.-]+)(?:@(refs/\w+/\w+|[^/]+))?(/.*)?")

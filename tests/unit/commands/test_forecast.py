@@ -6,10 +6,9 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config import RunConfig
-from decodiloco.config.times import LINE_PROBE_SECONDS_MAX
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
-from decodiloco.operate.line_probe import STREAMS, MeasuredLine, steady_rate
+from decodiloco.operate.line_probe import LINE_PROBE_SECONDS_MAX, STREAMS, MeasuredLine, steady_rate
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, outline_of
 from decodiloco.protocol.lines import VERSIONS_MIN, LineSettings, model_bytes
 from decodiloco.training.gpt import build_gpt

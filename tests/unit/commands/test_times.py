@@ -6,15 +6,6 @@ from decodiloco.config import RunConfig, TimesConfig, WindowConfig
 from decodiloco.config.run_times import violated_constraints
 from decodiloco.config.time_warnings import time_warnings
 from decodiloco.config.times import DERIVED_TIMEOUTS
-from streams.times import Timeout, timeouts_in
-
-
-def test_a_timeout_is_a_number_with_a_description():
-    timeout = Timeout(1.5, "an answer", "another attempt")
-
-    assert (timeout, 2 * timeout, timeout.nanoseconds) == (1.5, 3.0, 1_500_000_000)
-    assert (timeout.waits_for, timeout.then) == ("an answer", "another attempt")
-    assert timeouts_in({"A_SECONDS": timeout, "B_SECONDS": 1.5}) == {"A_SECONDS": timeout}
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,8 @@
 """A join may take longer than `orphan_seconds_max`, as long as it makes progress."""
 
 import asyncio
+import time
 from contextlib import aclosing
-from threading import Event
 
 import pytest
 
@@ -43,7 +43,7 @@ def cluster(monkeypatch):
 
 
 def test_a_download_queued_behind_others_does_not_time_out(cluster):
-    cluster.learner_store.hook = lambda key: Event().wait(0.25 if "/global/" in key else 0)
+    cluster.learner_store.hook = lambda key: time.sleep(0.25 if "/global/" in key else 0)
     assert cluster.join("b").session.leave()
 
 

@@ -6,12 +6,12 @@ import zipfile
 import pytest
 
 from decodiloco.merge.report import decode_report
+from decodiloco.monitor.rounds import QUARANTINED, SUPERSEDED, TOO_LATE, RoundFold
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.store.blobs import read_small
 from decodiloco.store.keys import report_key
 from decodiloco.store.run.stored_opening import read_opening
 from replay.tables.norms import read_norms
-from replay.tables.rounds import QUARANTINED, SUPERSEDED, TOO_LATE, RoundFold
 from replay.tape.source import find_source
 from streams.events import DeltaOffered, DeltaRefused
 from tests.golden.make_tapes import FOLDER

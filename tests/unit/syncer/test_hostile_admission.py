@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.config.times import INVALID_MESSAGES_SECONDS
 from decodiloco.merge.gates import format_reason
 from decodiloco.merge.order import AbandonedMerge
 from decodiloco.protocol import admission
 from decodiloco.protocol.admission import Admitted, InvalidMessage
 from decodiloco.protocol.commands import MergeFragment
 from decodiloco.protocol.draft_events import (
+    INVALID_MESSAGES_SECONDS,
     LEFT_OUT_MAX,
     SUBJECTS_MAX,
     SUPERSEDED_MAX,

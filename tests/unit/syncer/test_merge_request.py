@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from decodiloco.config.times import MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX
 from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import StoredMerge
 from decodiloco.merger.request import (
+    MERGER_POLL_SECONDS,
+    MERGER_POLL_SECONDS_MAX,
     UNANSWERED_MAX,
     AskLater,
     MergeDone,

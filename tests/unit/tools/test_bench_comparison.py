@@ -1,8 +1,8 @@
 """Step traces and process handling of the benchmarks that compare with other libraries."""
 
 import sys
+import time
 from pathlib import Path
-from threading import Event
 
 import psutil
 import pytest
@@ -73,5 +73,5 @@ def _has_ended(pid: int, seconds: float = 10.0) -> bool:
                 return True
         except psutil.NoSuchProcess:
             return True
-        Event().wait(0.01)
+        time.sleep(0.01)
     return False

@@ -9,8 +9,8 @@ from typing import Any, Generic, Literal, TypeVar
 
 from decodiloco.exact import normalize_weights
 from decodiloco.merge.rules import token_weight
-from replay.errors import Differs
 from streams.envelope import Envelope
+from streams.errors import Corrupt
 from streams.event_parts import LeftOut
 from streams.events import (
     CheckpointStored,
@@ -116,7 +116,7 @@ class RoundRecord:
     def weights(self) -> dict[int, float]:
         """Each contribution's share of the weights (`token_weight`), by position.
 
-        Empty before the merge, and if the fold began after one of the contributions. Raises Differs
+        Empty before the merge, and if the fold began after one of the contributions. Raises Corrupt
         for a contribution that no syncer admits.
         """
         known = self.with_fate("merged")
@@ -124,7 +124,9 @@ class RoundRecord:
             return {}
         for each in known:
             if min(each.event.tokens, each.event.inner_steps) < 1:
-                raise Differs("an offer without tokens or steps was merged", each.position)
+                raise Corrupt(
+                    f"position {each.position}: an offer without tokens or steps was merged"
+                )
         behind, cycle_steps = self.merged.event.versions_behind, self.merged.event.cycle_steps
         offers = [each.event for each in known if isinstance(each.event, DeltaOffered)]
         exact = [
