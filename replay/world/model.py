@@ -83,7 +83,7 @@ class ToyModel(nn.Module):
                 "large": slice(large),
                 "table": slice(table.numel()),
                 "wide": slice(table.numel(), large),
-                "rows": np.flatnonzero(np.arange(large) // COLUMNS % 16),
+                "rows": _idle_rows(large),
             }
             self._rounded.append((wide, wide := wide.bfloat16()))
             self.table = nn.Embedding(len(table), COLUMNS, _weight=table)
@@ -117,6 +117,11 @@ def _shared_arrays(seed: int, size: int) -> tuple[npt.NDArray[np.float32], ...]:
     generator = np.random.default_rng(seed)
     start, goal = generator.standard_normal((2, size), np.float32)
     return start, goal, NOISE * generator.standard_normal(size + NOISE_OFFSETS, np.float32)
+
+
+@lru_cache(maxsize=1)
+def _idle_rows(elements: int) -> npt.NDArray[np.intp]:
+    return np.flatnonzero(np.arange(elements) // COLUMNS % 16)
 
 
 class _SplitTensors(TrainedTensors):

@@ -20,6 +20,7 @@ import psutil
 from tests.bench import (
     bench_burden,
     bench_bytes,
+    bench_core,
     bench_device_memory,
     bench_goodput,
     bench_hivemind,
@@ -42,6 +43,7 @@ from tests.bench.figures import Figure
 Suite = Callable[[bool], Iterator[Figure]]
 
 SUITES: dict[str, Suite] = {
+    "core": bench_core.figures,
     "record": bench_record.figures,
     "replay": bench_replay.figures,
     "watch": bench_watch.figures,

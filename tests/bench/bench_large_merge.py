@@ -1,4 +1,4 @@
-"""Merges and stores four q4 deltas of one fragment of a 7 B model, against release 6a5e653.
+"""Merges and stores four q4 deltas of one fragment of a 7 B model, against release a7ac471.
 
 python -m tests.bench.bench_large_merge [--quick]
 
@@ -37,7 +37,7 @@ from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
 from tests.bench.figures import Figure, Target, Timings, at_least, at_most, interleaved
 from tests.bench.large_fragment import (
-    OLD_RELEASE,
+    LAST_RELEASE,
     QUICK_SHAPES,
     ROOT,
     SHAPES,
@@ -49,11 +49,7 @@ from tests.bench.large_fragment import (
 )
 
 MEMORY_FOLDER = Path("/dev/shm")
-OLD_RULES = 3
-OLD_SETTINGS = {
-    "lr": 0.7, "mu": 0.9, "norm_clip": 2.0, "direction": 0.5, "norm_extreme": 100.0,
-    "delta_codec": "q4", "fragment_codec": "q4", "fetch_seconds_max": 0.0,
-}  # fmt: skip
+OLD_RULES = 4
 RUN, LEARNERS, TURNS = "large", 4, 3
 VERSION_BYTES = 10.5  # a parameter: itself, momentum, residual and patch
 
@@ -66,13 +62,13 @@ def figures(quick: bool) -> Iterator[Figure]:
     title = f"large merge: {LEARNERS} x {elements / 1e6:.0f} M"
     turns = _take_turns(shapes, ("old", "one", "two"), None)
     old, one = (_times(turns[name], "cpu") for name in ("old", "one"))
-    detail = f"{_shown(one)}, {OLD_RELEASE} {_shown(old)}"
-    yield Figure(f"{title}, CPU", one.over(old), f"of {OLD_RELEASE}", at_most(1.0), detail)
+    detail = f"{_shown(one)}, {LAST_RELEASE} {_shown(old)}"
+    yield Figure(f"{title}, CPU", one.over(old), f"of {LAST_RELEASE}", at_most(0.65), detail)
     seconds, one_copy = median(one.seconds), copy_seconds(elements)
     detail = f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {one_copy:.3f} s"
     yield Figure(f"{title}, CPU", seconds / one_copy, "copies", detail=detail)
     peak, old_peak = (turns[name][-1]["peak_bytes"] / 1e6 for name in ("two", "old"))
-    yield Figure(f"{title}, peak memory", peak, "MB", detail=f"{OLD_RELEASE} {old_peak:.0f} MB")
+    yield Figure(f"{title}, peak memory", peak, "MB", detail=f"{LAST_RELEASE} {old_peak:.0f} MB")
     yield _gain(f"{title}, 2 threads, disk", turns, "one", at_least(1.6))
     yield Figure(f"{title}, only writing and syncing", _write_seconds(elements), "s")
     needed_bytes = 3 * VERSION_BYTES * elements
@@ -107,15 +103,17 @@ def _take_turns(shapes: Shapes, cases: Sequence[str], parent: Path | None) -> di
             cases, stack.enter_context(started_release(ROOT, "large_merger.py", given))
         )
         if "old" in cases:
-            was = given | {"settings": OLD_SETTINGS, "rules": OLD_RULES}
+            was = given | {"rules": OLD_RULES}
             mergers["old"] = stack.enter_context(
-                started_release(old_release(Path(name, "old")), "large_merger.py", was)
+                started_release(
+                    old_release(Path(name, "old"), LAST_RELEASE), "large_merger.py", was
+                )
             )
         turns: dict[str, Turns] = {case: [] for case in cases}
         for case in [*cases] * TURNS:
             turns[case].append(ask(mergers[case], requests[case]))
-    results = {each["result"] for case in cases if case != "old" for each in turns[case]}
-    assert len(results) == 1, "the result depends on the threads"
+    results = {each["result"] for case in cases for each in turns[case]}
+    assert len(results) == 1, "the result depends on the threads or the release"
     return turns
 
 

@@ -17,7 +17,7 @@ import numpy as np
 from tests.bench.figures import seconds_of
 
 ROOT = Path(__file__).parents[2]
-OLD_RELEASE = "6a5e653"
+OLD_RELEASE, LAST_RELEASE = "6a5e653", "a7ac471"
 
 SHAPES = {
     **{f"attention.{index}": (4096, 4096) for index in range(4)},
@@ -35,7 +35,7 @@ Shapes = Mapping[str, tuple[int, ...]]
 def old_release(folder: Path, commit: str = OLD_RELEASE) -> Path:
     folder.mkdir()
     command = ["git", "-C", ROOT, "archive", commit, "decodiloco", "streams", "replay"]
-    command += ["tests/support", "tests/__init__.py"]
+    command += ["tests/bench", "tests/support", "tests/__init__.py"]
     archive = subprocess.run(command, capture_output=True, check=True).stdout
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
     return folder

@@ -21,7 +21,7 @@ PAGE = ROOT / "docs" / "explanation" / "performance.md"
 RESULTS = PAGE.with_suffix("") / "bench.json"
 
 MAIN_FIGURES = re.compile(
-    r"stream: 4 deltas of 128|memory:|bytes:|burden: 1 rank: (median|longest)|pauses:"
+    r"core:|stream: 4 deltas of 128|memory:|bytes:|burden: 1 rank: (median|longest)|pauses:"
     r"|load: (256|512) learners.*admitted|replay: state|watch: (indexing|step rate, 50 readers fol)"
     r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput:|isotropic:"
     r"|large (learner|merge):|host memory:"

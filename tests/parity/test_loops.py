@@ -11,6 +11,8 @@ import torch
 from torch.utils.data import DataLoader
 
 import decodiloco
+from decodiloco.store.run.stored_opening import read_opening
+from replay.invariants import InvariantChecker
 from streams.events import DeltaOffered, FragmentMerged
 from tests.parity.virtual import VirtualRun
 from tests.scripts.tiny import linear_decay
@@ -87,6 +89,10 @@ def test_a_learner_that_is_three_times_slower_takes_a_third_as_much(method):
     assert all(0.9 * STEPS < len(each) < 1.1 * STEPS for each in loop.steps.values())
     assert all(each.cycle_steps for each in run.events_of(FragmentMerged))  # weights by tokens
     assert loop.seen > 0.95
+    checker = InvariantChecker(read_opening(run.blobs, run.records[0].event))
+    for envelope in run.records:  # no simulated world has a script, and so none has shares
+        checker.check(envelope)
+    assert checker.counts()["participation as reported"]
 
 
 @pytest.mark.parametrize("split_batches", [True, False])

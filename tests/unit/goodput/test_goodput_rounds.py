@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
+from itertools import repeat
 
 import pytest
 
+from decodiloco.merge.rules import token_weight
 from replay.goodput import draws
 from replay.goodput.baselines import Timeline
 from replay.goodput.experiments import simulate_barrier, simulate_rounds
 from replay.goodput.learner import SteppingIntervals
-from replay.goodput.rounds import RoundsOutcome, _draw_outages
+from replay.goodput.rounds import RoundsLearner, RoundsOutcome, _draw_outages
 from replay.goodput.settings import DAY_SECONDS, Scenario
 from tests.support.goodput_formulas import QUORUM_ALL_GOODPUT, QUORUM_ONE_GOODPUT
 from tests.support.goodput_scenarios import NO_FAILURES, scenario
@@ -146,3 +148,15 @@ def test_a_timeline_converts_between_time_and_stepping_time():
     ]
     assert timeline.time_after_steps(41.0) == math.inf
     assert Timeline(SteppingIntervals([], [], [])).stepped_until(3.0) == 0.0
+
+
+def test_deltas_have_the_weights_of_the_default_step():
+    """Half the slices give half the weight, where the paper's weights give a quarter."""
+    intervals = SteppingIntervals([0.0], [1e9], [0.5])
+    learner = RoundsLearner(intervals, scenario(NO_FAILURES), 0, repeat(0.5))
+    for _ in range(16):
+        learner.finish_step(learner.next_boundary(0.0))
+    [(number, end)] = learner.begin_uploads(0.0, [0])
+    learner.finish_upload(end, 0)
+
+    assert learner.merge(number) == token_weight(8, 16, cycle_steps=24) == 8

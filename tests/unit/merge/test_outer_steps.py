@@ -4,12 +4,14 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from typer.testing import CliRunner
 
 import replay
 from decodiloco.config import OuterConfig
 from decodiloco.errors import Disagreement
 from decodiloco.merge.outer_steps import registry
 from decodiloco.merge.self_test import check_outer_step
+from replay.cli import app
 from replay.progress import ignore_progress
 from replay.retrain.merged_model import tensors_of
 from replay.tape.source import find_source
@@ -52,7 +54,7 @@ def test_a_step_gets_back_its_state_by_name(adam):
     assert state == {"w": {0.25 * (1 - 0.5**2)}, "~square/w": {0.25**2 * (1 - 0.75**2)}}
 
 
-def test_a_run_with_an_added_step_verifies(adam, tmp_path):
+def test_a_run_with_an_added_step_verifies_and_names_what_is_unchecked(adam, tmp_path):
     scenario = draw_scenario(95, merges=8, faults=())
     run = scenario.run.model_copy(update={"outer": OuterConfig(method="adam")})
     world = World(replace(scenario, run=run, rules=4, mergers=("merger-1",)))
@@ -61,5 +63,8 @@ def test_a_run_with_an_added_step_verifies(adam, tmp_path):
 
     save_record(world, tmp_path)
     assert verify_run(find_source(tmp_path / "run.tape"), 1, ignore_progress).ok
+    printed = CliRunner().invoke(app, ["verify", str(tmp_path / "run.tape"), "--invariants"])
+    assert printed.exit_code == 0
+    assert "UNCHECKED: merged from these bytes: the outer step adam" in printed.stdout
     state = replay.state_at(str(tmp_path / "run.tape"))
     assert state.momentum().keys() == state.parameters().keys()

@@ -10,6 +10,7 @@ from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.admission import Ignored
 from decodiloco.protocol.commands import CloseWindow, DeclareLost, merge_order
 from decodiloco.protocol.rounds import STRIKE_POINTS
+from decodiloco.protocol.state import PendingOffers
 from replay.errors import InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
@@ -237,3 +238,23 @@ def test_the_invariant_rejects_offers_of_a_quarantined_learner():
     window = with_event_fields(closed, offers=(99,))
     with pytest.raises(InvariantBroken, match="which are quarantined"):
         QuarantinedForStrikes().check(ledger, window)
+
+
+@pytest.mark.parametrize(
+    ("carried", "strikes", "unlike"),
+    [("", 0, ""), ("abc", 0, ""), ("c", 0, "c"), ("ab", 0, "c"), ("c", 1, "")],
+)
+def test_a_delta_of_another_age_is_judged_only_after_a_strike(carried, strikes, unlike):
+    run = run_with(strikes)
+    number = run.open_round()
+    for name in "abc":
+        run.answer(name, number)
+    aged = {at: replace(x, is_carried=x.learner in carried) for at, x in run.state.offers.items()}
+    run.state = replace(run.state, offers=PendingOffers(aged))
+
+    run.close_window(number)
+    offers = merge_order(run.state, number).contributions
+    run.merge(number, doubted=(offers[2].position,))
+
+    assert "".join(each.learner for each in offers if each.is_unlike) == unlike
+    assert (run.state.learners["c"].marks == 0) == bool(unlike)
