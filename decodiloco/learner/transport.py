@@ -160,7 +160,9 @@ class Transport:
             last_seconds += passed_seconds
             self.silent_seconds += min(passed_seconds, 2 * times.heartbeat_seconds)
             state = self.core.state
-            if not state.incarnation and self.silent_seconds > times.orphan_seconds_max:
+            # A closed run has no syncer to hear, and its model may take long to download.
+            needs_admission = not (state.incarnation or state.closed)
+            if needs_admission and self.silent_seconds > times.orphan_seconds_max:
                 raise Orphaned(self.describe_silence())
             if self.silent_seconds > times.lost_seconds and state.incarnation:
                 why = "no syncer heartbeat and no new record"

@@ -108,7 +108,9 @@ def from_timed_command(command: TimedCommand, waited: MeasuredWaits, syncer: str
             # Compared by key: an earlier record of the batch may have changed the other fields,
             # such as the pace, and the event takes the current ones.
             if pending.key == command.key and isinstance(pending, type(command)):
-                return _timed_event(state, pending, waited, syncer)
+                # It may also have put the command off: a closed window changes whom others await.
+                is_due = pending.after_seconds <= max(command.after_seconds, waited.waited_seconds)
+                return _timed_event(state, pending, waited, syncer) if is_due else None
         return None
 
     return EventDraft(decide)

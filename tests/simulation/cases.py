@@ -200,6 +200,21 @@ def the_final_model_takes_longer_than_an_orphan_waits(world, spy):
 
 
 @case()
+def a_learner_joins_a_closed_run_for_longer_than_an_orphan_waits(world, spy):
+    cluster, killed = world.cluster, []
+
+    def trap(process, point):
+        if point == "run_closed folded" and process.machine.name == "l0" and not killed:
+            killed.append(process)
+            process.machine.transfer_seconds = 1.5 * world.opening.run.times.orphan_seconds_max
+            world.checks.had_fault = True
+            cluster.kill(process, 1.0)
+
+    cluster.traps.append(trap)
+    return lambda: killed and not has_logged(world, "Orphaned")
+
+
+@case()
 def a_learner_loads_the_model_for_longer_than_lost_seconds(world, spy):
     def is_reached():
         joins = [each.time_seconds for each in records(world, "learner_joined")]

@@ -31,6 +31,7 @@ from replay.verify.event_checks import check_decision
 from streams.errors import ChainBroken
 from streams.event_parts import LineRates
 from streams.events import DeltaOffered, DeltaRefused, RoundOpened, SettingsChanged
+from streams.value import replace
 from tests.support.builders import closing, left_out, sealed, settings_changed
 from tests.support.line_runs import STEP_TOKENS, final_state, sized_opening
 from tests.support.syncer_driver import with_learners, with_open_round
@@ -460,3 +461,18 @@ def test_no_admissible_report_stops_the_syncer(step_seconds, rate, latency):
         for command in driver.commands(ChangeSettings):
             driver.put(from_timed_command(command, MeasuredWaits(), "syncer-1"))
     assert [each.is_low for each in merged_shares(driver.state, {}).values()] == [True] * 3
+
+
+def test_a_window_that_an_earlier_record_of_its_batch_has_put_off_stays_open():
+    driver = with_learners("ab")
+    driver.answer("a", driver.open_round())
+    (pending,) = driver.commands(CloseWindow)
+    drafted = replace(pending, after_seconds=0.0)  # while b was not awaited
+
+    early, due = (
+        from_timed_command(drafted, MeasuredWaits(0.0, share * pending.after_seconds), "s")
+        for share in (0.5, 1)
+    )
+
+    assert early.decide(driver.state) is None
+    assert due.decide(driver.state).reason == "grace ended"
