@@ -34,16 +34,20 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 def old_release(folder: Path, commit: str = OLD_RELEASE) -> Path:
     folder.mkdir()
-    command = ["git", "-C", ROOT, "archive", commit, "decodiloco", "streams", "replay"]
-    command += ["tests/bench", "tests/support", "tests/__init__.py"]
-    archive = subprocess.run(command, capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    _extract(folder, commit, "decodiloco", "streams", "replay", "tests")
+    if commit == OLD_RELEASE:  # the next release has this program, with the imports of both
+        _extract(folder, LAST_RELEASE, "tests/bench/large_learner.py")
     return folder
+
+
+def _extract(folder: Path, commit: str, *paths: str) -> None:
+    archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit, *paths])
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
 
 
 @contextmanager
 def started_release(release: Path, program: str, given: object) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-P", Path(__file__).with_name(program)]
+    command = [sys.executable, "-P", release / "tests/bench" / program]
     environment = os.environ | {"PYTHONPATH": str(release)}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, text=True) as process:

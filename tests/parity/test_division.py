@@ -131,6 +131,11 @@ def test_a_cursor_counts_rows_and_so_holds_for_another_part(workers):
 
     expected = [row for batch in islice(first, 4) for row in batch.tolist()]
     assert [row for batch in islice(resumed, 6) for row in batch.tolist()] == expected
+    for each in (
+        first,
+        resumed,
+    ):  # left to the garbage collector, a worker stalls some test for 5 s
+        each._endless.close()
 
 
 def test_the_only_learner_gets_the_batches_of_the_script():
