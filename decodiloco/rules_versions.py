@@ -114,7 +114,7 @@ class RuleSet:
     shrink all of a few elements. Otherwise such a delta is left out after faint ones."""
 
     compares_like_ages: bool = _since(5)
-    """A delta's direction is judged only if most of its window is as old. Otherwise, once the outer
+    """In a window of mixed ages, only fresh deltas compare directions. Otherwise, once the outer
     momentum overshoots, sound deltas outvote an older or a fresher one."""
 
 

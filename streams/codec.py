@@ -22,7 +22,6 @@ from streams.envelope import POSITION_MAX, Envelope, Source
 from streams.errors import Unreadable
 from streams.events import EVENT_BY_KIND, LEARNER_MESSAGES, Event, LearnerMessage
 from streams.sanitize import describe_first_error, quote_short, sanitize
-from streams.value import replace
 
 SCHEMA = 1
 EVENT_BYTES_MAX = 16 * 1024
@@ -105,7 +104,8 @@ def make_envelope(
     """An envelope with its digest."""
     assert 1 <= position <= POSITION_MAX and len(previous) == 32
     unsigned = Envelope(position, previous, fence, writer, source, time_seconds, event)
-    return replace(unsigned, digest=digest_of(encode_envelope(unsigned)))
+    digest = digest_of(encode_envelope(unsigned))
+    return Envelope(position, previous, fence, writer, source, time_seconds, event, digest)
 
 
 def digest_of(payload: bytes) -> bytes:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
+from dataclasses import dataclass, field
 
 from blake3 import blake3
 
 from streams.events import Event
-from streams.value import Value
 
 POSITION_MAX = 2**53
 
 
-class Source(Value):
+@dataclass(frozen=True)
+class Source:
     """Where an event came from: the inbox (its region), the inbox's id, and the sequence in it."""
 
     inbox: str
@@ -20,7 +20,8 @@ class Source(Value):
     sequence: int
 
 
-class Envelope(Value):
+@dataclass(frozen=True)
+class Envelope:
     """One record of the tape.
 
     `previous` is the digest of the record before, and `digest` that of this one (blake3 over its
@@ -34,19 +35,7 @@ class Envelope(Value):
     source: Source | None
     time_seconds: float
     event: Event
-    digest: bytes = b""  # follows from the other fields, so it is not compared
-
-    def __eq__(self, other: object) -> bool:
-        return type(other) is Envelope and _content(self) == _content(other)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return self.position
-
-
-_content = attrgetter("position", "previous", "fence", "writer", "source", "time_seconds", "event")
+    digest: bytes = field(default=b"", compare=False, repr=False)
 
 
 def genesis_digest(run: str) -> bytes:

@@ -1,8 +1,8 @@
-"""The base of the immutable values that are made for every event: states, commands, records.
+"""The base of the immutable values that are made for every event: states, commands, results.
 
 A frozen dataclass sets each field by a Python call, which would be a third of the cost of an event.
-A msgspec struct is made, copied and compared in C. Users get some of these values from `replay`, so
-`dataclasses`, `vars` and pydantic treat them as dataclasses all the same.
+A msgspec struct is made, copied and compared in C. Snapshots and `replay diff` read it through
+`dataclasses`, `vars` and pydantic. What users get, such as an `Envelope`, stays a real dataclass.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ else:
         """Subclasses declare fields as a dataclass does. Each has its own `{}` as a default."""
 
         __dataclass_fields__ = _DataclassFields()
+        __dataclass_params__ = _as_dataclass(Struct).__dataclass_params__  # for `pprint`
         __dict__ = property(structs.asdict)
 
         @classmethod

@@ -64,7 +64,7 @@ def judge_directions(
         ):
             doubted.remove(at)
             shares[at] = -math.inf
-        elif offers[at].is_unlike or not (offers[at].distrusted or _is_harmful(order, agreement)):
+        elif not (offers[at].distrusted or _is_harmful(order, agreement)):
             shares[at] = -math.inf
     outlier = direction.find_outlier(agreements, shares, order.elements)
     return DirectionVerdict(agreements, tuple(doubted), outlier)

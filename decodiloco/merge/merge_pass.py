@@ -138,7 +138,10 @@ class MergePass:
             order, self._offers, self._deltas, norms, previous.report, previous.parameters
         )
         self._window = self._limits.window
-        working = [norm if self._window.has_direction(at) else 0.0 for at, norm in enumerate(norms)]
+        working = [
+            norm if self._window.has_direction(at) and not self._offers[at].is_unlike else 0.0
+            for at, norm in enumerate(norms)
+        ]
         self._unit_scales = direction.unit_scales(working)
         is_small = len(self._deltas) < COHORT_SIZE_MIN
         self._is_momentum_compared = (

@@ -6,7 +6,6 @@
 - A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
 - With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its offers.
 - With `discounts_stale_deltas`, direction adds none if the delta or most of its window is stale.
-- With `compares_like_ages`, it adds none either if the delta is unlike most in age.
 - From 8 points on, deltas with a doubtful direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
@@ -14,7 +13,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from decodiloco.merge.gates import DIRECTION, STORE_REASONS
@@ -31,6 +29,7 @@ from streams.value import replace
 STRIKE_POINTS = 4
 DISTRUST_POINTS = 2 * STRIKE_POINTS
 PENALTY_POINTS_MAX = 1000
+EVEN_SPAN_RATIO = 1.5  # a delta that has missed a merge spans twice the time
 STRETCH_CYCLES_MAX = 8  # times `inner_steps`; ends the stretch of a learner that never drops it
 
 
@@ -92,16 +91,16 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
 
 
 def _unlike_offers(state: RunState, window: Sequence[PendingOffer]) -> tuple[int, ...]:
-    """A strike ends the allowance: work that was left out is carried, and so grows old."""
-    ages = [(each.base_version, each.is_carried) for each in window]
-    if len(frozenset(ages)) < 2 or not rules_of(state.rules).compares_like_ages:
+    """After a strike, the next delta still holds the left-out steps, and must be judged again."""
+    sound = [each for each in window if _points_of(state, each) < STRIKE_POINTS]
+    old = [x for x in sound if x.is_carried or x.base_version < state.fragments[x.fragment].version]
+    if not (old and rules_of(state.rules).compares_like_ages):
         return ()
-    counts = Counter(ages)
-    return tuple(
-        each.position
-        for each, age in zip(window, ages, strict=True)
-        if 2 * counts[age] <= len(window) and _points_of(state, each) < STRIKE_POINTS
-    )
+    # On slow lines all are equally old, unless one spans more versions than another.
+    spans = [x.inner_steps * (state.learners[x.learner].step_seconds or 0.0) for x in sound]
+    ages = frozenset((each.base_version, each.is_carried) for each in sound)
+    is_even = len(ages) == 1 and max(spans) <= EVEN_SPAN_RATIO * min(spans)
+    return () if is_even else tuple(each.position for each in old)
 
 
 def _newly_absent(state: RunState, round_: Round) -> dict[str, Learner]:
@@ -203,7 +202,7 @@ def apply_penalties(
     if not (doubts or left_out or any(each.marks for each in state.learners.values())):
         return state  # the common case: nobody has points
     stale = [position for position in round_.offers if state.versions_behind(position)]
-    excused = round_.offers if 2 * len(stale) > len(round_.offers) else (*stale, *round_.unlike)
+    excused = round_.offers if 2 * len(stale) > len(round_.offers) else stale
     for position in merged:
         if position not in doubts:
             state = _add_points(state, position, -1, "")

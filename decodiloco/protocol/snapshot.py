@@ -1,6 +1,6 @@
 """Encodes a `RunState` as a snapshot, and computes its digest.
 
-Snapshots contain the Python field names of the state's dataclasses.
+Snapshots contain the Python field names of the state's classes.
 """
 
 from __future__ import annotations

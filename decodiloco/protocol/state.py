@@ -180,8 +180,8 @@ class Round(Value):
     # points or quorum, so later events cannot change the result of a merge that is under way.
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
-    # Offers of another age than most, from learners without a strike. They answer to other
-    # parameters, so their direction is not judged.
+    # Old offers in a window of mixed ages, from learners without a strike. They answer to other
+    # parameters, so their direction is neither judged nor a vote.
     unlike: tuple[int, ...] = ()
     attendance: float = 1.0  # see `decodiloco.protocol.shares`
     closed_at: int = 0  # tells two windows of the same round apart; 0 while open

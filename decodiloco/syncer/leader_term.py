@@ -51,7 +51,7 @@ T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
 GATHERING_LEARNERS_MIN = 32
-GATHERING_SECONDS = 1e-4  # for more messages, times the learners; then: the next batch
+GATHERING_SECONDS = 1e-4  # for more messages, per learner of a run with over 32; then: a batch
 
 PENDING_MAX = 10_000  # checkpoints per list; older ones are left to the horizon
 
@@ -167,7 +167,7 @@ class LeaderTerm:
         for key, _ in done:
             runner.forget(key)
         # A batch costs two round trips, a sync and a look at every learner, however small it is.
-        # So in a large run, messages gather (group commit), though not past a deadline.
+        # So in a large run, messages gather (group commit); less so if a command is nearly due.
         if len(state.learners) > GATHERING_LEARNERS_MIN and self._messages.qsize() < BATCH_SHARE:
             await asyncio.sleep(min(GATHERING_SECONDS * len(state.learners), due_seconds / 2))
 

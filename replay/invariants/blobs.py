@@ -113,10 +113,11 @@ class MergeMatchesDeltas(Invariant):
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
         shares = self._check_weights(ledger, event, report, position)
-        config, steps = ledger.rounds[event.round].config, [each.inner_steps for each in offers]
+        round_ = ledger.rounds[event.round]
+        config, steps = round_.config, [each.inner_steps for each in offers]
         history = self._histories.setdefault(event.fragment, NormHistory())
         window = ReferenceWindow(ledger.rules, deltas, steps, history, activities)
-        unlike = [at in ledger.rounds[event.round].unlike for at in event.contributions]
+        unlike = [i for i, at in enumerate(event.contributions) if at in round_.unlike]
         fault = find_outlier(window, config.gates, event.left_out, unlike)
         self.require(not fault, fault, position)
         tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
@@ -129,7 +130,7 @@ class MergeMatchesDeltas(Invariant):
         if config.outer.method == "isotropic":
             lr *= float(np.dot(shares, [offer.cooldown for offer in offers]))
         fades = fades_min(deltas) if event.cycle_steps else 1.0
-        for tensor in tensors:
+        for tensor, reported in zip(tensors, report.tensors, strict=True):
             name = tensor.name
             merged = [stepped[name], momentum[name]]
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
@@ -144,12 +145,10 @@ class MergeMatchesDeltas(Invariant):
             )
             velocity = before[1][name].astype(np.float64)
             if config.outer.method not in ("nesterov", "isotropic"):
-                self.unchecked = (
-                    f"the outer step {config.outer.method} has no second implementation"
-                )
+                self.unchecked = f"the outer step {config.outer.method} is not built in"
                 continue
             gradient, rounding = stepped_gradient(
-                config.outer, tensor, event.version, mean, velocity
+                config.outer, tensor, event.version, mean, velocity, reported.factor or 1.0
             )
             step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
             expected = [before[0][name].astype(np.float64) - lr * step, velocity]

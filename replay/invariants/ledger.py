@@ -254,14 +254,14 @@ class Ledger:
         return max(ATTENDANCE_MIN, held / (held + missing))
 
     def _unlike(self, event: WindowClosed) -> tuple[int, ...]:
-        by_age: dict[tuple[int, bool], list[int]] = {}
+        ages, spans = {}, []
         for at in event.offers if self.rules >= 5 else ():
-            by_age.setdefault((self.versions_behind(at), at in self.carried), []).append(at)
-        few = (at for each in by_age.values() if len(each) <= len(event.offers) / 2 for at in each)
-        struck = {
-            x.incarnation for x in self.learners.values() if x.penalty_points >= STRIKE_POINTS
-        }
-        return tuple(at for at in few if self.offers[at].incarnation not in struck)
+            offer, learner = self.offers[at], self.learners[self.offers[at].learner]
+            if learner.incarnation != offer.incarnation or learner.penalty_points < STRIKE_POINTS:
+                ages[at] = self.versions_behind(at), at in self.carried
+                spans.append(offer.inner_steps * (learner.durations.step_seconds or 0))
+        is_even = len(set(ages.values())) == 1 and max(spans) <= 1.5 * min(spans)
+        return tuple(at for at, age in ages.items() if any(age) and not is_even)
 
     def _step_seconds(self) -> float:
         live = (each.durations for each in self.learners.values() if each.is_live)
@@ -345,11 +345,10 @@ class Ledger:
         learner.penalty_points = total
 
     def _excused_offers(self, round_number: int) -> set[int]:
-        """Whose direction earns no points: stale and unlike offers, or all if most are stale."""
-        round_ = self.rounds[round_number]
-        window = set(round_.window or ())
+        """Those whose direction earns no points: the stale ones, or all if most are stale."""
+        window = set(self.rounds[round_number].window or ())
         stale = set(filter(self.versions_behind, window))
-        return window if len(stale) > len(window - stale) else stale.union(round_.unlike)
+        return window if len(stale) > len(window - stale) else stale
 
     def _add_strikes(self, left_out: Iterable[LeftOut], excused: set[int]) -> None:
         for each in left_out:

@@ -211,12 +211,11 @@ def find_outlier(
     window: ReferenceWindow,
     gates: GatesConfig,
     left_out: Sequence[LeftOut],
-    unlike: Sequence[bool] = (),
+    unlike: Sequence[int] = (),
 ) -> str:
     """Returns why one of these merged deltas should have been left out, or "".
 
-    Under rules 1 fewer than three deltas are not checked. `unlike` says for each delta whether
-    its age excuses its direction.
+    Under rules 1 fewer than three deltas are not checked, nor is the direction of those `unlike`.
     """
     deltas = window.deltas
     if window.rules == 1 and len(deltas) < COHORT_MIN:
@@ -235,6 +234,7 @@ def find_outlier(
         at
         for at, norm in enumerate(window.norms)
         if (at in window.working or norm > least) and norm * window.steps[at] >= NORM_MIN
+        if at not in unlike
     ]
     removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
     if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
@@ -247,10 +247,8 @@ def find_outlier(
     cosines = (units @ units.T).sum(axis=1) - 1  # of each with all others
     agreement_min = max(0.1, 4.0 / math.sqrt(vectors[0].size)) + TOLERANCE
     gap = 0.4 + 8.0 / math.sqrt(vectors[0].size) if window.rules >= 4 else 0.0
-    for at, summed in zip(judged, cosines.tolist(), strict=True):
+    for summed in cosines.tolist():
         own, rest = summed / others, (cosines.sum() - 2 * summed) / (others * (others - 1))
-        if unlike and unlike[at]:
-            continue
         if rest >= agreement_min and own < min(rest - gap, -gates.direction * rest) - TOLERANCE:
             return f"merges a delta of mean cosine {own:.3f} to the others, which have {rest:.3f}"
     return ""
@@ -296,7 +294,12 @@ ROBUST_RULES: dict[str, Callable[[Sequence[Float64s], Sequence[float]], Float64s
 
 
 def stepped_gradient(
-    outer: OuterConfig, tensor: LayoutTensor, version: int, gradient: Float64s, momentum: Float64s
+    outer: OuterConfig,
+    tensor: LayoutTensor,
+    version: int,
+    gradient: Float64s,
+    momentum: Float64s,
+    factor: float = 1.0,
 ) -> tuple[Float64s, Float64s]:
     """What enters Nesterov's formula, and how far the merge's rounding may move each element."""
     scale = outer.options["plain_scale"] if outer.method == "isotropic" else 1.0
@@ -314,7 +317,7 @@ def stepped_gradient(
     now, before = gradient.ravel()[sample], momentum.ravel()[sample]
     cosine = float(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1))
     strips = [
-        _flattened(strip, version, cosine, scale)
+        factor * _flattened(strip / factor, version, cosine, scale)  # it is rounded before that
         for each in matrices
         for strip in np.split(each, borders)
     ]
@@ -345,6 +348,11 @@ def _flattened(strip: Float64s, version: int, cosine: float, scale: float) -> Fl
     """
     if not strip.any():
         return np.stack((strip, strip))
+    mantissa, exponent = math.frexp(np.abs(strip).max())
+    unit, noise = 2.0 ** (exponent - 18), 2.0**-22 * np.abs(strip)  # of float32
+    strip, exact = unit * np.rint(strip / unit), strip
+    # The merge may have rounded the other way: near a tie, or if its exponent is another.
+    is_unsure = (np.abs(strip - exact) > unit / 2 - noise) | (not 0.500001 < mantissa < 0.999999)
     left, values, right = np.linalg.svd(strip, full_matrices=False)
     # The second row of each of these is a little further on, which gives the slopes.
     sizes = values / _root_mean_square(values) + np.array([[0.0], [SLOPE_STEP]])
@@ -354,13 +362,12 @@ def _flattened(strip: Float64s, version: int, cosine: float, scale: float) -> Fl
     growth, warmth = max(1, _root_mean_square(levels[0])), max(0, 1 - 16 / len(values) / version)
     flat = (left * (values * gains[0] / growth)) @ right
 
-    unit = 2.0**-18 * np.abs(strip).max()
-    shift = 2 * unit / _root_mean_square(strip)
+    shift = 2 * _root_mean_square(unit * is_unsure + noise) / _root_mean_square(strip)
     level_slopes, band_slopes = ((each[1] - each[0]) / SLOPE_STEP for each in (levels, bands))
     reach = shift * _root_mean_square(band_slopes) * np.array([-1, 0, 1])
     low, share, high = warmth * np.clip(bands[0].mean() + reach, 0, 1)
     gain = high * max(gains.max(), np.abs(level_slopes).max()) / growth + (1 - low) * scale
-    error = unit * root * (gain + 2 * high) + (high - low) * np.abs(flat - scale * strip)
+    error = unit / 2 * root * (gain + 2 * high) + (high - low) * np.abs(flat - scale * strip)
     error += high * shift * _root_mean_square(level_slopes) * np.abs(flat)
     return np.stack((share * flat + (1 - share) * scale * strip, error))
 

@@ -7,13 +7,14 @@ version of each fragment, and older ones until their last adoption.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
-from decodiloco.config.changes import settings_at
 from decodiloco.exact import Floats
 from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import AbandonedMerge, Contribution, MergedFragment, MergeOrder
-from decodiloco.protocol.commands import merge_settings
+from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.state import RunState
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobReader, Part, check_range
 from decodiloco.store.formats.tensors import PreparedBlob, read_tensors
@@ -39,14 +40,12 @@ class RetrainedModel:
         store: BlobReader,
         history: TrainingHistory,
     ) -> None:
-        self._rules = history.rules
         self._opening = opening
         self._store = OverlayStore(store)
         self._offers: dict[int, DeltaOffered] = {}  # by position, with the manifest to merge
         self._remaining_uses = dict(history.version_uses)
         self._versions = list(opening.versions)
         self._merged: dict[int, tuple[int, VersionManifests]] = {}  # newest round and its blobs
-        self._changes = history.changes
         self._arrays: dict[Version, Arrays] = {}
         for fragment in range(opening.layout.fragments):
             self._read(fragment)
@@ -78,32 +77,22 @@ class RetrainedModel:
         if recomputed is not None and recomputed.manifest == chosen:
             self._store.put(key_of_offer(self._opening.run.name, offer), recomputed.parts)
 
-    def merge_order(self, event: FragmentMerged) -> MergeOrder:
-        """The inputs of a recorded merge. Raises Differs if a contribution was not added."""
-        fragment = event.fragment
+    def merge_order(self, before: RunState, event: FragmentMerged) -> MergeOrder:
+        """That of a recorded merge, with our blobs. Raises Differs if a delta was not added."""
         for position in event.contributions:
             if position not in self._offers:
                 raise Differs(f"version {event.version} includes {position}, which was not offered")
-        chosen = sorted(event.contributions, key=lambda position: self._offers[position].learner)
-        last_round, last = self._merged.get(fragment, (None, None))
-        initial = self._opening.outer_states[fragment]
-        return MergeOrder(
-            run=self._opening.run.name,
-            round=event.round,
-            fragment=fragment,
-            version=event.version,
-            tensors=self._opening.layout.tensors_of(fragment),
+        order = merge_order(before, event.round, event.contributions)
+        _, last = self._merged.get(event.fragment, (None, order))
+        return replace(
+            order,
             quorum=1,
-            contributions=tuple(self._contribution(event, position) for position in chosen),
-            parameters=self._parameters(fragment),
-            momentum=(last or initial).momentum,
-            residual=(last or initial).residual,
-            report=last.report if last else None,
-            report_round=last_round,
-            settings=merge_settings(settings_at(self._opening.run, self._changes, event.round)),
+            contributions=tuple(map(self._with_chosen_delta, order.contributions)),
+            parameters=last.parameters,
+            momentum=last.momentum,
+            residual=last.residual,
+            report=last.report,
             settled=True,
-            rules=self._rules,
-            attendance=event.attendance,
         )
 
     def merge(self, order: MergeOrder, position: int) -> MergedFragment:
@@ -148,20 +137,9 @@ class RetrainedModel:
         if self._versions[key[0]] != key[1] and self._remaining_uses.get(key, 0) <= 0:
             self._arrays.pop(key, None)
 
-    def _contribution(self, event: FragmentMerged, position: int) -> Contribution:
-        offer = self._offers[position]
-        return Contribution(
-            position=position,
-            learner=offer.learner,
-            tokens=offer.tokens,
-            inner_steps=offer.inner_steps,
-            key=key_of_offer(self._opening.run.name, offer),
-            manifest=offer.manifest,
-            versions_behind=event.versions_behind(offer),
-            cooldown=offer.cooldown,
-            low_rate=offer.low_rate,
-            cycle_steps=event.cycle_steps,
-        )
+    def _with_chosen_delta(self, recorded: Contribution) -> Contribution:
+        offer, run = self._offers[recorded.position], self._opening.run.name
+        return replace(recorded, key=key_of_offer(run, offer), manifest=offer.manifest)
 
 
 def _no_sleep(seconds: float) -> None:

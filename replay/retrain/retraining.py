@@ -17,6 +17,8 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.joining import fingerprint
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import read_raw
 from decodiloco.store.keys import key_of_checkpoint
@@ -256,15 +258,16 @@ class _Retraining:
         result.tape_events, result.learners = len(records), tuple(sorted(set(scope.learners)))
         last = len(records) if scope.until is None else min(scope.until, len(records))
         self._evaluate()
+        state = initial_state(self._opening)
         for envelope in records[:last]:
-            self._handle(envelope)
-            result.events = envelope.position
+            self._handle(state, envelope)
+            state, result.events = fold(state, envelope), envelope.position
             if isinstance(envelope.event, FragmentMerged) and scope.evaluate_merges:
                 self._evaluate(scope.evaluate_merges)
             report_progress(envelope.position, last)
         self._evaluate()
 
-    def _handle(self, envelope: Envelope) -> None:
+    def _handle(self, before: RunState, envelope: Envelope) -> None:
         position, event = envelope.position, envelope.event
         match event:
             case LearnerJoined() if position in self._history.incarnations:
@@ -284,7 +287,7 @@ class _Retraining:
             case RoundOpened():
                 self._tokens = event.tokens
             case FragmentMerged():
-                self._merge(position, event)
+                self._merge(before, position, event)
             case RunClosed():
                 digest = model_digest(self._opening.layout, self._model.tensors())
                 self._comparator.check_model(position, event, digest)
@@ -375,8 +378,8 @@ class _Retraining:
         if position == self._history.incarnations[incarnation].last_position:
             del self._learners[incarnation]
 
-    def _merge(self, position: int, event: FragmentMerged) -> None:
-        order = self._model.merge_order(event)
+    def _merge(self, before: RunState, position: int, event: FragmentMerged) -> None:
+        order = self._model.merge_order(before, event)
         recomputed = self._model.merge(order, position)
         if recomputed.left_out and not self.result.synthetic:
             first = recomputed.left_out[0]

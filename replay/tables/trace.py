@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from decodiloco.monitor.rounds import IncarnationFold, OfferRecord, RoundFold, RoundRecord, Stamped
@@ -24,7 +24,6 @@ from streams.events import (
     WindowClosed,
 )
 from streams.sanitize import sanitize
-from streams.value import replace
 
 TraceEntry = dict[str, object]
 Group = Literal["syncer", "learners"]

@@ -12,7 +12,9 @@ from typing import TypeVar
 
 import numpy as np
 
-from decodiloco.store.formats.tensors import read_tensors
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.state import RunState
+from decodiloco.store.formats.tensors import Floats, read_tensors
 from decodiloco.store.keys import global_key
 from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
@@ -339,12 +341,19 @@ class ActiveFault:
         def check_merged() -> None:
             if cluster.branches["hardship poison-delta"]:  # two bad learners can be a majority
                 return
-            for index, merged in enumerate(checks.tape.state.fragments):
+            if (
+                largest_in(initial_state(cluster.opening)) < PARAMETER_MAX
+            ):  # else its parent blew up
+                largest = largest_in(checks.tape.state)
+                fault = f"the merged model contains {largest:.3g}"
+                checks.model.require(largest < PARAMETER_MAX, fault, checks.position)
+
+        def largest_in(state: RunState) -> float:
+            arrays: list[Floats] = []
+            for index, merged in enumerate(state.fragments):
                 key = global_key(cluster.server.run, index, merged.version, merged.parameters)
-                for name, array in read_tensors(checks.blobs, key, merged.parameters).items():
-                    largest = float(np.abs(array).max())
-                    fault = f"version {merged.version} of {name} contains {largest:.3g}"
-                    checks.model.require(largest < PARAMETER_MAX, fault, checks.position)
+                arrays += read_tensors(checks.blobs, key, merged.parameters).values()
+            return float(np.max([np.abs(each).max() for each in arrays]))
 
         cluster.traps.append(blow_up)
 

@@ -18,7 +18,6 @@ from streams.codec import SCHEMA, decode_envelope, encode_envelope, pack, pack_p
 from streams.envelope import Envelope, Source
 from streams.errors import Unreadable
 from streams.events import EVENTS
-from streams.value import replace
 from tests.support import strategies
 from tests.support.builders import lost, offered, one_of_each, sealed
 from tests.support.reference_codec import reference_decode
@@ -52,9 +51,7 @@ def assert_decoders_agree(payload: bytes) -> None:
     assert actual == outcome(payload, codec._decode_reference)
     assert actual.startswith("unreadable") == (reference is None)
     if reference is not None:
-        assert repr(decode_envelope(payload)) == repr(
-            replace(reference, digest=codec.digest_of(payload))
-        )
+        assert repr(decode_envelope(payload)) == repr(reference)
 
 
 @no_deadline

@@ -201,17 +201,16 @@ def the_final_model_takes_longer_than_an_orphan_waits(world, spy):
 
 @case()
 def a_learner_joins_a_closed_run_for_longer_than_an_orphan_waits(world, spy):
-    cluster, killed = world.cluster, []
-
-    def trap(process, point):
-        if point == "run_closed folded" and process.machine.name == "l0" and not killed:
-            killed.append(process)
-            process.machine.transfer_seconds = 1.5 * world.opening.run.times.orphan_seconds_max
+    def kill_one(envelope):
+        if envelope.event.kind == "run_closed":
             world.checks.had_fault = True
-            cluster.kill(process, 1.0)
+            slowest = max(
+                world.cluster.running("learner"), key=lambda x: x.machine.transfer_seconds
+            )
+            world.cluster.kill(slowest, 20.0)  # until the syncers have exited
 
-    cluster.traps.append(trap)
-    return lambda: killed and not has_logged(world, "Orphaned")
+    spy(world.checks.tape, "check", kill_one)
+    return lambda: has_logged(world, "is killed") and not has_logged(world, "Orphaned")
 
 
 @case()

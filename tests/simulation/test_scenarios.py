@@ -66,6 +66,7 @@ def test_too_many_verdicts_on_stale_deltas_are_not_excused(monkeypatch):
     [
         "carried deltas quarantine a sound learner",
         "stale deltas outvote a fresh one",
+        "world: a carried delta spans six times the usual",
         "most steps of a delta were trained before its base",
     ],
 )

@@ -129,7 +129,6 @@ class ReferenceLearner:
     is_quarantined: bool = False
     points: int = 0
     stretch: tuple[int, int] | None = None  # its last step, and the points that it can lead to
-    anchors: dict[int, int] = field(default_factory=dict)  # step of the last adoption
     tokens: list[TokenArrays] = field(default_factory=list)
 
 
@@ -166,7 +165,6 @@ class ReferenceFold:
         self.rounds: dict[int, ReferenceRound] = {}
         self.offers: dict[int, DeltaOffered] = {}
         self.learners: dict[str, ReferenceLearner] = {}
-        self.ages: dict[int, tuple[int, bool]] = {}  # of offers
         self.inboxes: dict[str, tuple[str, int]] = {}
 
     def digest(self) -> bytes:
@@ -268,8 +266,6 @@ class ReferenceFold:
         learner = self.learners[event.learner]
         begin, step = event.tokens_trained - event.tokens, event.learner_step
         self._adopt(learner, (each for each in event.adopted if each.learner_step < step))
-        since_base = step - learner.anchors.get(event.fragment, 0)
-        self.ages[self.position] = event.base_version, since_base < event.inner_steps / 2
         tokens = learner.tokens[event.fragment]
         if self.carries:  # an offer holds all that its learner has
             tokens.leave(begin, OVERWRITTEN)
@@ -311,7 +307,6 @@ class ReferenceFold:
         self, learner: ReferenceLearner, adoptions: Iterable[Adoption], at_end: bool = False
     ) -> None:
         for each in sorted(adoptions, key=lambda a: (a.learner_step, a.fragment)):
-            learner.anchors[each.fragment] = each.learner_step
             if at_end or not self.carries:
                 learner.tokens[each.fragment].leave(each.tokens_trained, OVERWRITTEN)
             learner.trained = max(learner.trained, each.tokens_trained)
@@ -343,16 +338,7 @@ class ReferenceFold:
 
     def _excused(self, window: Iterable[int]) -> list[int]:
         stale = {position: self._is_stale(position) for position in window}
-        is_mostly_stale = sum(stale.values()) > len(stale) / 2
-        return [at for at in stale if stale[at] or is_mostly_stale or self._is_unlike(at, stale)]
-
-    def _is_unlike(self, position, window):
-        offer, ages = self.offers[position], [self.ages[each] for each in window]
-        learner = self.learners[offer.learner]
-        is_struck = learner.incarnation == offer.incarnation and learner.points >= 4
-        return (
-            self.rules >= 5 and not is_struck and ages.count(self.ages[position]) <= len(ages) / 2
-        )
+        return [at for at in stale if stale[at] or sum(stale.values()) > len(stale) / 2]
 
     def _is_stale(self, position: int) -> bool:
         offer = self.offers[position]

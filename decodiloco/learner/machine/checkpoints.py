@@ -155,6 +155,13 @@ def on_leave(state: LearnerState) -> LearnerState:
     return replace(state, disk=replace(disk, uploading=None))
 
 
+def on_released(state: LearnerState) -> LearnerState:
+    """A checkpoint in the inbox will be the newest on the tape if no later message gets there."""
+    if not isinstance(state.in_flight, CheckpointWritten):
+        return state
+    return replace(state, disk=replace(state.disk, released=record_of(state.in_flight)))
+
+
 def give_up(state: LearnerState) -> LearnerState:
     """A leaving learner has no more time for checkpoints."""
     leaving = state.leaving and Leaving(state.leaving.reason, state.leaving.digest)
@@ -201,7 +208,7 @@ def _needed(state: LearnerState) -> tuple[CheckpointRecord, ...]:
     disk, message = state.disk, state.in_flight
     drafted = [each.record for each in state.drafted_checkpoints if each.is_on_disk]
     sent = record_of(message) if isinstance(message, CheckpointWritten) else None
-    records = (disk.recorded, sent, *drafted, disk.newest, disk.uploading)
+    records = (disk.recorded, disk.released, sent, *drafted, disk.newest, disk.uploading)
     return tuple(dict.fromkeys(record for record in records if record is not None))
 
 

@@ -95,7 +95,7 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return outbox.on_message_sent(state, event.message)
         case local.InFlightReleased():
             assert state.leaving and not isinstance(state.in_flight, events.LearnerLeft)
-            return replace(state, in_flight=None)
+            return replace(checkpoints.on_released(state), in_flight=None)
         case local.LeaveRequested():
             # The first reason stands. Uploads are given up, but stored deltas are still offered.
             if state.leaving is not None:

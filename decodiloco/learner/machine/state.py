@@ -229,6 +229,7 @@ class DiskState(Value):
 
     recorded: CheckpointRecord | None = None  # the newest on the tape: a restart looks for it
     newest: CheckpointRecord | None = None  # of this incarnation; only this one may be uploaded
+    released: CheckpointRecord | None = None  # left in the inbox, by a learner that leaves
     is_newest_sent: bool = False  # its upload was begun, which happens once
     uploading: CheckpointRecord | None = None  # removing it cancels the upload
     failed_bytes: int = 0  # of uploads that failed; they count against the budget

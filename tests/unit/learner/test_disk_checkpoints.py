@@ -300,3 +300,16 @@ def test_an_upload_waits_for_deltas_and_does_not_hold_up_the_disk(monkeypatch):
         loop.train_until(lambda: cluster.events_of(CheckpointStored))
         loop.session.close()
     assert line.parts == [True, True]
+
+
+def test_a_leaving_learner_keeps_the_checkpoint_that_waits_in_the_inbox():
+    learner = driver().join()
+    announced = keep(learner, 100)
+    learner.send(CheckpointWritten)
+    learner.step()
+    last = keep(learner, 200)
+
+    learner.apply(local.LeaveRequested(Leaving("preempted")))
+    learner.apply(local.InFlightReleased())
+
+    assert pending(learner, PruneDisk) == [PruneDisk((announced, last))]

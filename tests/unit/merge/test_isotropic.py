@@ -92,13 +92,12 @@ def test_outliers_and_heavy_tails_stay_within_the_rounding_error(seed):
 
 def test_equal_magnitudes_beside_an_outlier_raise_no_false_alarm():
     """They all round the same way, which moves the spectrum."""
-    tensor, strip, errors = hidden("w", (64, 256)), 0.7 * np.sign(noise(64, 256)), []
+    tensor, strip = hidden("w", (64, 256)), 0.7 * np.sign(noise(64, 256))
     for strip[0, 0] in np.geomspace(30, 3000, 60):
         expected, bound = stepped_gradient(OUTER, tensor, LATE, strip.astype(np.float64), 0 * strip)
         error = np.abs(flattened(strip) - expected)
         assert (error < bound).all()
-        errors.append(error.max() / strip.max())
-    assert max(errors) > 2**-12
+        assert bound.max() < 0.05 * np.abs(expected).max()
 
 
 def test_a_large_strip_excuses_no_error_in_a_small_one():

@@ -176,3 +176,10 @@ def test_the_invariant_checker_finds_the_same_outliers():
     few = [{"t": np.ones(2, np.float32)}] * 3
     assert find_outlier([*few, {"t": -np.ones(2, np.float32)}], steps, gates, ()) == ""
     assert sum(tensor.elements for tensor in TENSORS) > 30_000
+
+
+def test_a_delta_of_another_age_is_merged_and_hides_no_random_one(bench):
+    order = bench.order({**HONEST, "d": random_delta(7), "e": times(-1, HONEST["a"])})
+    *others, last = order.contributions
+    merged = bench.merge(replace(order, contributions=(*others, replace(last, is_unlike=True))))
+    assert (merged.left_out, merged.doubted) == ((), (14,))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from fractions import Fraction
 
 from replay.diff.comparison import (
@@ -19,7 +20,6 @@ from streams.codec import make_envelope
 from streams.envelope import genesis_digest
 from streams.event_parts import LeftOut
 from streams.events import Event
-from streams.value import replace
 from tests.support.builders import (
     RUN,
     closed,

@@ -5,6 +5,7 @@ import gzip
 import json
 import math
 from collections import defaultdict
+from dataclasses import replace
 
 import pytest
 from pyarrow import parquet
@@ -16,7 +17,6 @@ from replay.tables.rows import incarnation_rows, merge_rows
 from replay.tables.trace import trace_entries
 from streams.events import FragmentMerged
 from streams.framing import SEAL_BYTES
-from streams.value import replace
 from tests.golden.make_tapes import FOLDER
 from tests.support import builders as build
 from tests.support.forged_tapes import blob_key, flip_byte, records_of, store_path, write_tape

@@ -1,18 +1,23 @@
-"""Values can be used as the frozen dataclasses that earlier releases handed out."""
+"""Values can be used like frozen dataclasses."""
 
 from __future__ import annotations
 
 import copy
 import dataclasses
+import pprint
+import weakref
 
 import pytest
+from pydantic import TypeAdapter
 
 from decodiloco.learner.machine.fold import begin as begin_learner
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import FragmentVersion, Round
 from decodiloco.protocol.token_accounts import FragmentAccount, TokenSpan
+from streams.codec import decode_envelope, encode_envelope
+from streams.envelope import Envelope, Source
 from streams.value import replace
-from tests.support.builders import manifest, offered, opened, tape_of
+from tests.support.builders import manifest, offered, sealed
 from tests.support.syncer_driver import opening_of
 
 VALUES = {
@@ -49,7 +54,7 @@ def test_a_value_has_fields_and_cannot_be_changed(name):
         setattr(value, next(iter(fields)), 0)
 
 
-def test_records_are_compared_without_their_digests():
-    first, second = tape_of([opened(), offered()])
-    assert len({first, replace(first, digest=b""), second}) == 2
-    assert (first != replace(first, digest=b""), first != replace(first, fence=9)) == (False, True)
+def test_the_records_that_users_get_are_real_dataclasses():
+    record = decode_envelope(encode_envelope(sealed(offered(), 9, Source("home", "id", 4))))
+    assert TypeAdapter(Envelope).validate_python(record) == weakref.ref(record)()
+    assert "position=9" in pprint.pformat([record, *VALUES.values()])

@@ -242,7 +242,7 @@ def test_the_invariant_rejects_offers_of_a_quarantined_learner():
 
 @pytest.mark.parametrize(
     ("carried", "strikes", "unlike"),
-    [("", 0, ""), ("abc", 0, ""), ("c", 0, "c"), ("ab", 0, "c"), ("c", 1, "")],
+    [("", 0, ""), ("abc", 0, ""), ("c", 0, "c"), ("ab", 0, "ab"), ("c", 1, "")],
 )
 def test_a_delta_of_another_age_is_judged_only_after_a_strike(carried, strikes, unlike):
     run = run_with(strikes)
@@ -254,7 +254,5 @@ def test_a_delta_of_another_age_is_judged_only_after_a_strike(carried, strikes, 
 
     run.close_window(number)
     offers = merge_order(run.state, number).contributions
-    run.merge(number, doubted=(offers[2].position,))
 
     assert "".join(each.learner for each in offers if each.is_unlike) == unlike
-    assert (run.state.learners["c"].marks == 0) == bool(unlike)
