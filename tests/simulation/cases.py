@@ -207,6 +207,10 @@ def a_learner_joins_a_closed_run_for_longer_than_an_orphan_waits(world, spy):
             slowest = max(
                 world.cluster.running("learner"), key=lambda x: x.machine.transfer_seconds
             )
+            disk = world.cluster.disks[slowest.machine.name]
+            disk.mishaps.add("lost")
+            for key in disk.blobs.keys("world/"):  # or patches would spare the download
+                disk.blobs.delete(key)
             world.cluster.kill(slowest, 20.0)  # until the syncers have exited
 
     spy(world.checks.tape, "check", kill_one)
