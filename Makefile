@@ -8,8 +8,8 @@ MINUTES ?= 30
 SEED ?=
 STAND_INS ?=
 COVERAGE ?=
-# For two cores: many tests wait for a timer, the long ones more.
-WORKERS ?= $(if $(filter test-long,$@),4,3)
+# For two cores: many tests wait for a timer.
+WORKERS ?= 3
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -17,7 +17,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALLED := $(VENV)/.installed
 LOWEST := $(VENV)/lowest
 LOWEST_PIP := $(LOWEST)/bin/python -m pip --disable-pip-version-check
-PYTEST_PARALLEL = $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
+PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
   --ignore tests/schedulers --ignore tests/lowest -n $(WORKERS) --dist loadfile \
   --no-loadscope-reorder --durations=10
 # STAND_INS=1 pulls no image: podman builds stand-ins from Debian and Python packages.

@@ -211,7 +211,7 @@ def a_learner_joins_a_closed_run_for_longer_than_an_orphan_waits(world, spy):
             disk.mishaps.add("lost")
             for key in disk.blobs.keys("world/"):  # or patches would spare the download
                 disk.blobs.delete(key)
-            world.cluster.kill(slowest, 20.0)  # until the syncers have exited
+            world.cluster.kill(slowest, 45.0)  # until the syncers have exited
 
     spy(world.checks.tape, "check", kill_one)
     return lambda: has_logged(world, "is killed") and not has_logged(world, "Orphaned")
