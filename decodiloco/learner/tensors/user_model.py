@@ -309,7 +309,10 @@ class OutsideWatch:
 
 def _has_memory(tensor: torch.Tensor) -> bool:
     """FSDP2 keeps its gathered parameters, and frees their storage."""
-    local = local_tensor(tensor)
+    try:
+        local = local_tensor(tensor)
+    except RuntimeError:  # undefined: `gc` also finds what another thread is building or freeing
+        return False
     return local.layout is torch.strided and local.untyped_storage().nbytes() > 0
 
 
