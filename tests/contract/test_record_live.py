@@ -84,6 +84,10 @@ async def test_a_long_tape_is_recorded_while_it_grows(ports, tmp_path):
     )
     for start in range(0, len(tape), BATCH_MAX):
         await ports.tape.append(tape[start : start + BATCH_MAX])
+    for _ in range(3000):  # a recorder that is stopped before its first record writes nothing
+        if (tmp_path / "run.tape").exists():
+            break
+        await asyncio.sleep(0.01)
     stop.set()
     assert (await follower).events == len(tape)
     assert tuple(read_tape_file(tmp_path / "run.tape")) == tape
