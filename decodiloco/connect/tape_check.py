@@ -163,18 +163,15 @@ class TapeWatch:
         self._is_failing = False
 
     def delays_takeover(self) -> bool:
-        """Whether a check is awaited. A failing store must not leave the run without a leader."""
-        return self._is_due() and not self._is_failing
+        """Whether a check is due. Also while the store fails, when no leader could merge."""
+        return self._listened_seconds() < self._clock() - self._checked_at
 
     async def run(self) -> None:
         """Checks after each gap, until cancelled. Raises as `check_tape` does."""
         while True:
             await asyncio.sleep(self._times.heartbeat_seconds)
-            if self._is_due():
+            if self.delays_takeover():
                 await self._check()
-
-    def _is_due(self) -> bool:
-        return self._listened_seconds() < self._clock() - self._checked_at
 
     async def _check(self) -> None:
         began = self._clock()
@@ -185,7 +182,8 @@ class TapeWatch:
         except (StoreUnreachable, StoreDenied) as error:
             if not self._is_failing:
                 log = self._backends.host.logger("syncer")
-                log.warning("cannot compare the tape with the store; retrying", error=str(error))
+                text = "cannot compare the tape with the store; retrying before any takeover"
+                log.warning(text, error=str(error))
             self._is_failing = True
         else:
             self._checked_at, self._is_failing = began, False

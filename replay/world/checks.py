@@ -195,9 +195,9 @@ class WorldChecks:
         if process.machine.role == "learner":
             self.traffic.on_request(process, key)
 
-    def on_read(self, process: Process, key: str) -> None:
+    def on_read(self, process: Process, key: str, size_bytes: int) -> None:
         if process.machine.role == "learner":
-            self.traffic.on_read(process, key)
+            self.traffic.on_read(process, key, size_bytes)
 
     def on_put(self, process: Process, key: str, blob: bytes) -> None:
         """Compares repeated merges.
@@ -383,13 +383,10 @@ class TrafficChecks:
         elif not (learner.was_lost and "full" in learner.disk.mishaps):  # its only sign of life
             seen.upload_fault = f"{name} uploads {spent_bytes} beside {delta_bytes} bytes of deltas"
 
-    def on_read(self, process: Process, key: str) -> None:
+    def on_read(self, process: Process, key: str, size_bytes: int) -> None:
         """A learner has begun a download."""
         name, kind, seen = process.machine.name, blob_kind(key), self._incarnations[process]
         if kind in DOWNLOADS:
-            # Retention may delete a patch while its bytes are on the line.
-            patch = self._merges[_version_of(key)].patch if kind == "patch" else None
-            size_bytes = patch.bytes if patch else self._blobs.size(key) or 0
             self._learners[name].moved[DOWNLOADS[kind]] += size_bytes
         if kind == "checkpoint":
             seen.checkpoint_read = "store", key

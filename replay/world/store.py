@@ -37,8 +37,8 @@ class StoreObserver(Protocol):
     def on_request(self, process: Process, key: str) -> None:
         """The process asks for a blob. It may have given the call up before the answer comes."""
 
-    def on_read(self, process: Process, key: str) -> None:
-        """The process has got the first bytes of a blob."""
+    def on_read(self, process: Process, key: str, size_bytes: int) -> None:
+        """The process has got the first bytes of a blob, which retention may have deleted since."""
 
     def on_delete(self, key: str) -> None:
         """The store is about to delete a blob."""
@@ -103,8 +103,8 @@ class WorldStoreClient:
             return self._store.answer(self._process.draws, read)
         self._observer.on_request(self._process, key)
         self._transfer(key)
-        part = self._request(GET, read)
-        self._observer.on_read(self._process, key)
+        part, size_bytes = self._request(GET, lambda: (read(), self._store.blobs.size(key)))
+        self._observer.on_read(self._process, key, size_bytes or 0)
         self._process.reach(f"{blob_kind(key)} read")
         return part
 

@@ -6,7 +6,7 @@ A race is staged at a point of a process, since no stored time would hit it for 
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -49,6 +49,7 @@ CASES: dict[str, Case] = {}
 def case(*faults, breaks=None):
     def register(prepare):
         CASES[prepare.__name__.replace("_", " ")] = Case(prepare, faults, breaks)
+        return prepare
 
     return register
 
@@ -229,7 +230,7 @@ def a_learner_loads_the_model_for_longer_than_lost_seconds(world, spy):
 
 @case()
 def retention_deletes_a_patch_that_is_on_the_line(world, spy):
-    def hold(process, key):
+    def hold(process, key, size_bytes):
         if process.machine is not world.cluster.machines[-1] or blob_kind(key) != "patch":
             return False
         while world.blobs.size(key) and not (any(deleted) or world.checks.tape.state.closing):
@@ -321,6 +322,14 @@ def a_standby_has_read_less_than_an_old_log(world, spy):
     for fault in world.scenario.faults:
         cluster.scheduler.call_later(2.0, pause_standby, fault.at_seconds + 0.1)
     return lambda: any(has_logged(world, name, "exits: TapeBehind") for name in paused)
+
+
+@case("old-log")
+def a_standby_finds_an_old_log_while_the_store_denies(world, spy):
+    a_standby_has_read_less_than_an_old_log(world, spy)
+    denials = [replace(each, kind="store-denied") for each in world.scenario.faults]
+    FaultInjector(world.cluster, world.clients, denials)
+    return lambda: has_logged(world, "syncer-", "cannot compare the tape with the store")
 
 
 def stall_download(world, is_joining):
