@@ -341,9 +341,8 @@ class ActiveFault:
         def check_merged() -> None:
             if cluster.branches["hardship poison-delta"]:  # two bad learners can be a majority
                 return
-            if (
-                largest_in(initial_state(cluster.opening)) < PARAMETER_MAX
-            ):  # else its parent blew up
+            # A fork may have inherited a model that had blown up.
+            if largest_in(initial_state(cluster.opening)) < PARAMETER_MAX:
                 largest = largest_in(checks.tape.state)
                 fault = f"the merged model contains {largest:.3g}"
                 checks.model.require(largest < PARAMETER_MAX, fault, checks.position)

@@ -10,6 +10,7 @@ import json
 import platform
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from importlib.metadata import version
 from pathlib import Path
@@ -70,12 +71,17 @@ def main() -> None:
     options = _parse_options()
     begun, host = time.monotonic(), machine()
     results: list[Figure] = []
+    failed: list[str] = []
     for suite in options.suite or SUITES:
-        for figure in SUITES[suite](options.quick):
-            print(figure, flush=True)
-            results.append(figure)
+        try:
+            for figure in SUITES[suite](options.quick):
+                print(figure, flush=True)
+                results.append(figure)
+        except Exception:  # such as a full disk, which need not cost the others their hour
+            traceback.print_exc()
+            failed.append(suite)
         seconds = time.monotonic() - begun
-        report = {  # after each suite, since a later one may fail
+        report = {  # after each suite, in case the run is interrupted
             "command": ["python", "-m", "tests.bench", *sys.argv[1:]],
             "machine": host,
             "seconds": round(seconds, 1),
@@ -84,6 +90,8 @@ def main() -> None:
         options.json.write_text(json.dumps(report, indent=1) + "\n")
     missed = [figure.name for figure in results if figure.met is False]
     print(f"{len(results)} figures in {seconds:.0f} s; {len(missed)} targets missed")
+    if failed:
+        sys.exit(f"these suites failed, with the errors above: {', '.join(failed)}")
 
 
 def machine() -> dict[str, Any]:
