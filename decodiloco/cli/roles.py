@@ -98,6 +98,7 @@ def syncer(
     kernel_loading.defer()  # a standby needs no kernels, and a leader must not wait for the JIT
     _use_one_blas_thread()
     gc.freeze()  # loading the kernels causes full collections, which need not visit our modules
+    gc.set_threshold(10_000)  # most objects of a round are gone by then, and need no visit
     run_until_stopped(run_syncer(loaded, process_id))
 
 

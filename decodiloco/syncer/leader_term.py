@@ -51,7 +51,7 @@ T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
 GATHERING_LEARNERS_MIN = 32
-GATHERING_SECONDS = 1e-4  # for more messages, per learner of a run with over 32; then: a batch
+GATHERING_SECONDS = 2e-4  # for more messages, per learner of a run with over 32; then: a batch
 
 PENDING_MAX = 10_000  # checkpoints per list; older ones are left to the horizon
 
@@ -148,7 +148,7 @@ class LeaderTerm:
     async def _step(self, runner: CommandRunner) -> None:
         """Writes one batch, or waits for a change if there is nothing to write."""
         state = self._follower.state
-        commands = pending_commands(state)
+        commands = self._without_recent_checks(pending_commands(state))
         self._log_close_reasons(state, commands)
         runner.reconcile(state, tuple(command for command in commands if self._is_due(command)))
         drafts, due_seconds = self._due_drafts(commands)
@@ -202,11 +202,9 @@ class LeaderTerm:
     def _due_drafts(self, commands: tuple[Command, ...]) -> tuple[list[EventDraft], float]:
         """Drafts of the timed commands that are due, and seconds until the next is due."""
         drafts: list[EventDraft] = []
-        checks_silence, soonest = self._check_silence_now()
+        soonest = max(0.0, self._next_silence_check - self._clock())
         for command in commands:
             if not isinstance(command, draft_events.TimedCommand):
-                continue
-            if isinstance(command, DeclareLost) and command.after_seconds and not checks_silence:
                 continue
             waited_seconds = self._waited_seconds(command)
             remaining_seconds = command.after_seconds - waited_seconds
@@ -220,16 +218,15 @@ class LeaderTerm:
             self._next_silence_check = self._clock()
         return drafts, soonest
 
-    def _check_silence_now(self) -> tuple[bool, float]:
-        """Whether to check for silent learners now, and seconds until the next check.
+    def _without_recent_checks(self, commands: tuple[Command, ...]) -> tuple[Command, ...]:
+        """Lets the checks for silent learners through once in a heartbeat.
 
         Checking hundreds of learners after each of their messages would be too slow.
         """
-        heartbeat_seconds, now = self._times.heartbeat_seconds, self._clock()
-        if now < self._next_silence_check:
-            return False, self._next_silence_check - now
-        self._next_silence_check = now + heartbeat_seconds
-        return True, heartbeat_seconds
+        if (now := self._clock()) < self._next_silence_check:
+            return tuple([x for x in commands if not (type(x) is DeclareLost and x.after_seconds)])
+        self._next_silence_check = now + self._times.heartbeat_seconds
+        return commands
 
     def _is_due(self, command: Command) -> bool:
         """Whether a long command may start; only CloseRun can have a delay."""

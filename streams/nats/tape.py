@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from streams.chain import LastKnownRecord, truncated_error
-from streams.codec import decode_envelope, encode_envelope
+from streams.codec import decode_envelope, digest_of, encode_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, ServerUnreachable, StreamUnfit
 from streams.nats.ephemeral_consumer import follow_stream
@@ -53,6 +53,7 @@ class JetStreamTape:
         self._link = link
         self._stream = tape_stream(run)
         self._is_origin = False
+        self._sent: dict[tuple[int, bytes], Envelope] = {}  # the last batch needs no decoding
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
         """See `Tape.append`. The caller must have only one batch in flight at a time.
@@ -64,7 +65,7 @@ class JetStreamTape:
         for earlier, later in itertools.pairwise(batch):
             assert later.position == earlier.position + 1
             assert later.previous == earlier.digest
-        messages = self._messages(batch)
+        messages, self._sent = self._messages(batch), {(x.position, x.digest): x for x in batch}
         try:
             await self._check_not_mirror()
             await self._check_predecessor(batch[0])
@@ -127,7 +128,7 @@ class JetStreamTape:
                         raise ChainBroken(
                             last_known.position + 1, f"{self._stream} continues at {position}"
                         )
-                    yield last_known.advance(decode_envelope_at(message.payload, position))
+                    yield last_known.advance(self._decode(message.payload, position))
         except ApiError as error:
             self._raise_missing(error)
 
@@ -242,7 +243,11 @@ class JetStreamTape:
             if error.code == MESSAGE_NOT_FOUND:
                 return None
             self._raise_missing(error)
-        return decode_envelope_at(base64.b64decode(answer["message"].get("data", "")), position)
+        return self._decode(base64.b64decode(answer["message"].get("data", "")), position)
+
+    def _decode(self, payload: bytes, position: int) -> Envelope:
+        sent = self._sent.get((position, digest_of(payload))) if self._sent else None
+        return sent or decode_envelope_at(payload, position)
 
     def _raise_missing(self, error: ApiError) -> NoReturn:
         if error.code != STREAM_NOT_FOUND:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cached_property
+from operator import mul
 
 import numpy as np
 
@@ -68,8 +69,7 @@ class MergeWindow:
     @cached_property
     def steps(self) -> float:
         """The mean steps of all learners; one that is absent counts with none."""
-        steps = sum(each.weight * each.inner_steps for each in self.contributions)
-        return self.attendance * float(steps / sum(each.weight for each in self.contributions))
+        return self.attendance * self._mean([each.inner_steps for each in self.contributions])
 
     @property
     def work(self) -> float:
@@ -80,8 +80,13 @@ class MergeWindow:
     @cached_property
     def cooldown(self) -> float:
         """The factor on the outer rate that the offers ask for, averaged by their weights."""
-        asked = sum(each.weight * Fraction(each.cooldown) for each in self.contributions)
-        return float(asked / sum(each.weight for each in self.contributions))
+        return self._mean([each.cooldown for each in self.contributions])
+
+    def _mean(self, values: Sequence[float]) -> float:
+        if min(values) == max(values):  # as a rule; fractions are slow
+            return float(values[0])
+        weights = [each.weight for each in self.contributions]
+        return float(sum(map(mul, weights, map(Fraction, values))) / sum(weights))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

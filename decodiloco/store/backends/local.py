@@ -104,7 +104,7 @@ class LocalStore:
         check_same_size(key, stored_bytes, size_bytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        path = self._path(key)
+        path = f"{self.folder}/{checked_key(key)}"  # a Path takes longer than a small read
         what = f"cannot give blob {key}"  # recorded on the tape
         with self._translate_errors(what), self.progress.track():
             try:
