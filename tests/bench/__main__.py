@@ -40,6 +40,7 @@ from tests.bench import (
     bench_watch,
 )
 from tests.bench.figures import Figure
+from tests.bench.limits import beyond_limits
 
 Suite = Callable[[bool], Iterator[Figure]]
 
@@ -90,6 +91,8 @@ def main() -> None:
         options.json.write_text(json.dumps(report, indent=1) + "\n")
     missed = [figure.name for figure in results if figure.met is False]
     print(f"{len(results)} figures in {seconds:.0f} s; {len(missed)} targets missed")
+    for name in beyond_limits([figure.as_json() for figure in results]):
+        print(f"not within a limit of tests/bench/limits.py either: {name}")
     if failed:
         sys.exit(f"these suites failed, with the errors above: {', '.join(failed)}")
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from tests.bench.figures import format_number
 from tests.bench.growth_page import describe_machine, row, table
+from tests.bench.limits import LIMITS, limit_of
 from tests.study.page import fill_tables
 from tests.tidy.repository import ROOT
 
@@ -22,7 +23,8 @@ RESULTS = PAGE.with_suffix("") / "bench.json"
 
 MAIN_FIGURES = re.compile(
     r"core:|stream: 4 deltas of 128|memory:|bytes:|burden: 1 rank: (median|longest)|pauses:"
-    r"|load: (256|512) learners.*admitted|replay: state|watch: (indexing|step rate, 50 readers fol)"
+    r"|load: (256|512|1024) learners.*admitted|replay: state"
+    r"|watch: (indexing|step rate, 50 readers fol)"
     r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput:|isotropic:"
     r"|large (learner|merge):|host memory:"
     r"|(watched )?launcher: (a step|last|exit|CPU of (other|the)|whole|run folder)"
@@ -87,7 +89,8 @@ def tables_of(results: Json) -> dict[str, str]:
         f"{results['seconds'] / 60:.0f} minutes; {missed} miss their targets."
         + (f" Measured separately: {again}." if again else "")
     )
-    return {"figures": "\n".join([*lines, "", machine])}
+    reasons = (f"{number}. {reason}" for number, reason in enumerate(LIMITS, start=1))
+    return {"figures": "\n".join([*lines, "", machine]), "limits": "\n".join(reasons)}
 
 
 def _merge_ranges(figures: Sequence[Json]) -> Iterator[str]:
@@ -112,7 +115,11 @@ def _target(figure: Json) -> str:
     if figure["target"] is None:
         return ""
     wanted = f"{figure['target']['side']} {format_number(figure['target']['value'])}"
-    return f"{wanted}: {'met' if figure['met'] else '**missed**'}"
+    if figure["met"]:
+        return f"{wanted}: met"
+    limit, reason = limit_of(figure)
+    instead = f"; limit {format_number(limit.value)} (reason {reason})" if limit else ""
+    return f"{wanted}: **missed**{instead}"
 
 
 if __name__ == "__main__":
