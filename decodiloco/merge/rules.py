@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from fractions import Fraction
-from functools import lru_cache
 
 import numpy as np
 
@@ -27,7 +26,6 @@ from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.process import kernel_loading
 
 
-@lru_cache(maxsize=4096)  # a merge asks several times for each offer
 def token_weight(
     tokens: int, inner_steps: int, versions_behind: int = 0, cycle_steps: int = 0
 ) -> Fraction:
