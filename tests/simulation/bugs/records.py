@@ -89,7 +89,7 @@ def record_changed():
     yield around(WorldServer, "append", wrong)
 
 
-@bug("acknowledged stands")
+@bug("acknowledged stands", faults=("append-unknown",))
 def refusal_acknowledged():
     """The server acknowledges a batch that it refused."""
 
