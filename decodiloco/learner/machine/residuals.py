@@ -3,9 +3,8 @@
 A residual is the coding error of an offer, identified by the offer's position. It exists from the
 merge of that offer until an offer that includes it is merged.
 
-`ResidualStore` has the tensors. With error feedback, a delta's coding error is added to a later
-delta. Residuals are encoded (`residual_codec`) to keep memory and checkpoints small. The functions
-on the state decide which residual is added to which delta.
+`ResidualStore` has the tensors, encoded (`residual_codec`) to keep memory and checkpoints small.
+The functions on the state decide which residual is added to which later delta.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view,
 from decodiloco.store.formats.quantization import Floats, pad_to_blocks
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 from streams.event_parts import KEPT_MAX, RESIDUALS_MAX
-from streams.events import DeltaOffered
+from streams.events import DeltaOffered, FragmentMerged
 from streams.value import replace
 
 CodedResidual = Mapping[str, bytes | memoryview]  # the coded elements of each tensor
@@ -82,23 +81,29 @@ def sent_offer(position: int, event: DeltaOffered) -> SentOffer:
         position,
         event.fragment,
         event.round,
+        event.base_version,
         event.learner_step,
         event.tokens_trained,
         event.residuals,
     )
 
 
-def apply_merge(state: LearnerState, contributions: Collection[int]) -> LearnerState:
+def apply_merge(state: LearnerState, event: FragmentMerged) -> LearnerState:
     """Replaces the residuals that merged offers included with the residuals of those offers.
 
     After the join, an earlier incarnation's offer adds none: its tensors can no longer be restored.
+    Nor does one that was two versions behind. The model has little of its error, so the residual
+    would be noise, at the full weight of a later delta that may be far shorter.
     """
     if not state.opening.run.codecs.feeds_back:
         return state
+    contributions = event.contributions
     earlier = [entry for entry in state.earlier if entry.position in contributions]
     ours = [entry for entry in state.sent if entry.position in contributions]
     applied = [position for entry in (*earlier, *ours) for position in entry.residuals]
     merged = [*ours, *(() if state.incarnation else earlier)]
+    if event.weighting == "staleness" and len(contributions) > 1:
+        merged = [entry for entry in merged if event.version - 1 - entry.base_version < 2]
     found = [entry for entry in state.residuals if entry.position not in applied]
     found += [Residual(entry.position, entry.fragment, entry.learner_step) for entry in merged]
     return replace(release_offers(state, contributions), residuals=tuple(found))
@@ -112,8 +117,6 @@ def restore(state: LearnerState, positions: Collection[int]) -> LearnerState:
 
 def release_offers(state: LearnerState, positions: Collection[int]) -> LearnerState:
     """Forgets offers of earlier incarnations, which frees the residuals that they include."""
-    if not any(entry.position in positions for entry in state.earlier):
-        return state
     earlier = tuple(entry for entry in state.earlier if entry.position not in positions)
     return replace(state, earlier=earlier)
 

@@ -185,7 +185,7 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
     state = replace(state.with_fragment(event.fragment, fragment), step=event.step)
     state = _drop_overlapping(state, event.fragment, fragment.merged_step)
     state = _drop_left_out(state, {each.position: each.reason for each in event.left_out})
-    state = residuals.apply_merge(state, event.contributions)
+    state = residuals.apply_merge(state, event)
     sent = tuple(offer for offer in state.sent if offer.position not in event.contributions)
     return replace(state, sent=sent)
 

@@ -125,6 +125,7 @@ class SentOffer(Value):
     position: int
     fragment: int
     round: int
+    base_version: int
     learner_step: int
     tokens_trained: int
     residuals: tuple[int, ...] = ()

@@ -199,3 +199,21 @@ def test_an_offer_includes_a_bounded_number_of_residuals(learner):
     found = tuple(Residual(position, 0, position) for position in several)
     learner.state = replace(learner.state, residuals=found)
     assert learner.offer(1).residuals == several[: event_parts.RESIDUALS_MAX]
+
+
+@pytest.mark.parametrize(
+    ("behind", "others", "is_kept"), [(1, (900,), True), (2, (900,), False), (2, (), True)]
+)
+def test_an_offer_that_hardly_counts_for_its_age_leaves_no_residual(
+    learner, behind, others, is_kept
+):
+    merged_once(learner, 1)
+    late, last_round = learner.record(learner.offer(5)), 5 + 4 * behind
+    for round_ in range(5, last_round, 4):
+        learner.finish_round(round_)
+        learner.open(round_ + 4)
+
+    learner.close_window(last_round, late, *others)
+    learner.merge(last_round, late, *others, weighting="staleness")
+
+    assert held(learner) == ([late] if is_kept else [])
