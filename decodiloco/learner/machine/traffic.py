@@ -10,8 +10,8 @@ from decodiloco.rules_versions import rules_of
 from streams.event_parts import LineRates, Traffic
 from streams.value import replace
 
-# For encoding and round trips in the upload of a delta; then: the rest counts as the line's time,
-# by which a leaving learner judges if a checkpoint fits.
+# For round trips in the upload of a delta; then: the rest counts as the line's time, by which
+# a leaving learner judges if a checkpoint fits.
 UPLOAD_OVERHEAD_SECONDS = 0.4
 RATES_KEPT = 7  # their median passes over a stall that hit all transfers under way
 RATE_MAX = 2**40
@@ -62,12 +62,12 @@ def line_to_report(state: LearnerState) -> LineRates | None:
 def upload_seconds(state: LearnerState, size_bytes: int) -> float:
     """How long an upload takes at the rate of the last deltas; 0 if these do not tell.
 
-    A checkpoint is as large as hundreds of deltas. If their round trips counted as the line's time,
-    none would ever fit a notice, even on a fast line.
+    A checkpoint is as large as hundreds of deltas. If their encoding or round trips counted as the
+    line's time, none would ever fit a notice, even on a fast line.
     """
-    if not state.upload_bytes:
+    if not (state.upload_bytes and state.up_rates):
         return 0.0
-    line_seconds = max(0.0, (state.upload_seconds or 0.0) - UPLOAD_OVERHEAD_SECONDS)
+    line_seconds = max(0.0, state.upload_bytes / median(state.up_rates) - UPLOAD_OVERHEAD_SECONDS)
     return size_bytes * line_seconds / state.upload_bytes
 
 

@@ -116,9 +116,14 @@ def test_uploads_stay_within_a_tenth_of_the_deltas_even_if_they_fail(is_stored):
 
 
 @pytest.mark.parametrize(("deltas", "is_uploaded"), [(99, True), (101, False)])
-def test_a_leaving_learner_uploads_only_what_fits_at_the_rate_of_its_deltas(deltas, is_uploaded):
+@pytest.mark.parametrize("encoding_seconds", [0.0, 2.0])
+def test_a_leaving_learner_uploads_only_what_fits_at_the_rate_of_its_deltas(
+    deltas, is_uploaded, encoding_seconds
+):
     learner = driver().join()
-    learner.record(learner.offer(1))  # in half a second, 0.1 s of which are the line's
+    learner.upload_seconds = encoding_seconds + 0.5
+    learner.line_seconds = 0.5  # 0.4 s of which count as round trips
+    learner.record(learner.offer(1))
     keep(learner, deltas * DELTA.bytes)
     learner.apply(local.LeaveRequested(Leaving("preempted", checkpoint_seconds=10.0)))
     learner.record(learner.send(CheckpointWritten))
