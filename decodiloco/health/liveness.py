@@ -76,11 +76,6 @@ class Liveness:
         heard = self._heard_at.get((role, sender), since)
         return self._clock() - max(heard, since, self._counting_since)
 
-    def has_heard(self, role: str, seconds: float) -> bool:
-        """Whether a process of this role was heard in the last `seconds`."""
-        now = self._clock()
-        return any(now - at <= seconds for (of, _), at in self._heard_at.items() if of == role)
-
     def heard_ids(self, role: str, seconds: float) -> set[str]:
         """The processes of this role that were heard in the last `seconds`."""
         since = self._clock() - seconds

@@ -52,6 +52,7 @@ MESSAGES_QUEUED_MAX = 1000
 BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
 GATHERING_LEARNERS_MIN = 32
 GATHERING_SECONDS = 2e-4  # for more messages, per learner of a run with over 32; then: a batch
+FLOOD_PAUSE_SECONDS = 0.005  # for heartbeats to go out while messages pile up; then: a batch
 
 PENDING_MAX = 10_000  # checkpoints per list; older ones are left to the horizon
 
@@ -99,7 +100,10 @@ class LeaderTerm:
         try:
             while self._follower.state.fence == self.fence and not is_over():
                 await self._step(runner)
-                await asyncio.sleep(0)  # a flood of messages must not starve the heartbeat task
+                # A heartbeat takes several turns of the loop. Batches of invalid messages await
+                # nothing, so without a real pause each of these turns would last a whole batch.
+                is_flooded = self._messages.qsize() >= BATCH_MAX
+                await asyncio.sleep(FLOOD_PAUSE_SECONDS if is_flooded else 0)
                 await self._raise_job_failures(runner)
                 for task in tasks:
                     if task.done():

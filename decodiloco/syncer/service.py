@@ -151,7 +151,7 @@ class Syncer:
             return False
         if self._liveness.listened_seconds() < times.takeover_seconds:
             return False  # too early to know whether an evaluator is waiting
-        return not self._liveness.has_heard("evaluator", times.takeover_seconds)
+        return not self._liveness.heard_ids("evaluator", times.takeover_seconds)
 
     def _awaits_learners(self) -> bool:
         """Waits `orphan_seconds_max` after the last record, and after the last slow transfer.
@@ -174,7 +174,7 @@ class Syncer:
         if state.position == 0 or self._tape_watch.delays_takeover():
             return False
         if state.closed is not None and not state.live_learners:
-            waiting = self._liveness.has_heard("evaluator", self._config.run.times.takeover_seconds)
+            waiting = self._liveness.heard_ids("evaluator", self._config.run.times.takeover_seconds)
             if not waiting:
                 return False  # nothing is left to be written
         wait_seconds = self._backoff.wait_seconds(state)

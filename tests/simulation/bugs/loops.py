@@ -59,7 +59,11 @@ def slot_never_freed():
 @bug("messages recorded")
 def evaluator_not_awaited():
     """Leadership: syncers exit while the evaluator still works on the final model."""
-    yield constant(Liveness, "has_heard", False)
+
+    def wrong(heard_ids, liveness, role, seconds):
+        return set() if role == "evaluator" else heard_ids(liveness, role, seconds)
+
+    yield around(Liveness, "heard_ids", wrong)
 
 
 @bug(QUIET, faults=())

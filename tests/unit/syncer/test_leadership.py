@@ -89,10 +89,10 @@ def test_silence_counts_from_the_join_or_the_last_message(standby):
 def test_roles_are_tracked_separately(standby):
     standby.pass_time(1.0, Heartbeat("evaluator", "e", {}))
     standby.pass_time(1.5)
-    assert standby.liveness.has_heard("evaluator", 2.0) and not standby.liveness.has_heard(
+    assert standby.liveness.heard_ids("evaluator", 2.0) and not standby.liveness.heard_ids(
         "evaluator", 1.0
     )
-    assert not standby.liveness.has_heard("learner", 100.0)
+    assert not standby.liveness.heard_ids("learner", 100.0)
 
 
 def test_a_heartbeat_with_a_huge_fence_does_not_block_takeovers_forever(standby):
