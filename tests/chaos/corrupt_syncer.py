@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,14 +25,30 @@ from decodiloco.syncer import follower
 HONEST_MERGES = 2
 
 
+def corruption_schedule() -> Callable[[], bool]:
+    """Returns a function, called once in each merge, that says whether to corrupt it.
+
+    Merges run side by side, so a corrupt one waits there until it cannot overtake an honest one.
+    """
+    merges, are_honest_drafted = itertools.count(1), threading.Event()
+
+    def digest(state_before_merge: RunState) -> bytes:
+        if state_before_merge.step + 1 == HONEST_MERGES:
+            are_honest_drafted.set()
+        return state_digest(state_before_merge)
+
+    draft_events.__dict__["state_digest"] = digest
+    return lambda: next(merges) > HONEST_MERGES and are_honest_drafted.wait()
+
+
 def wrong_parameters() -> None:
     """Flips the lowest bit of one parameter in each merge, before the digest is computed."""
     honest_run, honest_parameter = MergePass.run, MergePass._parameter_of
-    merges = itertools.count(1)
+    is_corrupt = corruption_schedule()
     pending: list[bool] = []
 
     def run(self: Any, *args: Any) -> Any:
-        pending[:] = [next(merges) > HONEST_MERGES]
+        pending[:] = [is_corrupt()]
         return honest_run(self, *args)
 
     def parameter_of(self: Any, *args: Any) -> Any:
@@ -62,10 +79,10 @@ class BitFlippingBuffer:
 def wrong_store() -> None:
     """Flips a bit of each merged fragment as it is written to disk."""
     honest = LocalStore.put
-    merges = itertools.count(1)
+    is_corrupt = corruption_schedule()
 
     def put(self: Any, key: str, parts: Sequence[Part]) -> Any:
-        if "/global/" in key and "patch" not in key and next(merges) > HONEST_MERGES:
+        if "/global/" in key and "patch" not in key and is_corrupt():
             last = bytearray(parts[-1])
             last[-1] ^= 1
             parts = [*parts[:-1], bytes(last)]
