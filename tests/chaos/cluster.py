@@ -20,6 +20,7 @@ from tests.support.hostile_learner import following
 from tests.support.process_cluster import TEXTS, ProcessCluster, tiny, until
 
 STDLIB_TEXTS = TEXTS.parent.parent / "*.py"  # too much for the model to memorize
+DEMO_SECONDS_MAX = 280
 
 
 class ForkedCluster(ProcessCluster):
@@ -140,7 +141,7 @@ def demo_arguments(folder):
 
 
 def demo(folder, *options):
-    return decodiloco(*demo_arguments(folder), *options, timeout=280)
+    return decodiloco(*demo_arguments(folder), *options, timeout=DEMO_SECONDS_MAX)
 
 
 def run_python(*arguments, env=None):

@@ -12,6 +12,7 @@ import pytest
 from replay import open_tape
 from streams.events import RoundOpened
 from tests.chaos.cluster import (
+    DEMO_SECONDS_MAX,
     demo,
     demo_arguments,
     supervised_pids,
@@ -62,7 +63,8 @@ def test_a_demo_outlives_a_killed_learner_and_a_killed_syncer(tmp_path):
     assert replay("verify", folder).returncode == 0
     again = demo(folder, *KILLED)
     assert json_output(again) == summary and "is already finished" in again.stderr
-    assert replay("retrain", folder).returncode == 0  # every delta, bit for bit, across both kills
+    # It repeats all steps of the demo: every delta, bit for bit, across both kills.
+    assert replay("retrain", folder, timeout=DEMO_SECONDS_MAX).returncode == 0
 
     assert json_output(demo(folder, *KILLED)) == summary
     done = demo(folder, "--steps", 50)

@@ -1,5 +1,7 @@
 """The short form of `python -m tests.parity`, which guards the defaults."""
 
+from functools import cache
+
 import pytest
 
 from tests.parity.scripts import SCRIPTS, Options
@@ -7,11 +9,23 @@ from tests.parity.virtual import final_loss
 
 pytestmark = pytest.mark.long
 
+LENGTHS = {"gpt": 0.25, "factorization": 1}
 
-@pytest.mark.parametrize(("name", "length"), [("gpt", 0.25), ("factorization", 1)])
-def test_four_learners_reach_the_loss_of_the_script_unless_they_divide_its_steps(name, length):
-    options = Options(seed=100, length=length)
 
-    bound = 1.01 * SCRIPTS[name](options)
+def options_of(name):
+    return Options(seed=100, length=LENGTHS[name])
 
-    assert final_loss(name, 4, options) <= bound < final_loss(name, 4, options, divide="steps")
+
+@cache
+def bound(name):
+    return 1.01 * SCRIPTS[name](options_of(name))
+
+
+@pytest.mark.parametrize("name", LENGTHS)
+def test_four_learners_reach_the_loss_of_the_script(name):
+    assert final_loss(name, 4, options_of(name)) <= bound(name)
+
+
+@pytest.mark.parametrize("name", LENGTHS)
+def test_they_miss_it_if_they_divide_its_steps(name):
+    assert final_loss(name, 4, options_of(name), divide="steps") > bound(name)
