@@ -7,14 +7,14 @@ Failure
 │   │   └── TextLate                  a block of text that the tokenizer has not stored in time
 │   ├── TapeBehind                the store proves events that the tape does not have
 │   └── Disagreement              two things that must be equal are not
-├── AskedWrongly               2
+├── UsageError                 2
 │   ├── ConfigInvalid             a setting that is unknown, missing or out of bounds
 │   ├── ConfigDiffers             this config is not the one that the run was opened with
 │   ├── LayoutDiffers             this model is not the one that the run was opened with
 │   ├── ModelUnfit                a model that cannot be trained here, and why
 │   ├── NotExportable             a run does not fit a transformers model, or none is named
 │   └── RulesUnknown              the run uses a rules version that this build does not support
-└── Trouble                    3
+└── TransientError             3
     ├── StoreUnreachable          the object store does not answer, or not in time
     ├── StoreDenied               the object store rejects the credentials or the operation
     ├── LifeEnded                 a newer incarnation of this learner has joined the run
@@ -30,7 +30,9 @@ from __future__ import annotations
 
 import sys
 
-from streams.errors import AskedWrongly, Corrupt, StreamMissing, Trouble
+from streams.errors import AskedWrongly as AskedWrongly
+from streams.errors import Corrupt, StreamMissing, TransientError, UsageError
+from streams.errors import Trouble as Trouble
 
 
 class BlobCorrupt(Corrupt):
@@ -53,39 +55,39 @@ class Disagreement(Corrupt):
     """Two things that must be equal are not."""
 
 
-class ConfigInvalid(AskedWrongly):
+class ConfigInvalid(UsageError):
     """A setting that is unknown, missing or out of bounds."""
 
 
-class ConfigDiffers(AskedWrongly):
+class ConfigDiffers(UsageError):
     """This config is not the one that the run was opened with."""
 
 
-class LayoutDiffers(AskedWrongly):
+class LayoutDiffers(UsageError):
     """This model is not the one that the run was opened with."""
 
 
-class ModelUnfit(AskedWrongly):
+class ModelUnfit(UsageError):
     """A model that cannot be trained here."""
 
 
-class NotExportable(AskedWrongly):
+class NotExportable(UsageError):
     """A run does not fit a transformers model, or none is named."""
 
 
-class RulesUnknown(AskedWrongly):
+class RulesUnknown(UsageError):
     """The run uses a version of the fold, merge and digest rules that this build lacks."""
 
 
-class StoreUnreachable(Trouble):
+class StoreUnreachable(TransientError):
     """The object store does not answer, or not in time."""
 
 
-class StoreDenied(Trouble):
+class StoreDenied(TransientError):
     """The object store rejects the credentials or the operation."""
 
 
-class LifeEnded(Trouble):
+class LifeEnded(TransientError):
     """A newer incarnation of this learner has joined the run."""
 
 
@@ -93,11 +95,11 @@ class Quarantined(LifeEnded):
     """Too many deltas of this incarnation could not be merged, so the run ignores it."""
 
 
-class RankFailed(Trouble):
+class RankFailed(TransientError):
     """Another rank of this learner failed, died or did not answer."""
 
 
-class DeviceFailed(Trouble):
+class DeviceFailed(TransientError):
     """A copy to or from the GPU failed, as all do after a CUDA error, or memory ran out."""
 
 
@@ -105,11 +107,11 @@ class TapeLost(StreamMissing):
     """The store has a run of which the server has no event."""
 
 
-class Orphaned(Trouble):
+class Orphaned(TransientError):
     """The learner had no contact with the run for too long."""
 
 
 def check_system() -> None:
-    """Raises AskedWrongly on Windows, which lacks the signals and file locks that a run needs."""
+    """Raises UsageError on Windows, which lacks the signals and file locks that a run needs."""
     if sys.platform == "win32":
-        raise AskedWrongly("native Windows is not supported; use WSL 2 (`wsl --install`)")
+        raise UsageError("native Windows is not supported; use WSL 2 (`wsl --install`)")

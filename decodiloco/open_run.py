@@ -51,7 +51,7 @@ from decodiloco.store.run.opening import Opening, encode_opening, run_opened_eve
 from decodiloco.store.run.stored_opening import find_opening
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
-from streams.errors import AskedWrongly, Corrupt, StreamExists, Trouble
+from streams.errors import Corrupt, StreamExists, TransientError, UsageError
 from streams.events import RunOpened
 from streams.manifest import Manifest
 from streams.tape import AppendRefused, Tape, append_confirmed, read_existing
@@ -191,7 +191,7 @@ def _stored_fork(config: Config, store: BlobStore) -> Opening | None:
     if opening is None or opening.parent is None:
         if config.here.fork_of is None:
             return None
-        raise AskedWrongly(
+        raise UsageError(
             f"run {config.run.name} is a fork of {config.here.fork_of}, but {store.url} does not "
             "hold it; set here.store to the store that `decodiloco fork` wrote, or fork again"
         )
@@ -210,7 +210,7 @@ async def _append_first_event(
     if isinstance(await append_confirmed(tape, [first]), AppendRefused):
         faster = (await read_existing(tape, 0, 1))[0].event
         if isinstance(faster, RunOpened) and faster.opening != event.opening:
-            with suppress(Trouble):  # not every key may delete
+            with suppress(TransientError):  # not every key may delete
                 await asyncio.to_thread(store.delete, opening_key(event.run, event.opening))
         await _opened_config(config, tape, store)
         raise _exists_error(config)

@@ -66,7 +66,7 @@ class RuleSet:
     """Learners keep checkpoints on their own disks, unless `checkpoint_steps` is set, and report
     their traffic. Older builds cannot read these messages."""
 
-    fits_the_lines: bool = _since(3)
+    fits_bandwidth: bool = _since(3)
     """The run follows `[run.adapt]`. Windows wait for every learner that can answer in time and for
     no other; a learner on a slow line offers its fragments in turn. Otherwise windows fit the
     median learner, and each learner answers every open round."""

@@ -22,7 +22,7 @@ from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.validation_messages import key_of, type_of
 from decodiloco.monitor.metrics.families import FAMILIES
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
-from decodiloco.protocol.lines import LineSettings
+from decodiloco.protocol.bandwidth import TrafficSettings
 from replay.goodput.settings import MBIT_BYTES, Scenario
 from streams import event_parts, events
 from streams.codec import EVENT_BYTES_MAX
@@ -281,7 +281,7 @@ def slow_lines_page() -> str:
 def _settled(parameters: int, speeds: LearnerSpeeds) -> str:
     run = with_chosen_limits(RunConfig(name="table"))
     layout = even_layout(parameters, run.fragments)
-    found = forecast(run, layout, LineSettings.of(run), speeds, None)
+    found = forecast(run, layout, TrafficSettings.of(run), speeds, None)
     settled, load = found.settled, found.settled_load.up
     text = f"{settled.inner_steps}, {settled.delta} / {settled.fragment}"
     return "no" if found.falls_behind else text + (f" ({load:.1f})" if load > 1 else "")

@@ -7,11 +7,11 @@ Failure
 │   ├── Differs                a replayed result differs from the tape
 │   │   └── BlobGone               a blob that the tape names is missing
 │   └── InvariantBroken        a run violates an invariant
-├── AskedWrongly            2
+├── UsageError              2
 │   ├── PlaceUnknown           the argument is not a run, a server address or a tape file
 │   ├── NotExportable          a run does not fit a transformers model, or none is named
 │   └── NotReached             a position, merge or version is not on the tape
-└── Trouble                 3
+└── TransientError          3
     ├── PlaceSilent            no source of a known run can be read
     ├── BeyondHorizon          retention deleted the requested blobs
     ├── TapeFileBusy           another process is recording into the file
@@ -21,7 +21,9 @@ Failure
 from __future__ import annotations
 
 from decodiloco.errors import NotExportable as NotExportable
-from streams.errors import AskedWrongly, Corrupt, Trouble
+from streams.errors import AskedWrongly as AskedWrongly
+from streams.errors import Corrupt, TransientError, UsageError
+from streams.errors import Trouble as Trouble
 
 
 class TapeCorrupt(Corrupt):
@@ -62,25 +64,25 @@ class InvariantBroken(Corrupt):
         self.position = position
 
 
-class PlaceUnknown(AskedWrongly):
+class PlaceUnknown(UsageError):
     """The argument is not a run, a server address or a tape file."""
 
 
-class NotReached(AskedWrongly):
+class NotReached(UsageError):
     """A position, merge or version is not on the tape."""
 
 
-class PlaceSilent(Trouble):
+class PlaceSilent(TransientError):
     """No source of a known run can be read."""
 
 
-class BeyondHorizon(Trouble):
+class BeyondHorizon(TransientError):
     """Retention deleted the requested blobs."""
 
 
-class TapeFileBusy(Trouble):
+class TapeFileBusy(TransientError):
     """Another process is recording into this file."""
 
 
-class Unwritable(Trouble):
+class Unwritable(TransientError):
     """A file cannot be written."""

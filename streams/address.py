@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, quote, urlsplit
 
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.subjects import check_name
 
 FILE_OPTIONS = ("key", "ca")
@@ -30,40 +30,40 @@ class NatsAddress:
 
 
 def parse_address(url: str) -> NatsAddress:
-    """Parses an address. Raises AskedWrongly when it is no NATS address."""
+    """Parses an address. Raises UsageError when it is no NATS address."""
     servers, _, query = url.partition("?")
     files: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in FILE_OPTIONS or name in files or not value:
-            raise AskedWrongly(
+            raise UsageError(
                 f"{strip_credentials(url)!r}: after ?, write key=FILE, ca=FILE, or both joined by &"
             )
         files[name] = value
     found = tuple(servers.split(","))
     redacted = ",".join(_redacted_server(server, url) for server in found)
     if len({server.startswith("ws") for server in redacted.split(",")}) > 1:
-        raise AskedWrongly(f"{redacted}: name either WebSockets or other servers, not both")
+        raise UsageError(f"{redacted}: name either WebSockets or other servers, not both")
     return NatsAddress(found, redacted, files.get("key"), files.get("ca"))
 
 
 def redacted_address(url: str) -> str:
-    """The address without credentials. Raises AskedWrongly when it is no NATS address."""
+    """The address without credentials. Raises UsageError when it is no NATS address."""
     return parse_address(url).redacted
 
 
 def parse_run_address(run_address: str) -> tuple[str, str]:
     """Splits `nats://host:port/run` into the address that `connect` takes and the run.
 
-    Raises AskedWrongly for any other form, and BadName for an invalid run name.
+    Raises UsageError for any other form, and BadName for an invalid run name.
     """
     servers, question_mark, query = run_address.partition("?")
     server, _, run = servers.rstrip("/").rpartition("/")
     try:
         if not server.strip("/").partition("://")[2] or not run:
-            raise AskedWrongly("no run is named")
+            raise UsageError("no run is named")
         parse_address(server)
-    except AskedWrongly:
-        raise AskedWrongly(
+    except UsageError:
+        raise UsageError(
             f"{strip_credentials(run_address)}: write a live run as nats://host:port/run, "
             "such as nats://127.0.0.1:4222/demo"
         ) from None
@@ -87,7 +87,7 @@ def _redacted_server(server: str, url: str) -> str:
     except ValueError:
         parts, port = urlsplit(""), None
     if parts.scheme not in DEFAULT_PORTS or not parts.hostname or parts.path.strip("/"):
-        raise AskedWrongly(  # redact the whole address: a password may contain a comma
+        raise UsageError(  # redact the whole address: a password may contain a comma
             f"{strip_credentials(url)!r} is no NATS address: write nats://host:port"
         )
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname

@@ -21,7 +21,8 @@ class Calls(Protocol):
     async def call(self, name: str, request: bytes) -> bytes | None:
         """Sends a request to a process and returns its reply, or None if none came in time.
 
-        Raises PermissionDenied, and Trouble if the request is larger than the server accepts.
+        Raises PermissionDenied, and TransientError if the request is larger than the server
+        accepts.
         """
         ...
 

@@ -5,9 +5,9 @@
     │   ├── Unreadable          bytes that are no event, envelope or message
     │   ├── ChainBroken         a record of a tape does not follow the one before it
     │   └── SegmentCorrupt      a segment of an archive was altered, or is missing
-    ├── AskedWrongly         2  an invalid name, address or setting
+    ├── UsageError           2  an invalid name, address or setting
     │   └── BadName
-    └── Trouble              3  a server, disk or network fails
+    └── TransientError       3  a server, disk or network fails
         ├── ServerUnreachable
         ├── StreamMissing
         ├── StreamExists
@@ -63,39 +63,39 @@ class SegmentCorrupt(Corrupt):
     """An archive has an altered segment, a gap or a fork; the message names the segment."""
 
 
-class AskedWrongly(Failure):
+class UsageError(Failure):
     """An invalid name, address or setting."""
 
     exit_code = 2
 
 
-class BadName(AskedWrongly):
+class BadName(UsageError):
     """An id that is not allowed in subjects and keys."""
 
 
-class Trouble(Failure):
+class TransientError(Failure):
     """A server, disk or network fails."""
 
     exit_code = 3
 
 
-class ServerUnreachable(Trouble):
+class ServerUnreachable(TransientError):
     """No NATS server answers at the address."""
 
 
-class StreamMissing(Trouble):
+class StreamMissing(TransientError):
     """The server has no stream of this name."""
 
 
-class StreamExists(Trouble):
+class StreamExists(TransientError):
     """A stream of this name exists and is not empty."""
 
 
-class StreamUnfit(Trouble):
+class StreamUnfit(TransientError):
     """A stream has settings that would lose or alter events."""
 
 
-class PermissionDenied(Trouble):
+class PermissionDenied(TransientError):
     """The server does not allow this action to our key."""
 
 
@@ -109,3 +109,8 @@ class InvitationRevoked(PermissionDenied):
 
 class RunForked(PermissionDenied):
     """The run's host serves a fork of it. Joining again with the same invitation joins that."""
+
+
+# The names of these classes up to release 0.4.
+AskedWrongly = UsageError
+Trouble = TransientError

@@ -8,7 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 CURSOR_BYTES_MAX = 1024
 FRAGMENTS_MAX = 1024
-ATTENDANCE_MIN = 0.001
+PARTICIPATION_MIN = 0.001
 LOW_RATE_MIN = 1e-6
 RESIDUALS_MAX = 64  # in one delta; usually there is one
 PARTS_MAX = 128  # blobs of a checkpoint besides that of rank 0

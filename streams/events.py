@@ -8,10 +8,10 @@ from typing import Annotated, Literal, get_args
 from pydantic import Field, StringConstraints
 
 from streams.event_parts import (
-    ATTENDANCE_MIN,
     FRAGMENTS_MAX,
     KEPT_MAX,
     LOW_RATE_MIN,
+    PARTICIPATION_MIN,
     PARTS_MAX,
     RESIDUALS_MAX,
     Adoption,
@@ -284,7 +284,7 @@ class FragmentMerged(EventBase):
     residual: Manifest | None = None
     weighting: Literal["tokens", "staleness"] = "tokens"
     cycle_steps: Count = 0
-    attendance: Annotated[float, Field(ge=ATTENDANCE_MIN, le=1)] = 1.0
+    attendance: Annotated[float, Field(ge=PARTICIPATION_MIN, le=1)] = 1.0
     clipped: Remark = ""
     outer_gradient_norm: Finite
     merge_seconds: Duration

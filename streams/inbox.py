@@ -33,7 +33,10 @@ class Inbox(Protocol):
         ...
 
     async def send(self, message: LearnerMessage) -> int:
-        """Stores a message durably; returns its sequence. Raises Trouble if it may be lost."""
+        """Stores a message durably; returns its sequence.
+
+        Raises TransientError if it may be lost.
+        """
         ...
 
     def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:

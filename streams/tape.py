@@ -15,7 +15,7 @@ from typing import Protocol
 
 from streams.chain import truncated_error
 from streams.envelope import Envelope
-from streams.errors import ServerUnreachable, Trouble
+from streams.errors import ServerUnreachable, TransientError
 from streams.times import APPEND_CONFIRM_SECONDS, END_CHECK_PAUSE_SECONDS, doubling_pauses
 from streams.value import Value
 
@@ -110,7 +110,7 @@ async def append_confirmed(
             if isinstance(outcome, AppendRefused) and not found:
                 await _check_not_shorter(tape, batch[0].position - 1, checks := checks + 1)
             unstored = unstored + 1 if isinstance(outcome, AppendUnknown) else 0
-        except Trouble as error:
+        except TransientError as error:
             found, unstored = [], 0
             outcome = AppendUnknown(str(error))
         if found:

@@ -21,7 +21,7 @@ import typer
 from decodiloco.cli.options import ConfigArgument, Settings, find_config
 from decodiloco.process.command_line import AsJson
 from streams.atomic_file import write_atomically
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from streams.json_text import to_json
 from streams.sanitize import sanitize, sanitize_lines
 
@@ -81,13 +81,13 @@ def init(
     from decodiloco.config.origins import config_schema
 
     config, schema = folder / "run.toml", folder / "run.schema.json"
-    exists = AskedWrongly(f"{config} exists already; edit it, or name another folder")
+    exists = UsageError(f"{config} exists already; edit it, or name another folder")
     if load_in_4bit and not lora:
-        raise AskedWrongly("--load-in-4bit needs --lora: quantized weights cannot be trained")
+        raise UsageError("--load-in-4bit needs --lora: quantized weights cannot be trained")
     if lora and model is None:
-        raise AskedWrongly("--lora needs --model, the model to adapt")
+        raise UsageError("--lora needs --model, the model to adapt")
     if model is not None and data is None:
-        raise AskedWrongly("--model needs --data, the chats or text to train on")
+        raise UsageError("--model needs --data, the chats or text to train on")
     if folder != Path():  # `up` is started in that folder
         if model is not None and Path(model).is_dir():
             model = str(Path(model).absolute())
@@ -115,7 +115,7 @@ def init(
         if _NO_END.search(text):
             write_atomically(config, _with_end(text, config))
     except OSError as error:
-        raise Trouble(
+        raise TransientError(
             f"cannot write into {folder}: {error.strerror}; name another folder"
         ) from None
     typer.echo(f"wrote {config}; start the run with: {_change_folder(folder)}decodiloco up")
@@ -158,7 +158,7 @@ def _with_options(
         found = flatten(tomllib.loads(text))
         lacking = [key for key, each in asked.items() if each and found.get(f"run.{key}") != each]
         if lacking := lacking + ["model.lora"] * (lora and f"\n{_LORA_HEAD}" not in text):
-            raise AskedWrongly(f"run.toml has been edited; set {lacking[0]} there yourself")
+            raise UsageError(f"run.toml has been edited; set {lacking[0]} there yourself")
     return text
 
 
@@ -203,9 +203,9 @@ def _survey(path: Path) -> Survey:
             if config.run.model.lora and config.run.model.lora.load_in_4bit:
                 check_bitsandbytes()
             survey = survey_data(config)
-    except AskedWrongly as error:
+    except UsageError as error:
         again = f"{_change_folder(path.parent)}decodiloco init"
-        raise AskedWrongly(f"{error}. Edit {path}, and complete it with: {again}") from None
+        raise UsageError(f"{error}. Edit {path}, and complete it with: {again}") from None
     lines = [*warning_lines(survey)]
     if left_out := [f"{name} ({reason})" for name, reason in survey.left_out_files.items()]:
         names = sanitize(", ".join(left_out[:NAMES_SHOWN]))

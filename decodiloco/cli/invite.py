@@ -20,7 +20,7 @@ from decodiloco.cli.options import (
 )
 from decodiloco.config.times import HOST_WAIT_SECONDS
 from decodiloco.process.command_line import DEFAULT_RUN, INTERRUPTED, default_run
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize_lines
 
 GuestName = Annotated[
@@ -81,12 +81,12 @@ def join(
 
     command = given_command(context)
     if MARK.decode() in str(path):
-        raise AskedWrongly("save the invitation in a file and name that; others can see arguments")
+        raise UsageError("save the invitation in a file and name that; others can see arguments")
     invitation = read_invitation(path)
     if invitation is None:
-        raise AskedWrongly(f"{path} is no readable invitation; `decodiloco invite` writes one")
+        raise UsageError(f"{path} is no readable invitation; `decodiloco invite` writes one")
     if invitation.role != "learner":
-        raise AskedWrongly(f"{path} invites a viewer, who cannot train: `decodiloco watch {path}`")
+        raise UsageError(f"{path} invites a viewer, who cannot train: `decodiloco watch {path}`")
     if path.stat().st_mode & OTHER_USERS_MODE:
         typer.echo(sanitize_lines(f"other users can read {path}: chmod 600 {path}"), err=True)
     typer.echo(f"joining as {invitation.identity} at {invitation.address} ...", err=True)

@@ -20,7 +20,7 @@ from decodiloco.cli.options import (
 )
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS, OPEN_WAIT_SECONDS
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, default_run
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.json_text import to_json
 
 
@@ -87,7 +87,7 @@ def restore(
     from decodiloco.config import load_config
 
     if replace and give_up:
-        raise AskedWrongly("give either --replace or --give-up-lost-events, not both")
+        raise UsageError("give either --replace or --give-up-lost-events, not both")
     path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
     from decodiloco.launch.folder import embedded_server
@@ -157,12 +157,12 @@ def retain(
         from decodiloco.operate.shrink import shrink_folder
 
         if not is_unchanged or pin or unpin:
-            raise AskedWrongly("--shrink decides what is kept; leave out the other options")
+            raise UsageError("--shrink decides what is kept; leave out the other options")
         shrunk = shrink_folder(Path(run).parent if run.endswith(".toml") else Path(run))
         typer.echo(to_json(shrunk._asdict()) if as_json else str(shrunk))
         return
     if apply and is_unchanged and not (pin or unpin):
-        raise AskedWrongly("--apply needs --keep-merges or --budget-mb")
+        raise UsageError("--apply needs --keep-merges or --budget-mb")
     address = resolve_run(run, store_endpoint)
     plan = asyncio.run(retain_run(address, keep_merges, apply, pin or (), unpin or (), budget_mb))
     lines = plan.summary() if is_unchanged else plan.lines()
@@ -217,7 +217,7 @@ def keys(
     wanted += [command.KeyRequest("leaf", text) for text in leaves or ()]
     if s3_policies:
         if wanted or apply:
-            raise AskedWrongly("--s3-policies only prints; create and apply the keys first")
+            raise UsageError("--s3-policies only prints; create and apply the keys first")
         typer.echo(to_json(command.store_policies(loaded, out), indent=1))
         return
     if wanted or not apply:
@@ -256,7 +256,7 @@ def set_(
     if re.match(r"[\w.]+=", run):  # RUN was left out
         run, assignments = default_run(), [run, *(assignments or ())]
     if not assignments:
-        raise AskedWrongly("name at least one change as KEY=VALUE, such as training.lr=1e-3")
+        raise UsageError("name at least one change as KEY=VALUE, such as training.lr=1e-3")
     address = resolve_run(run, store_endpoint)
     report = asyncio.run(change_settings(address, assignments, reason or "", by))
     typer.echo(to_json(asdict(report)) if as_json else "\n".join(report.lines()))

@@ -11,7 +11,7 @@ import typer
 from typer.core import TyperCommand
 
 from decodiloco.process.command_line import DEFAULT_RUN, default_config, default_run, run_argument
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 if TYPE_CHECKING:
     from decodiloco.config import Config
@@ -46,7 +46,7 @@ class TakesCommand(TyperCommand):
         if "--" in args and not _is_only_the_run(rest := args[args.index("--") + 1 :]):
             ctx.meta["command"], args = rest, args[: args.index("--")]
         elif any(each.endswith(".py") and "=" not in each for each in args):
-            raise AskedWrongly("put `--` before your command, as in `-- python train.py`")
+            raise UsageError("put `--` before your command, as in `-- python train.py`")
         return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
@@ -73,7 +73,7 @@ def given_command(context: typer.Context) -> tuple[str, ...]:
 def find_config(run: Path | None, option: Path | None = None) -> Path:
     """The TOML file that RUN or --config names, or run.toml in the current folder."""
     if run is not None and option is not None:
-        raise AskedWrongly(f"the run is named twice, as {run} and by --config {option}; give one")
+        raise UsageError(f"the run is named twice, as {run} and by --config {option}; give one")
     path = run or option or default_config()
     return path / DEFAULT_RUN if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
 

@@ -21,7 +21,7 @@ from decodiloco.cli.options import (
 )
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 from streams.json_text import to_json
 
 if TYPE_CHECKING:
@@ -145,12 +145,12 @@ def up(
     from decodiloco.launch.up import up
 
     if bind is not None and listen is None:
-        raise AskedWrongly("--bind needs --listen, the address that other machines use")
+        raise UsageError("--bind needs --listen, the address that other machines use")
     address = None if listen is None else ListenAddress.parse(listen, bind)
     trace = read_trace(spot) if spot else None
     command = given_command(context)
     if command and (ranks != 1 or spot):
-        raise AskedWrongly(
+        raise UsageError(
             "--ranks and --spot are for the built-in trainer; for several ranks, make your command "
             "`torchrun --nproc-per-node N ...`"
         )

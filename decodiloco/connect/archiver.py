@@ -25,7 +25,7 @@ from decodiloco.process.signals import stop_on_signal
 from decodiloco.store.blobs import BlobStore
 from streams.chain import Chain, altered_error, truncated_error
 from streams.envelope import Envelope
-from streams.errors import ServerUnreachable, Trouble
+from streams.errors import ServerUnreachable, TransientError
 from streams.events import RunClosed
 from streams.segment import RECORDS_MAX
 from streams.tape import BATCH_MAX, Tape, read_existing
@@ -195,7 +195,7 @@ async def _archive_until_closed(
         async with asyncio.timeout(ARCHIVE_STOP_SECONDS_MAX):
             await archiver.archive_pending(await archiver.count_pending())
     except TimeoutError:
-        raise Trouble(
+        raise TransientError(
             f"run {archiver.chain.run}: stopping, but the events after position "
             f"{archiver.chain.position} could not be archived within "
             f"{ARCHIVE_STOP_SECONDS_MAX:.0f} s; run `decodiloco archive --once`"

@@ -69,7 +69,7 @@ def cache_folder(disk: str | None) -> Path:
 
 
 def check_backends(config: Config) -> None:
-    """Raises AskedWrongly for a bad key, or an address that processes cannot share."""
+    """Raises UsageError for a bad key, or an address that processes cannot share."""
     from streams.nats.endpoint import Endpoint  # keys are read only where they are used
 
     Endpoint.from_url(config.here.nats_endpoint)

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from decodiloco.config.times import close_seconds
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.events import LearnerMessage, RunClosed, RunClosing
 
 SENDER = "operator"
@@ -21,7 +21,7 @@ _Found = TypeVar("_Found")
 async def close_run(address: RunAddress) -> str:
     """Send RunClosing and wait until it is on the tape. Returns a status line.
 
-    A run that is closing or closed already is left as it is. Raises Trouble when no syncer
+    A run that is closing or closed already is left as it is. Raises TransientError when no syncer
     records the message in time.
     """
     async with connect_run(address, SENDER) as connection:
@@ -49,7 +49,7 @@ async def send_and_wait(
 ) -> _Found:
     """Send a message; return the first value that `describe` gives for an event after `after`.
 
-    Raises Trouble when no syncer records the message in time.
+    Raises TransientError when no syncer records the message in time.
     """
     await connection.inbox.send(message)
     seconds = close_seconds(connection.opening.run.times)
@@ -59,7 +59,7 @@ async def send_and_wait(
                 line = describe(envelope.event, envelope.position)
                 if line is not None:
                     return line
-    raise Trouble(
+    raise TransientError(
         f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; "
         "it stays in the inbox and takes effect when you start a syncer"
     )

@@ -23,7 +23,7 @@ from decodiloco.errors import (
 from decodiloco.health.problems import format_age
 from decodiloco.process.logs import get_logger
 from streams.access.invitation import Invitation, read_invitation
-from streams.errors import RunForked, ServerUnreachable, Trouble
+from streams.errors import RunForked, ServerUnreachable, TransientError
 
 HOST_POLL_SECONDS = 1.0  # for an invitation's host, between requests; then: another request
 HOST_LOG_SECONDS = 300.0  # for an invitation's host; then: another line in the log
@@ -71,7 +71,7 @@ def stay(
         began_seconds = time.monotonic()
         try:
             return train(config)
-        except (Trouble, BlobMissing) as error:
+        except (TransientError, BlobMissing) as error:
             if invitation_of(config) is None or isinstance(error, LifeEnded | RankFailed):
                 raise
             is_unchanged = False

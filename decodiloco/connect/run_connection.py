@@ -18,7 +18,7 @@ from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams.address import parse_run_address, redacted_address, strip_credentials
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, ServerUnreachable
+from streams.errors import ServerUnreachable, UsageError
 from streams.events import RunOpened
 from streams.heartbeats import Heartbeats
 from streams.inbox import Inbox
@@ -55,7 +55,7 @@ class RunAddress:
         return False
 
     def store_of(self, opened: RunOpened) -> str:
-        """The configured store, else the tape's. Raises AskedWrongly if it needs an endpoint."""
+        """The configured store, else the tape's. Raises UsageError if it needs an endpoint."""
         return self.store or recorded_store(opened, self.store_endpoint)
 
 
@@ -72,7 +72,7 @@ class RunConnection:
 
 
 def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
-    """Parse the RUN argument of both programs. Raises AskedWrongly if it does not refer to a run.
+    """Parse the RUN argument of both programs. Raises UsageError if it does not refer to a run.
 
     No server is contacted. `replay.tape.source` adds the fallbacks: tape file, then archive.
     """
@@ -82,7 +82,7 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
     path = Path(location)
     toml = path if _is_file(path) else path / "run.toml"
     if not _is_file(toml):
-        raise AskedWrongly(
+        raise UsageError(
             f"{strip_credentials(location)}: no run found; give a run folder, a run.toml or "
             "nats://host:port/run"
         )
@@ -114,7 +114,7 @@ def _is_file(path: Path) -> bool:
 
 
 def check_reader_key(url: str, needs_all: bool = False) -> None:
-    """Raises AskedWrongly if the address has a key to which a healthy run would look broken.
+    """Raises UsageError if the address has a key to which a healthy run would look broken.
 
     `needs_all` is for a command that also reads heartbeats, or all kinds of blobs.
     """
@@ -123,7 +123,7 @@ def check_reader_key(url: str, needs_all: bool = False) -> None:
     key = Endpoint.from_url(url).key
     fit = ("viewer", "operator", "syncer", *(() if needs_all else ("evaluator",)))
     if key is not None and key.identity.role not in fit:
-        raise AskedWrongly(
+        raise UsageError(
             f"the key {key} reads only a part of the run; use a viewer's key: viewer.nk of "
             "`decodiloco keys`, or an invitation from `decodiloco invite NAME --viewer`"
         )

@@ -18,7 +18,7 @@ from decodiloco.health.waits import retry_denied, retry_unreachable
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import run_until_stopped
 from decodiloco.store.keys import prefixes_of
-from streams.errors import AskedWrongly, ServerUnreachable, StreamMissing
+from streams.errors import ServerUnreachable, StreamMissing, UsageError
 from streams.nats.connection import Connection
 from streams.nats.link import NoResponders
 from streams.tape import read_existing
@@ -44,7 +44,7 @@ def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> No
 async def wait_until_open(address: RunAddress, role: str, seconds_max: float) -> None:
     """`wait_for_open` as a coroutine."""
     if math.isnan(seconds_max):
-        raise AskedWrongly("--wait-for-open must be a number of seconds, got nan")
+        raise UsageError("--wait-for-open must be a number of seconds, got nan")
     log, clock = get_logger(role), asyncio.get_running_loop().time
     began, logged_at = clock(), -math.inf
     async with await connect_role(address.nats, role, seconds_max) as connection:

@@ -19,7 +19,7 @@ from streams.access.accounts import accounts_text
 from streams.access.key_file import MODE, Key, make_key, read_key
 from streams.access.permissions import Identity
 from streams.atomic_file import sync_file, sync_folder, write_atomically
-from streams.errors import Trouble
+from streams.errors import TransientError
 
 FOLDER = "access"
 OPERATOR = "operator"
@@ -85,7 +85,9 @@ class AccessFolder:
                 sync_folder(self._revoked)
                 sync_folder(self.path)
         except OSError as error:
-            raise Trouble(f"cannot write into {self.path}: {error.strerror or error}") from None
+            raise TransientError(
+                f"cannot write into {self.path}: {error.strerror or error}"
+            ) from None
 
     def nats_config(self) -> str:
         """What the folder's NATS server must add to its configuration."""
@@ -142,7 +144,9 @@ def _new_certificate() -> str:
         from cryptography.hazmat.primitives import hashes, serialization
         from cryptography.hazmat.primitives.asymmetric import ec
     except ImportError:
-        raise Trouble('--listen needs cryptography: pip install "decodiloco[local]"') from None
+        raise TransientError(
+            '--listen needs cryptography: pip install "decodiloco[local]"'
+        ) from None
     key, pem = ec.generate_private_key(ec.SECP256R1()), serialization.Encoding.PEM
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "decodiloco gateway")])
     valid = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)

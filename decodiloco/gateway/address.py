@@ -8,7 +8,7 @@ import socket
 from dataclasses import dataclass
 
 from streams.address import strip_credentials
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 DEFAULT_PORT = 8443
 
@@ -26,11 +26,11 @@ class ListenAddress:
 
     @classmethod
     def parse(cls, listen: str, bind: str | None = None) -> ListenAddress:
-        """From HOST[:PORT] and [ADDRESS:]PORT. Raises AskedWrongly."""
+        """From HOST[:PORT] and [ADDRESS:]PORT. Raises UsageError."""
         host, port = _split("--listen", listen, DEFAULT_PORT)
         ip = _ip_address(host)
         if host.isdigit() or (ip is not None and ip.is_unspecified):
-            raise AskedWrongly(
+            raise UsageError(
                 f"--listen {listen}: give the name or address by which other machines reach this "
                 "one, such as rented.example:443; --bind chooses the interface and the inside port"
             )
@@ -49,7 +49,7 @@ class ListenAddress:
         return f"{self.bind_host}:{self.bind_port}".removeprefix(":")
 
     def open_socket(self) -> socket.socket:
-        """Raises AskedWrongly if the port is in use or not allowed."""
+        """Raises UsageError if the port is in use or not allowed."""
         host = self.bind_host.strip("[]")
         is_dual = not host and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if is_dual or ":" in host else socket.AF_INET
@@ -59,7 +59,7 @@ class ListenAddress:
             )
         except OSError as error:
             cause = str(error.strerror).partition(" (while")[0]
-            raise AskedWrongly(
+            raise UsageError(
                 f"cannot listen on {self.bind_host or '*'}:{self.bind_port}: {cause}; choose "
                 "another port with --listen HOST:PORT, or forward that one to --bind PORT. Ports "
                 "below 1024 need root"
@@ -74,7 +74,7 @@ def is_loopback(host: str) -> bool:
 def _split(option: str, text: str, default_port: int) -> tuple[str, int]:
     found = _HOST_PORT.fullmatch(f"[{text}]" if ":" in text and _ip_address(text) else text)
     if found is None or not 0 < int(found[2] or default_port) < 2**16:
-        raise AskedWrongly(
+        raise UsageError(
             f"{option} {strip_credentials(text)!r}: write HOST or HOST:PORT without a scheme, with "
             "a port from 1 to 65535"
         )

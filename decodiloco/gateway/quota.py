@@ -21,7 +21,7 @@ from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.policies import writable_prefixes
 from decodiloco.store.run.stored_opening import find_opening
 from streams.access.permissions import Identity
-from streams.errors import Trouble
+from streams.errors import TransientError
 
 BASE_BYTES = 256 * 2**20  # of the quota and of the reserve, whatever the model
 ENTRY_BYTES = 4096  # what a file or a folder takes besides its content
@@ -33,7 +33,7 @@ MERGED_MODELS = 3  # what a merge of each fragment writes: parameters, momentum 
 _VERSION = re.compile(r"/\d+-[0-9a-f]+$")  # in the key of merged parameters, not of a patch
 
 
-class NoRoom(Trouble):
+class NoRoom(TransientError):
     """A guest's quota is used up, or the disk is down to its reserve."""
 
 

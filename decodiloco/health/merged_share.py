@@ -13,7 +13,7 @@ from decodiloco.config import RunConfig
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.problems import Problem, format_some
 from decodiloco.health.relay import is_leading
-from decodiloco.protocol.lines import Line, LineLoad, LineSettings, line_load
+from decodiloco.protocol.bandwidth import Line, NetworkLoad, TrafficSettings, network_load
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
@@ -101,7 +101,7 @@ def low_share_problems(shares: Mapping[str, MergedShare]) -> list[Problem]:
 
 
 def _share_of(state: RunState, learner: Learner, pace: Pace, is_interrupted: bool) -> MergedShare:
-    settings, load = state.settings, line_load(state, learner, pace.step_seconds)
+    settings, load = state.settings, network_load(state, learner, pace.step_seconds)
     step_tokens = learner.tokens_trained / max(1, learner.learner_step)
     speed = pace.step_seconds / (learner.step_seconds or pace.step_seconds or 1.0)
     speed = min(max(1.0, speed), SPEED_MAX)
@@ -150,7 +150,7 @@ def _is_far(state: RunState, learner: Learner, pace: Pace) -> bool:
     if learner.line is None:
         return False
     line = Line.of(learner.line, state.config, state.layout, pace.step_seconds)
-    return LineSettings.of(state.settings).is_latency_bound(state.layout, line)
+    return TrafficSettings.of(state.settings).is_latency_bound(state.layout, line)
 
 
 def _misses_lost_work(state: RunState, fates: Mapping[str, int], counted: int, tail: float) -> bool:
@@ -162,7 +162,7 @@ def _misses_lost_work(state: RunState, fates: Mapping[str, int], counted: int, t
 
 
 def _bound(
-    state: RunState, learner: Learner, pace: Pace, load: LineLoad, fates: Mapping[str, int]
+    state: RunState, learner: Learner, pace: Pace, load: NetworkLoad, fates: Mapping[str, int]
 ) -> str:
     """The first part that does not keep up with the rounds, else what became of most tokens."""
     if max(load.up, load.down) > 1:

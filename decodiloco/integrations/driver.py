@@ -115,7 +115,7 @@ class TrainerDriver:
             self.schedules = {each: FollowedSchedule(each) for each in followable(schedulers)}
 
     def prepare(self, trainer: Any, progress: TrainerProgress) -> None:
-        """Raises AskedWrongly for state that cannot come back after a restart."""
+        """Raises UsageError for state that cannot come back after a restart."""
         self._move("prepare")
         self.exits.callback(setattr, self, "phase", Phase.IDLE)
         self.progress, self.leave = progress, None

@@ -41,7 +41,7 @@ from decodiloco.session.data_order import DataSource, ResumableBatches
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.session import Session
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 
@@ -240,12 +240,12 @@ class LightningLearner(_EitherCallback):
         trainer = self._trainer
         self._set_up_data()
         if self._feed is None:
-            raise AskedWrongly("Lightning has nothing to train; remove the callback")
+            raise UsageError("Lightning has nothing to train; remove the callback")
         data = measure_data(self._feed.data, self._count_tokens, self._split_batches)
         steps = trainer.estimated_stepping_batches
         steps = steps if 0 < steps < math.inf else 0
         if not epoch_length(trainer) and not steps and trainer.max_epochs != -1:
-            raise AskedWrongly("the training data has no length; set max_steps, not max_epochs")
+            raise UsageError("the training data has no length; set max_steps, not max_epochs")
         if steps == trainer.max_steps:  # Lightning counts the step of each optimizer
             steps = math.ceil(steps / len(trainer.optimizers))
         length = data.for_steps(steps, trainer.accumulate_grad_batches, epoch_length(trainer))
@@ -264,7 +264,7 @@ class LightningLearner(_EitherCallback):
     def _data_position(self) -> tuple[Session, Any] | None:
         """With the cursor; None for a tuner, and for an estimate of the steps before the join."""
         if self._trainer is None:
-            raise AskedWrongly(
+            raise UsageError(
                 "Lightning read the data before the learner joined; put the LightningLearner in "
                 "`callbacks`"
             )
@@ -393,7 +393,7 @@ class LightningLearner(_EitherCallback):
             return loader
         combined = _import(self._trainer, "utilities").CombinedLoader
         if isinstance(loader, combined | Mapping | Sequence):
-            raise AskedWrongly(
+            raise UsageError(
                 f"a {type(loader).__name__} of loaders cannot be sharded between learners; train "
                 "on one DataLoader, or pass learner.batches(function from the slot to an iterable)"
             )
@@ -467,7 +467,7 @@ class BatchFeed:
 
     def take_cursor(self) -> Any:
         if not self._ahead:
-            raise AskedWrongly("Lightning trains on other data; pass learner.batches(...) to fit")
+            raise UsageError("Lightning trains on other data; pass learner.batches(...) to fit")
         return self._ahead.popleft()[1]
 
     def __len__(self) -> int:

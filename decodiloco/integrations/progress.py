@@ -22,7 +22,7 @@ from decodiloco.session import warn
 from decodiloco.session.data_order import foreign_cursor
 from decodiloco.session.schedules import is_replayable, load_rates, rates_of, step_count
 from streams.codec import pack
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 TENSOR_ELEMENTS_MAX = 128
@@ -180,7 +180,7 @@ class TrainerProgress:
                     self.refuse(part.name, f"loading it raises {error!r}")
 
     def check(self) -> None:
-        """Raises AskedWrongly for state that cannot be kept. Later losses are warnings."""
+        """Raises UsageError for state that cannot be kept. Later losses are warnings."""
         self._is_training = False
         plain = zlib.compress(self._schedule.built)  # the difference can grow to this size
         if len(plain) > CURSOR_BYTES_MAX and not self._schedule.is_replayable:
@@ -196,7 +196,7 @@ class TrainerProgress:
             f"not_resumed.add({name!r}) on the decodiloco callback to let it start over"
         )
         if not self._is_training:
-            raise AskedWrongly(message)
+            raise UsageError(message)
         warn(message)
 
     def cursor(self, data: Any, counters: TrainerCounters) -> dict[str, Any]:

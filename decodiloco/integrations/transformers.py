@@ -38,7 +38,7 @@ from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.session import Session
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 _STATE_KEPT = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen")
 
@@ -264,7 +264,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._kept = set() if is_overwritten else {each.parent.name for each in saved}
         is_new = not (self._checkpoint or state.global_step)
         if is_new and self._kept and args.load_best_model_at_end:
-            raise AskedWrongly(
+            raise UsageError(
                 f"{self._output_dir()} has {min(self._kept)} from another training, which is never "
                 "overwritten and which load_best_model_at_end could load; use another output_dir, "
                 "or pass resume_from_checkpoint"
@@ -313,7 +313,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self not in self._trainer.callback_handler.callbacks:
-            raise AskedWrongly("pass the TransformersLearner to trainer.add_callback")
+            raise UsageError("pass the TransformersLearner to trainer.add_callback")
         self._checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
         self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
         with self._driver.exits, self._starting:

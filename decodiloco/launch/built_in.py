@@ -35,7 +35,7 @@ from decodiloco.training.text.hf_source import check_installed
 from decodiloco.training.text.plan import find_text
 from decodiloco.training.text.shards import TextChanged, check_batch_split
 from streams.codec import pack
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.inbox import Inbox
 from streams.tape import Tape
 
@@ -47,12 +47,12 @@ ProcessAction = Callable[[ProcessSpec], Coroutine[Any, Any, None]]
 
 
 class BuiltInTrainer:
-    """A `ClusterWorkload`. Raises AskedWrongly for a wrong folder, config or text."""
+    """A `ClusterWorkload`. Raises UsageError for a wrong folder, config or text."""
 
     def __init__(self, machine: LocalMachine, requested: Config) -> None:
         folder, size, note = machine.folder, machine.size, machine.display.note
         if suffix := command_suffix(folder):
-            raise AskedWrongly(
+            raise UsageError(
                 f"the run in {folder} trains a script's model; add its command, after your "
                 f"options: decodiloco up {quote(str(folder))}{suffix}"
             )
@@ -181,7 +181,7 @@ def _prepare_folder(
         try:
             config, text_id = _check_continuation(folder, existing, requested, ranks)
             refusal = None
-        except AskedWrongly as error:
+        except UsageError as error:
             refusal = error
         is_corrected = refusal is not None or config.run != requested.run
         if is_corrected and is_replaceable(folder, existing):

@@ -31,7 +31,7 @@ from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.store.run.stored_opening import read_opening
 from streams.envelope import Envelope
-from streams.errors import Failure, Trouble
+from streams.errors import Failure, TransientError
 from streams.events import RoundOpened, RunClosing, RunOpened
 from streams.inbox import Inbox
 from streams.nats.server import NatsServer
@@ -175,7 +175,7 @@ class Cluster:
             if not (earlier_end := await last_position(backends.tape)):
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(backends.tape)
-        except Trouble:
+        except TransientError:
             if self._is_new_folder:  # so that it can be reused
                 (self._machine.folder / "run.toml").unlink(missing_ok=True)
             raise
@@ -281,13 +281,13 @@ class Cluster:
                     self._evaluator_heard.set()
 
     async def _wait_until_finished(self, progress: RunProgress, may_lag: bool) -> None:
-        """Update the display until the run is over. Raises Trouble when it cannot go on."""
+        """Update the display until the run is over. Raises TransientError when it cannot go on."""
         assert self._copies is not None
         loop, folder = asyncio.get_running_loop(), self._machine.folder
         self._last_event_seconds = loop.time()
         while not self._workload.is_finished(progress):
             if self._nats is not None and not self._nats.is_running():
-                raise Trouble(
+                raise TransientError(
                     f"nats-server has ended; see {folder}/nats/nats-server.log, and run the same "
                     "command to continue"
                 )
@@ -301,7 +301,7 @@ class Cluster:
             limit_seconds = self._workload.idle_seconds_max(progress.state.closed is not None)
             if loop.time() - self._last_event_seconds > limit_seconds:
                 waiting = progress.waiting_text(loop.time())
-                raise Trouble(
+                raise TransientError(
                     f"no new event on the tape for {limit_seconds:.0f} s at position "
                     f"{progress.state.position}{waiting}; see {folder}/logs"
                 )

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config, parse_config
 from decodiloco.config.loading import apply_override
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
@@ -48,7 +48,7 @@ def hosted_config(config: Config, folder: Path) -> Config:
     nats = here.nats if "nats" in here.model_fields_set else EMBEDDED_NATS_URL
     is_own_key = here.nats_key is None or Path(here.nats_key).name == "operator.nk"
     if urlsplit(nats).hostname not in LOOPBACK_HOSTS or here.nats_ca or not is_own_key:
-        raise AskedWrongly(
+        raise UsageError(
             f"--listen runs a secured NATS server of its own in {folder}; leave out here.nats, "
             "here.nats_key and here.nats_ca, or give keys to your server with `decodiloco keys`"
         )

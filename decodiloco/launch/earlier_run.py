@@ -29,7 +29,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import BLOB_KINDS, prefixes_of
 from decodiloco.store.run.stored_opening import find_opening
-from streams.errors import AskedWrongly, Failure, Trouble
+from streams.errors import Failure, TransientError, UsageError
 
 
 def stored_settings(config: Config, limit_seconds: float | None = None) -> RunConfig | None:
@@ -73,7 +73,7 @@ def is_replaceable(folder: Path, config: Config) -> bool:
 def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None:
     """Move a replaceable run's tape and logs to a new subfolder, and delete its blobs."""
     if stop_leftover_processes(folder) and not is_replaceable(folder, config):
-        raise AskedWrongly(f"folder {folder}: its run has just merged; choose another with --dir")
+        raise UsageError(f"folder {folder}: its run has just merged; choose another with --dir")
     kept = next(path for n in count(1) if not (path := folder / f"untrained-{n}").exists())
     if holds_tape(folder):
         _delete_blobs(config)
@@ -83,7 +83,9 @@ def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None
             if (folder / name).exists():
                 (folder / name).rename(kept / name)
     except OSError as error:
-        raise Trouble(f"folder {kept}: {error.strerror}; choose another with --dir") from None
+        raise TransientError(
+            f"folder {kept}: {error.strerror}; choose another with --dir"
+        ) from None
     note(f"the earlier run here merged nothing; starting anew, its logs are in {kept}")
 
 

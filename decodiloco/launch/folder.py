@@ -33,7 +33,7 @@ from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, STORED_TEX
 from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.atomic_file import write_atomically
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from streams.json_text import to_json
 from streams.nats.server import NatsServer, stop_orphan
 
@@ -55,7 +55,7 @@ def is_run_folder(folder: Path) -> bool:
         is_finished = (folder / "summary.json").is_file() and (folder / "run.tape").is_file()
         is_fork = config is not None and config.here.fork_of is not None
         return is_finished or is_fork or (folder / TEXT_ID_FILE).is_file()
-    except (OSError, AskedWrongly):  # whoever reads the config reports it
+    except (OSError, UsageError):  # whoever reads the config reports it
         return False
 
 
@@ -85,18 +85,20 @@ def folder_of_config(path: Path) -> Path | None:
 def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
     """Create the run folder if needed, and lock it.
 
-    Raises Trouble if it is not writable, AskedWrongly if another process has the lock.
+    Raises TransientError if it is not writable, UsageError if another process has the lock.
     """
     try:
         (folder / "logs").mkdir(parents=True, exist_ok=True)
         lock = (folder / "lock").open("a")
     except OSError as error:
-        raise Trouble(f"folder {folder}: {error.strerror}; choose another one with --dir") from None
+        raise TransientError(
+            f"folder {folder}: {error.strerror}; choose another one with --dir"
+        ) from None
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise AskedWrongly(
+            raise UsageError(
                 refusal
                 or f"folder {folder}: another demo or up runs in it; stop that one, or choose "
                 "another folder with --dir"
@@ -108,13 +110,13 @@ def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
 def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[None]:
     """If `wanted`, run the folder's embedded NATS server at `nats_url`.
 
-    Raises AskedWrongly if the folder is locked, or the address is in use or not local.
+    Raises UsageError if the folder is locked, or the address is in use or not local.
     """
     if not wanted:
         yield
         return
     if not needs_embedded_server(nats_url):
-        raise AskedWrongly(f"{nats_url} is in use or is not a local address: omit --local")
+        raise UsageError(f"{nats_url} is in use or is not a local address: omit --local")
     with lock_folder(folder):
         server = start_server(folder, urlsplit(nats_url).port)
         try:
@@ -233,7 +235,7 @@ def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
 def existing_summary(folder: Path) -> dict[str, Any] | None:
     """The summary of the finished run in this folder, or None.
 
-    Raises AskedWrongly for one that cannot be read: only its owner knows if it is worth keeping.
+    Raises UsageError for one that cannot be read: only its owner knows if it is worth keeping.
     """
     path = folder / "summary.json"
     if not path.exists():
@@ -246,7 +248,7 @@ def existing_summary(folder: Path) -> dict[str, Any] | None:
         if isinstance(summary, dict) and summary.keys() >= SUMMARY_KEYS:
             return summary
         why = "it is not the summary of a run"
-    raise AskedWrongly(
+    raise UsageError(
         f"{path} cannot be read: {why}; delete it, and the same command writes it again from the "
         "run's tape"
     )
@@ -284,14 +286,14 @@ def embedded_port(folder: Path, nats_url: str) -> int | None:
     """The port for the folder's embedded server, 0 for any; None to use the server at `nats_url`.
 
     A folder that holds its tape never uses another server: it takes a free port if its own is in
-    use, and raises AskedWrongly for an address on another machine.
+    use, and raises UsageError for an address on another machine.
     """
     if needs_embedded_server(nats_url):
         return urlsplit(nats_url).port or 0
     if not holds_tape(folder):
         return None
     if urlsplit(nats_url).hostname not in LOOPBACK_HOSTS:
-        raise AskedWrongly(
+        raise UsageError(
             f"folder {folder} holds the tape of its run, but here.nats is "
             f"{redacted_address(nats_url)}; use nats://127.0.0.1:0 to continue from the folder. If "
             f"you have restored the run on that server, move {folder}/nats away"
@@ -305,4 +307,6 @@ def write_file(path: Path, text: str) -> None:
     try:
         write_atomically(path, text)
     except OSError as error:
-        raise Trouble(f"cannot write {path}: {error.strerror or error}; check the disk") from None
+        raise TransientError(
+            f"cannot write {path}: {error.strerror or error}; check the disk"
+        ) from None

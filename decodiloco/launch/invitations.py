@@ -24,12 +24,12 @@ from streams.access.key_file import Key, gateway_secret, make_key
 from streams.access.permissions import Identity
 from streams.address import add_key_files
 from streams.errors import (
-    AskedWrongly,
     Failure,
     PermissionDenied,
     ServerUnreachable,
     StreamMissing,
-    Trouble,
+    TransientError,
+    UsageError,
 )
 from streams.nats.connection import connect
 from streams.nats.provision import provision_consumers
@@ -50,22 +50,20 @@ def invite(
     regions = run.regions if is_viewer else (here.region,)
     identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
     if _LOCAL_IDS.fullmatch(name):
-        raise AskedWrongly(f"`up` names its own processes like {name!r}; choose a name like home")
+        raise UsageError(f"`up` names its own processes like {name!r}; choose a name like home")
     if (folder / "summary.json").exists():
-        raise AskedWrongly(f"run {run.name} has ended; to share it, copy {folder} without access/")
+        raise UsageError(f"run {run.name} has ended; to share it, copy {folder} without access/")
     if not access.address:
-        raise AskedWrongly(
-            f"run {run.name} was last started without --listen; restart it with that"
-        )
+        raise UsageError(f"run {run.name} was last started without --listen; restart it with that")
     store = _store_fields(config, access, store_profile)
     _check_output(path, identity)
     with access.changing():
         guests = access.guests()
         key = next((each for each in guests if each.identity.id == name), None)
         if key is not None and key.identity.role != identity.role:
-            raise AskedWrongly(f"{key.identity} is invited; choose another name, or revoke it")
+            raise UsageError(f"{key.identity} is invited; choose another name, or revoke it")
         if key is None and len(guests) >= GUESTS_MAX:
-            raise AskedWrongly(f"run {run.name} has {GUESTS_MAX} invitations; revoke some")
+            raise UsageError(f"run {run.name} has {GUESTS_MAX} invitations; revoke some")
         is_known, key = key is not None, key or make_key(access.path, identity)
     invitation = Invitation(
         run=run.name,
@@ -107,7 +105,7 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
         earlier = [key.path for key in access.revoked() if key.identity.id == name]
         if name not in guests and not earlier:  # an interrupted `revoke` may be repeated
             near = get_close_matches(name, guests) or guests
-            raise AskedWrongly(
+            raise UsageError(
                 f"run {config.run.name} has no invitation {name!r}; it has "
                 f"{', '.join(near) or 'none'}"
             )
@@ -151,7 +149,7 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
             if not is_valid and isinstance(error, PermissionDenied):
                 return True
         if clock() > deadline_seconds:
-            raise Trouble(
+            raise TransientError(
                 f"the run's NATS server has not taken the change in {RELOAD_SECONDS_MAX:.0f} s; "
                 f"see {folder}/nats/nats-server.log, and restart `decodiloco up`"
             )
@@ -161,7 +159,7 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
 def _open(folder: Path) -> tuple[Config, AccessFolder]:
     config, access = existing_config(folder), AccessFolder(folder)
     if config is None or not access.exists():
-        raise AskedWrongly(
+        raise UsageError(
             f"{folder} holds no run that takes other machines; start it, or start it again, with "
             "`decodiloco up --listen HOST`"
         )
@@ -194,7 +192,7 @@ def _store_fields(config: Config, access: AccessFolder, profile: str | None) -> 
     """Those of the user's bucket, never with this machine's own keys; none for a folder."""
     here = config.here
     if profile is not None and not here.store.startswith("s3://"):
-        raise AskedWrongly("--store-profile is for a run whose here.store is an S3 bucket; omit it")
+        raise UsageError("--store-profile is for a run whose here.store is an S3 bucket; omit it")
     if here.store.startswith("file://"):
         return {}
     endpoint = here.store_endpoint or access.store_endpoint or configured_endpoint(here.store)
@@ -206,7 +204,7 @@ def _store_fields(config: Config, access: AccessFolder, profile: str | None) -> 
     found = Session().full_config["profiles"].get(profile, {})
     key, secret = found.get("aws_access_key_id"), found.get("aws_secret_access_key")
     if not key or not secret or "aws_session_token" in found:
-        raise AskedWrongly(f"--store-profile {profile}: ~/.aws has no such profile with fixed keys")
+        raise UsageError(f"--store-profile {profile}: ~/.aws has no such profile with fixed keys")
     fields["store_endpoint"] = endpoint or configured_endpoint(here.store, profile)
     return {**fields, "store_key": key, "store_secret": secret}
 
@@ -234,19 +232,17 @@ def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[s
 def _check_output(path: Path, identity: Identity) -> None:
     """Only an invitation of the same name is replaced, or a damaged one."""
     if path.name in ("", "-") or not os.access(path.parent, os.W_OK):
-        raise AskedWrongly(f"cannot write {path}; name a file in a writable folder with -o")
+        raise UsageError(f"cannot write {path}; name a file in a writable folder with -o")
     try:
         found = read_invitation(path)
-    except AskedWrongly:
+    except UsageError:
         return
     if path.exists() and (found is None or found.id != identity.id):
-        raise AskedWrongly(f"{path} exists and is no invitation of {identity.id}; choose with -o")
+        raise UsageError(f"{path} exists and is no invitation of {identity.id}; choose with -o")
 
 
 def _write(path: Path, text: str) -> None:
     try:
         write_secret(path, text)
     except OSError as error:
-        raise AskedWrongly(
-            f"cannot write {path}: {error.strerror}; choose another with -o"
-        ) from None
+        raise UsageError(f"cannot write {path}: {error.strerror}; choose another with -o") from None

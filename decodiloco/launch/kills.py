@@ -14,7 +14,7 @@ from decodiloco.errors import ConfigInvalid, Disagreement
 from decodiloco.launch.plan import syncer_ids
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.supervisor import Supervisor
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from streams.events import HardshipInjected
 from streams.inbox import Inbox
 
@@ -101,7 +101,7 @@ class KillInjector:
         self._incarnation = random_incarnation()
 
     async def run(self, kills: Sequence[Kill]) -> None:
-        """Carry out the kills in order. Raises AskedWrongly for one that finds no process."""
+        """Carry out the kills in order. Raises UsageError for one that finds no process."""
         for number, kill in enumerate(kills, start=1):
             await self._inject(kill, number)
 
@@ -120,7 +120,7 @@ class KillInjector:
         if not await _wait_until(
             lambda: fault in self._progress.injected_faults, KILL_TAPE_SECONDS_MAX
         ):
-            raise Trouble(f"kill of {target}: no syncer recorded it on the tape; see logs/")
+            raise TransientError(f"kill of {target}: no syncer recorded it on the tape; see logs/")
         pid = self._supervisor.kill(process_name(target))
         if pid is None:
             raise Disagreement(f"kill of {target}: the process ended just before the kill")
@@ -134,7 +134,7 @@ class KillInjector:
         )
         target = self._target(kill)
         if target is None:
-            raise AskedWrongly(
+            raise UsageError(
                 f"kill {kill.target}@{kill.step}: no such process was running at merge "
                 f"{self._progress.state.step}"
             )

@@ -33,7 +33,7 @@ from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
 from decodiloco.process.launch import Launch
 from decodiloco.process.threads import ChangeNotifier
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 
 FIRST_STEP_POLL_SECONDS = 0.05  # for the first step of a script that has joined; then: another look
 HEAD_START_SECONDS = 0.5  # for the syncer to load; then: further learners begin their imports
@@ -71,22 +71,22 @@ def ending_of(status: int, stages: Counter[str]) -> Ending:
 
 
 def check_command(command: Sequence[str]) -> None:
-    """Raises AskedWrongly unless its first word is a program."""
+    """Raises UsageError unless its first word is a program."""
     if shutil.which(program := command[0]) is None:
         advice = "check its name and your PATH, and put no quotes around the whole command"
         if program.endswith(".py"):
             advice = f"write `-- python {shlex.join(command)}`"
         elif "=" in program and " " not in program:
             advice = f"write `-- env {shlex.join(command)}`"
-        raise AskedWrongly(f"{program!r} is not a program that can be started; {advice}")
+        raise UsageError(f"{program!r} is not a program that can be started; {advice}")
 
 
 def check_port(command: Sequence[str], learners: int) -> None:
-    """Raises AskedWrongly if the torchrun of each learner would listen on the same port."""
+    """Raises UsageError if the torchrun of each learner would listen on the same port."""
     found = re.search(r"(?:torchrun|torch\.distributed\.run)(.*?)(\.py| -m |$)", " ".join(command))
     options = found[1] if found and not re.search("--standalone|--rdzv", found[1]) else ""
     if learners > 1 and (port := re.search(r"--master.port[ =][1-9]\d*", options)):
-        raise AskedWrongly(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
+        raise UsageError(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
 
 
 def can_start_early(command: Sequence[str]) -> bool:
@@ -228,7 +228,7 @@ class ScriptLearners:
     ) -> Failure:
         command = shlex.join(spec.arguments)
         if ending == "unjoined":
-            return AskedWrongly(
+            return UsageError(
                 f"`{command}` ended without joining the run; call decodiloco.join(model=..., "
                 "optimizer=...) in it, or add a callback, without a config (docs/how-to/scripts.md)"
             )

@@ -20,7 +20,7 @@ from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.command_line import PAGE_PORT
 from streams.address import redacted_address
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from streams.nats.server import NatsServer
 
 PAGE_EXIT_SECONDS = 6.0  # for the page to exit after SIGTERM; then: it gets SIGKILL
@@ -36,7 +36,7 @@ async def running_nats(
     port = embedded_port(folder, nats)
     if listen is not None:
         if port is None:
-            raise AskedWrongly(f"--listen needs a server of its own, but {nats} is in use")
+            raise UsageError(f"--listen needs a server of its own, but {nats} is in use")
         listen.open_socket().close()
         access.create(config.run.name, config.run.regions, str(listen))
     if port is None:
@@ -121,7 +121,7 @@ async def running_page(
                 display.note(f"watch the run at {display.page_url}")
                 await _wait_for_connection(listener)
                 await supervisor.keep_running(spec, listener)
-        except (Trouble, OSError) as error:
+        except (TransientError, OSError) as error:
             display.note(f"{error}; the run continues without its dashboard")
         display.page_url = ""
 
@@ -136,13 +136,15 @@ async def running_page(
 def _listen(port: int | None) -> socket.socket:
     """Without a port, takes the default one or else any."""
     if port is None:
-        with suppress(Trouble):
+        with suppress(TransientError):
             return _listen(PAGE_PORT)
     try:
         return socket.create_server((LOOPBACK, port or 0))
     except OSError as error:
         why = str(error.strerror).partition(" (while")[0]
-        raise Trouble(f"cannot listen on port {port}: {why}; choose another --page-port") from None
+        raise TransientError(
+            f"cannot listen on port {port}: {why}; choose another --page-port"
+        ) from None
 
 
 async def _wait_for_connection(listener: socket.socket) -> None:

@@ -23,7 +23,7 @@ import psutil
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
 from decodiloco.launch.plan import ProcessSpec
 from streams.atomic_file import write_atomically
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.times import doubling_pauses
 
 LEARNER_EXIT_SECONDS_MAX = 10.0  # for a learner that has left to exit; then: it gets SIGTERM
@@ -156,7 +156,7 @@ class Supervisor:
                     start_new_session=True,
                 )
         except OSError as error:
-            raise Trouble(f"{spec.name} cannot be started: {error}") from None
+            raise TransientError(f"{spec.name} cannot be started: {error}") from None
         if spec.is_background:
             with suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, process.pid, os.nice(0) + BACKGROUND_NICENESS)
@@ -194,7 +194,7 @@ class Supervisor:
             write_atomically(self._pid_file, json.dumps(entries) + "\n", is_durable=False)
 
 
-class ProcessFailed(Trouble):
+class ProcessFailed(TransientError):
     """A process of the cluster failed and is not restarted.
 
     `status` is the exit code of one of our own processes. A script's means nothing to our caller.

@@ -16,7 +16,7 @@ from decodiloco.config.times import ARCHIVE_AGE_SECONDS
 from decodiloco.connect.archiver import archive
 from decodiloco.connect.backends import Backends
 from decodiloco.launch.supervisor import Restarts
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.nats.provision import has_mirror
 
 
@@ -59,7 +59,7 @@ class TapeCopies:
         while True:
             try:
                 return await copy()
-            except Trouble as error:
+            except TransientError as error:
                 if self._stop.is_set() or not await restarts.pause(f"{name}: {error}"):
                     raise
 

@@ -38,7 +38,7 @@ from decodiloco.launch.user_script import UserScript
 from decodiloco.process.command_line import INTERRUPTED
 from decodiloco.process.logs import diverted_logging
 from decodiloco.process.signals import run_until_stopped
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 def up(
@@ -77,7 +77,7 @@ def run_cluster(
         if summary := existing_summary(folder):
             check_finished_run(folder, config)
             if command:
-                raise AskedWrongly(
+                raise UsageError(
                     f"the run in {folder} is finished, so the command was not started; choose "
                     f"another folder with --dir, or train on: {fork_command(summary)}"
                 )

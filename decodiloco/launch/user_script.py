@@ -50,7 +50,7 @@ from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.process.launch import Launch
 from decodiloco.process.logs import diverted_logging
 from decodiloco.process.signals import run_until_stopped
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerLeft, RunClosing
 from streams.inbox import Inbox
@@ -126,7 +126,7 @@ class UserScript:
         await _until(lambda: not progress.live_learners)
         if not progress.state.closing:
             if {each.reason for each in progress.view.departures.values()} == {"failed"}:
-                raise Trouble(
+                raise TransientError(
                     "the script failed, although its command ended with exit code 0; a shell "
                     "script needs `set -e` for restarts. The same command continues the run"
                 )
@@ -211,7 +211,7 @@ def _prepare_folder(
 ) -> Config:
     """The config to run with. A run that has merged nothing gives way: the script may be fixed."""
     if requested.run.model.source:
-        raise AskedWrongly(
+        raise UsageError(
             "run.model.from is for the built-in trainer, and a script builds its own model; remove "
             "that setting, or the command after `--`"
         )

@@ -53,7 +53,11 @@ from decodiloco.learner.machine.commands import (
     is_anchored,
 )
 from decodiloco.learner.machine.outbox import has_message, join_message, next_message
-from decodiloco.learner.machine.residuals import CodedResidual, ResidualStore, residuals_from_arrays
+from decodiloco.learner.machine.residuals import (
+    EncodedResidual,
+    ResidualStore,
+    residuals_from_arrays,
+)
 from decodiloco.learner.machine.state import (
     AdoptVersions,
     CheckpointRecord,
@@ -166,7 +170,7 @@ class LearnerCore:
 
     def read_residuals(
         self, stored: CheckpointRecord, arrays: RawArrays
-    ) -> dict[int, CodedResidual]:
+    ) -> dict[int, EncodedResidual]:
         """The residuals in a checkpoint of this learner that are still to be added, by position.
 
         Raises BlobCorrupt where one that the tape names is missing or invalid.
@@ -176,7 +180,7 @@ class LearnerCore:
         ]
         return residuals_from_arrays(arrays, wanted, self.layout, self.run.codecs.delta)
 
-    def restore_residuals(self, found: Mapping[int, CodedResidual]) -> None:
+    def restore_residuals(self, found: Mapping[int, EncodedResidual]) -> None:
         """Continues with these residuals, as returned by `read_residuals`."""
         for residual in self.state.residuals:
             if residual.position in found:
@@ -445,7 +449,7 @@ class LearnerCore:
             with_activity=rules_of(self.state.rules).compares_like_work,
         )
 
-    def _keep_residual(self, copy: FragmentCopy, residual: CodedResidual | None) -> None:
+    def _keep_residual(self, copy: FragmentCopy, residual: EncodedResidual | None) -> None:
         """Keeps an offer's residual and drops those of offers that can no longer be merged."""
         if residual is not None:
             with self._lock:

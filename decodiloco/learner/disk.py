@@ -33,7 +33,7 @@ from decodiloco.store.formats.tensors import RangeReader, open_tensors
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.sweep import StagingStore
-from streams.errors import Failure, Trouble
+from streams.errors import Failure, TransientError
 from streams.manifest import Manifest
 
 # For a read or write of a learner's disk to make progress; then: the disk counts as unwritable
@@ -130,7 +130,7 @@ class Disk:
             if (held := self._held.get(key)) is not None:
                 return held.copy_range(start, stop)
             return self.run(lambda _: self._store.read(key, start, stop))
-        except Trouble as error:
+        except TransientError as error:
             raise BlobCorrupt(str(error)) from None
 
     def has(self, key: str) -> bool:
@@ -186,7 +186,7 @@ class Disk:
         """The one way to touch the disk; see `DiskWatch.run`. Warns of a disk that hangs."""
         try:
             return self.watch.run(work)
-        except Trouble as error:
+        except TransientError as error:
             if self.watch.silence:
                 self._warn(_SILENT, error)
             raise
@@ -225,7 +225,7 @@ def open_disk(config: Config, backends: Backends | None, name: str, opening: Ope
         return Disk(store, log, name, host)
     disks = disk_folder(config)
     disk = Disk(DiskStore(disks / name, prefixes_of(run)["checkpoint"]), log, name, host)
-    with suppress(Trouble):
+    with suppress(TransientError):
         disk.run(partial(_link_inherited, disks, name, learner, opening))
     return disk
 

@@ -17,7 +17,7 @@ from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk, Prefetched, checked_parts
-from decodiloco.learner.machine.residuals import CodedResidual, residuals_to_arrays
+from decodiloco.learner.machine.residuals import EncodedResidual, residuals_to_arrays
 from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import movement_of
@@ -36,7 +36,7 @@ class StoredDelta(Value):
     """A delta that is durable, its residual under error feedback, and its `movement_of`."""
 
     manifest: Manifest
-    residual: CodedResidual | None
+    residual: EncodedResidual | None
     movement: float = 0.0
 
 
@@ -51,9 +51,9 @@ class OfferJob:
     learner: str
     incarnation: int
     command: OfferDelta
-    copy: Handle[HostCopy] | tuple[PreparedBlob, CodedResidual | None]
+    copy: Handle[HostCopy] | tuple[PreparedBlob, EncodedResidual | None]
     codec: str
-    residuals: tuple[CodedResidual, ...] | None = None
+    residuals: tuple[EncodedResidual, ...] | None = None
     with_activity: bool = False
 
     def run_on(self, store: BlobStore) -> StoredDelta:
@@ -109,7 +109,7 @@ class CheckpointJob(Value):
     learner_step: int
     step: int
     captured: Handle[CapturedState]
-    coded: Mapping[int, CodedResidual]
+    coded: Mapping[int, EncodedResidual]
 
     def run_on(self, place: BlobStore | Disk) -> WrittenCheckpoint:
         """It may take the residuals from other ranks, so the training thread must not call it."""

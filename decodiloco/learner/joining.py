@@ -29,7 +29,7 @@ from decodiloco.learner.tensors.model import Handle
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run import stored_opening
 from decodiloco.store.run.opening import Opening
-from streams.errors import AskedWrongly, Corrupt, Failure
+from streams.errors import Corrupt, Failure, UsageError
 from streams.event_parts import Moments, PassedOver
 from streams.events import RunOpened
 
@@ -61,11 +61,11 @@ async def read_run_opened(backends: Backends) -> tuple[RunOpened | None, bytes]:
 def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> Opening:
     """Reads the run's opening and checks this config against it.
 
-    Raises AskedWrongly if the run is not open, ConfigDiffers with the first differing setting,
+    Raises UsageError if the run is not open, ConfigDiffers with the first differing setting,
     RulesUnknown for a run of a later release, and BlobCorrupt if `opened` names another opening.
     """
     if opened is None:
-        raise AskedWrongly(
+        raise UsageError(
             f"run {run.name} is not open; open it with decodiloco.open_run or `decodiloco open`"
         )
     opening = stored_opening.read_opening(store, opened)

@@ -26,7 +26,7 @@ from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.opening import Opening
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 
 MEETING_SHARE = 0.5  # of the time to leave, for all ranks to call `leave`
 
@@ -111,12 +111,12 @@ class RootMember:
             yield self._meet_peers(call)
 
     def _meet_peers(self, call: str) -> list[Any]:
-        """Their arguments. Raises AskedWrongly if one is at another point of the loop."""
+        """Their arguments. Raises UsageError if one is at another point of the loop."""
         calls = self._wire.receive(Channel.STEP, self._wire.peers)
         group = self._wire.group
         for rank, (their_call, steps, _) in enumerate(calls, 1):
             if (their_call, steps) != (call, self._steps.count):
-                raise AskedWrongly(
+                raise UsageError(
                     f"{group.label}: {group.describe([0])} is in `{call}` after "
                     f"{self._steps.count} optimizer steps, but {group.describe([rank])} is in "
                     f"`{their_call}` after {steps}; every rank must call `step` equally often, "

@@ -26,7 +26,7 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_buffers
-from streams.errors import Failure, PermissionDenied, Trouble
+from streams.errors import Failure, PermissionDenied, TransientError
 from streams.events import BuffersStored, EvaluationReported
 
 T = TypeVar("T")
@@ -183,7 +183,7 @@ class MergedView:
                         return await call()
                     except PermissionDenied:
                         raise
-                    except Trouble as error:
+                    except TransientError as error:
                         why = str(error)
                     await asyncio.sleep(RESEND_SECONDS)
         except (TimeoutError, Failure) as error:

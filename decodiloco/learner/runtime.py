@@ -39,7 +39,7 @@ from decodiloco.process.host import REAL_HOST
 from decodiloco.protocol.pace import rates_needed
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
-from streams.errors import Failure, Trouble
+from streams.errors import Failure, TransientError
 from streams.event_parts import Moments
 from streams.inbox import Inbox
 
@@ -275,4 +275,4 @@ def _raise_failure(running: Future[None]) -> None:
     error = None if running.cancelled() else running.exception()
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    raise error or Trouble("the connection to the run was closed")
+    raise error or TransientError("the connection to the run was closed")

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.device_link import is_gpu, start_reading
 from decodiloco.learner.machine.state import LeaveReason
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 INCOMPLETE_STEPS_MAX = 100  # in a row; a gradient scaler skips about 16 to find its scale
 FLAG_LAG_STEPS = 2  # the host is hardly ever further ahead of the device
@@ -79,7 +79,7 @@ class StepHook:
         several: Any = given if is_list else [given]
         optimizers = {with_hooks(each) for each in several}
         if not optimizers:
-            raise AskedWrongly("session.attach: pass at least one optimizer")
+            raise UsageError("session.attach: pass at least one optimizer")
         self._report = report
         self._pending = MicroBatches()
         self._stepped: set[Optimizer] = set()
@@ -93,7 +93,7 @@ class StepHook:
         """See `Session.record`."""
         self._incomplete_steps += bool(self._stepped)
         if self._incomplete_steps >= INCOMPLETE_STEPS_MAX:
-            raise AskedWrongly(
+            raise UsageError(
                 f"session.attach: {INCOMPLETE_STEPS_MAX} times in a row, only some of the "
                 "optimizers stepped; if they take turns, attach only the one that steps last"
             )
@@ -118,7 +118,7 @@ class StepHook:
             # torch.distributed.checkpoint creates an optimizer's state by a step at rate 0.
             if all(group.get("lr") == 0 for group in optimizer.param_groups):
                 return
-            raise AskedWrongly(
+            raise UsageError(
                 f"session.attach: {type(optimizer).__name__} stepped without a batch; call "
                 "session.record(tokens, loss) for each micro-batch, before optimizer.step()"
             )
@@ -138,7 +138,7 @@ def with_hooks(optimizer: Any) -> Optimizer:
         shares_state = getattr(each, "state", None) is getattr(optimizer, "state", None)
         if isinstance(each, Optimizer) and shares_state and _POST_HOOKS in vars(each):
             return each
-    raise AskedWrongly(
+    raise UsageError(
         f"session.attach: {type(optimizer).__name__} has no step hooks; pass a torch optimizer, "
         "or call session.step after each of its steps"
     )

@@ -23,6 +23,7 @@ from decodiloco.errors import (
 )
 from decodiloco.health.waits import DenialLimit
 from decodiloco.learner import retries
+from decodiloco.learner.bandwidth_meter import PROBES, SHARE_MIN, BandwidthMeter, MeteredStore
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import (
     CheckpointJob,
@@ -37,7 +38,6 @@ from decodiloco.learner.jobs import (
     WriteJob,
     describe_job,
 )
-from decodiloco.learner.line_meter import PROBES, SHARE_MIN, LineMeter, MeteredStore
 from decodiloco.learner.machine.local_events import LatencyMeasured
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.threads import ChangeNotifier
@@ -45,7 +45,7 @@ from decodiloco.protocol.pace import DOWNLOADS_AT_ONCE
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import progress_of
 from decodiloco.store.keys import initial_blobs, prefixes_of
-from streams.errors import Corrupt, Failure, ServerUnreachable, Trouble
+from streams.errors import Corrupt, Failure, ServerUnreachable, TransientError
 from streams.value import Value
 
 # For a learner's probe of the store's latency, on top of the time of six requests; then: its
@@ -61,7 +61,7 @@ class _Lane:
     """What the jobs of one kind share."""
 
     executor: Executor
-    meter: LineMeter
+    meter: BandwidthMeter
     denials: DenialLimit  # a job may be replaced before the limit, and only writes may be denied
     attempts: int = 0  # under way
     is_paused: bool = False  # no attempt begins, so that a probe finds the line free
@@ -106,7 +106,7 @@ class Transfers:
 
         def lane(executor: Executor) -> _Lane:
             denials = DenialLimit(self._clock, core.run.times.orphan_seconds_max)
-            return _Lane(executor, LineMeter(self._clock), denials)
+            return _Lane(executor, BandwidthMeter(self._clock), denials)
 
         # Apart, so that a full line in one direction does not hold up the other.
         self._versions = lane(threads(TRANSFERS_AT_ONCE, "bytes"))
@@ -249,7 +249,7 @@ class Transfers:
                     asyncio.run_coroutine_threadsafe(waiting, loop), TRANSFER_WAIT_LOG_SECONDS
                 )
             if self._is_closed or not core.is_wanted(job):
-                raise Trouble("the learner or the run ends")
+                raise TransientError("the learner or the run ends")
 
         running: Future[Result] = self._upload_executor.submit(job.run_on, self._store, pause)
         try:
@@ -294,7 +294,7 @@ class Transfers:
                 done = _Done(attempt.result(), await self._line_seconds(lane, store))
             except (RankFailed, DeviceFailed):
                 raise
-            except (Corrupt, Trouble) as error:
+            except (Corrupt, TransientError) as error:
                 failures = await self._note_failure(job, error, failures)
                 verdict, why = policy.decide(failures)
                 if verdict != "retry":
@@ -331,7 +331,7 @@ class Transfers:
         key, _ = next(initial_blobs(self._core.state.opening))
         try:
             await asyncio.wrap_future(self._checkpoints.executor.submit(self._store.size, key))
-        except Trouble:
+        except TransientError:
             return False
         return True
 

@@ -22,7 +22,7 @@ from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.threads import ChangeNotifier
 from decodiloco.store.run.sweep import UploadCleaner
-from streams.errors import PermissionDenied, Trouble
+from streams.errors import PermissionDenied, TransientError
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
 from streams.heartbeats import Heartbeat
@@ -239,7 +239,7 @@ class Transport:
             await self._inbox.send(message)
         except PermissionDenied:
             raise
-        except Trouble as error:
+        except TransientError as error:
             self._inbox_error = str(error)
             self.wait_log.begin("inbox", self._inbox_error)
             return False

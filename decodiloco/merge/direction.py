@@ -12,7 +12,7 @@ This takes only S and one dot product per delta, so it is part of the pass that 
 Under rules 1 the outer momentum is a third vector for two deltas. Rules 2 do not judge two:
 sound learners with different data can oppose each other, and the momentum sides with the last one.
 
-No threshold on a single merge separates random deltas from honest slow learners; `find_doubted`
+No threshold on a single merge separates random deltas from honest slow learners; `find_suspects`
 names them, and the syncer counts them over several merges (docs/explanation/gates.md).
 """
 
@@ -178,7 +178,7 @@ def find_outlier(
     return index if index < len(limits) else None
 
 
-def find_doubted(
+def find_suspects(
     agreements: Sequence[Agreement | None], deltas: int, elements: int
 ) -> tuple[int, ...]:
     """The indices of deltas that agree with the others no more than random ones would."""

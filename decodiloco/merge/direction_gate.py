@@ -53,7 +53,7 @@ def judge_directions(
     if (share := order.settings.direction) is None:
         return DirectionVerdict(agreements)
     offers = limits.work.contributions
-    doubted = list(direction.find_doubted(agreements, len(offers), order.elements))
+    doubted = list(direction.find_suspects(agreements, len(offers), order.elements))
     shares = [DOUBT_SHARE if offer.distrusted else -share for offer in offers]
     for at, agreement in enumerate(agreements):
         if agreement is None or at not in doubted or not rules_of(order.rules).compares_like_work:

@@ -28,7 +28,7 @@ from streams.events import (
 )
 
 E = TypeVar("E")
-OfferFate = Literal["waiting", "merged", "left_out", "superseded", "refused"]
+DeltaOutcome = Literal["waiting", "merged", "left_out", "superseded", "refused"]
 
 SUPERSEDED = "the learner made a newer offer"
 QUARANTINED = "the learner was quarantined"
@@ -55,7 +55,7 @@ class OfferRecord:
     position: int
     time_seconds: float
     event: DeltaOffered | DeltaRefused
-    fate: OfferFate = "waiting"
+    fate: DeltaOutcome = "waiting"
     reason: str = ""
     doubted: bool = False
 
@@ -110,7 +110,7 @@ class RoundRecord:
         parts = (self.opened, self.merged, *self.offers, *(each.closed for each in self.attempts))
         return min(each.position for each in parts if each is not None)
 
-    def with_fate(self, fate: OfferFate) -> list[OfferRecord]:
+    def with_outcome(self, fate: DeltaOutcome) -> list[OfferRecord]:
         return [each for each in self.offers if each.fate == fate]
 
     def weights(self) -> dict[int, float]:
@@ -119,7 +119,7 @@ class RoundRecord:
         Empty before the merge, and if the fold began after one of the contributions. Raises Corrupt
         for a contribution that no syncer admits.
         """
-        known = self.with_fate("merged")
+        known = self.with_outcome("merged")
         if not known or self.merged is None or len(known) < len(self.merged.event.contributions):
             return {}
         for each in known:
@@ -258,7 +258,7 @@ class RoundFold:
             _settle(offer, "left_out", TOO_LATE)
 
 
-def _settle(offer: OfferRecord | None, fate: OfferFate, reason: str) -> None:
+def _settle(offer: OfferRecord | None, fate: DeltaOutcome, reason: str) -> None:
     if offer is not None and offer.fate == "waiting":
         offer.fate, offer.reason = fate, reason
 

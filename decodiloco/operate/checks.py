@@ -17,7 +17,7 @@ import decodiloco
 from decodiloco.config import Config
 from decodiloco.connect.tape_check import last_position
 from decodiloco.errors import Disagreement, StoreDenied, StoreUnreachable
-from decodiloco.operate.line_probe import MeasuredLine, measure_line
+from decodiloco.operate.bandwidth_probe import MeasuredBandwidth, measure_bandwidth
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.store.backends.local import LocalStore
@@ -26,7 +26,7 @@ from decodiloco.store.run.policies import doctor_prefix
 from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.codec import make_envelope
 from streams.envelope import Envelope, genesis_digest
-from streams.errors import PermissionDenied, Trouble
+from streams.errors import PermissionDenied, TransientError
 from streams.events import HardshipInjected, RunClosing
 from streams.nats.connection import Connection, connect
 from streams.nats.endpoint import Endpoint
@@ -44,12 +44,12 @@ REQUESTS = 5
 
 
 def describe_installation() -> list[str]:
-    """Package versions. Raises Trouble if another package shadows `streams` or `replay`."""
+    """Package versions. Raises TransientError if another package shadows `streams` or `replay`."""
     home = Path(decodiloco.__file__).parent.parent
     for name in ("streams", "replay"):
         module = importlib.import_module(name)
         if Path(module.__file__ or "").parent.parent != home:
-            raise Trouble(
+            raise TransientError(
                 f"the package {name} is imported from {module.__file__}, not from {home}: another "
                 "installed package has the same name; use a separate virtual environment"
             )
@@ -98,10 +98,12 @@ async def check_server(config: Config) -> CheckOutcome:
 
 
 def check_version(found: str, address: str) -> str:
-    """The server's version as text. Raises Trouble if it is too old."""
+    """The server's version as text. Raises TransientError if it is too old."""
     if is_older(found, VERSION_NEEDED):
         needed = ".".join(map(str, VERSION_NEEDED))
-        raise Trouble(f"{address} runs NATS {found}; upgrade every server to {needed} or later")
+        raise TransientError(
+            f"{address} runs NATS {found}; upgrade every server to {needed} or later"
+        )
     return f"NATS {found}"
 
 
@@ -115,7 +117,7 @@ def check_store_folder(config: Config) -> None:
             )
 
 
-def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine | None]:
+def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandwidth | None]:
     """Put and read blobs, and measure the line with them.
 
     Only the policies of learners and the operator allow that. Other roles must be able to list.
@@ -126,7 +128,7 @@ def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredLine 
     settings = outline.settings
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         try:
-            line = measure_line(store, prefix, up_bytes, down_bytes)
+            line = measure_bandwidth(store, prefix, up_bytes, down_bytes)
         except StoreDenied:
             if key is None or key.identity.role in ("learner", "operator"):
                 raise

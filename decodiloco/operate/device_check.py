@@ -40,7 +40,7 @@ from decodiloco.operate.run_outline import estimate_outline
 from decodiloco.process.launch import PREFIX
 from decodiloco.process.resources import free_memory_bytes
 from decodiloco.process.signals import handled_signals
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize
 
 DEFAULT_MODEL = "135e6"
@@ -71,7 +71,7 @@ def check_devices(
         kind, count = found.type, torch.accelerator.device_count()
     else:
         remedy = "check the driver and CUDA_VISIBLE_DEVICES, and that torch is a build for your GPU"
-        report.add_failure("GPU", AskedWrongly(f"torch {torch.__version__} finds none; {remedy}"))
+        report.add_failure("GPU", UsageError(f"torch {torch.__version__} finds none; {remedy}"))
     stay_on_loopback()
     for number in handled_signals():  # each ends the processes and deletes their files
         signal.signal(number, signal.default_int_handler)

@@ -24,8 +24,9 @@ from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in
 from decodiloco.health.budget import StoreBudget, folder_of, free_bytes
 from decodiloco.health.problems import format_size
-from decodiloco.learner.tensors.share import coding_threads
+from decodiloco.learner.tensors.share import encoding_threads
 from decodiloco.merge.outer_steps.registry import check_outer
+from decodiloco.operate.bandwidth_probe import MeasuredBandwidth
 from decodiloco.operate.checks import (
     CheckOutcome,
     check_server,
@@ -35,11 +36,10 @@ from decodiloco.operate.checks import (
     fragment_bytes,
 )
 from decodiloco.operate.forecast import Forecast, LearnerSpeeds, forecast, learner_steps
-from decodiloco.operate.line_probe import MeasuredLine
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
 from decodiloco.operate.sizing import Hosts, measure_costs, sizing_lines, sizing_of
 from decodiloco.process.resources import usable_cores
-from decodiloco.protocol.lines import LineLoad, LineSettings, fit_line, versions_min
+from decodiloco.protocol.bandwidth import NetworkLoad, TrafficSettings, fit_line, versions_min
 from streams.errors import Failure
 from streams.json_text import to_json
 
@@ -157,7 +157,7 @@ class Outlook:
 
 def outlook_of(
     outline: RunOutline,
-    line: MeasuredLine,
+    line: MeasuredBandwidth,
     message_seconds: float,
     step_seconds: float | None,
     steps: int | None,
@@ -184,7 +184,7 @@ def outlook_of(
     return Outlook(outline, speeds, source, steps or learner_steps(run, tokens, learners))
 
 
-def _describe_load(load: LineLoad, settings: LineSettings) -> str:
+def _describe_load(load: NetworkLoad, settings: TrafficSettings) -> str:
     return (
         f"{load.up:.2f} up in {settings.delta}, {load.down:.2f} down in {settings.fragment}, "
         f"with H = {settings.inner_steps}"
@@ -237,7 +237,7 @@ def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
     check_outer(config.run)
     report = DoctorReport()
     outline: RunOutline | None = None
-    line: MeasuredLine | None = None
+    line: MeasuredBandwidth | None = None
     if options.offline:
         _add_sizing(
             report, config, estimate_outline(config.run, options.model, options.dtype), options
@@ -292,7 +292,7 @@ def _add_sizing(
     config: Config,
     outline: RunOutline,
     options: DoctorOptions,
-    line: MeasuredLine | None = None,
+    line: MeasuredBandwidth | None = None,
 ) -> None:
     """Compares the needs with this machine; what an open run has taken counts as free."""
     run, here, disks = outline.run, config.here, disk_folder(config)
@@ -303,7 +303,9 @@ def _add_sizing(
         run = run.model_copy(update={"retention": budget.fitted(run.retention, room)})
     step = outline.step_seconds or options.step_seconds or run.window.step_seconds
     cores = options.cores or usable_cores()
-    hosts = Hosts(budget.learners, options.ranks, coding_threads(cores, options.ranks), cores, step)
+    hosts = Hosts(
+        budget.learners, options.ranks, encoding_threads(cores, options.ranks), cores, step
+    )
     costs = measure_costs(outline, budget.learners)
     write_rate = line.up if line and folder else math.inf  # other stores see another line here
     found = report.sizing = sizing_of(replace(outline, run=run), hosts, costs, write_rate)

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout
 from decodiloco.health.merged_share import UNBOUNDED_SHARE
-from decodiloco.protocol.lines import (
+from decodiloco.protocol.bandwidth import (
     REVIEW_ROUNDS_MIN,
     SLOW_REVIEWS,
     Line,
-    LineLoad,
-    LineSettings,
+    NetworkLoad,
+    TrafficSettings,
     fit_line,
 )
 from decodiloco.protocol.pace import UPLOADS_AT_ONCE, closing_seconds_max
@@ -62,9 +62,9 @@ class Forecast:
     `merged_share`: of its work in the whole run.
     """
 
-    load: LineLoad
-    settled: LineSettings
-    settled_load: LineLoad
+    load: NetworkLoad
+    settled: TrafficSettings
+    settled_load: NetworkLoad
     round_share: float
     overwritten_share: float
     merged_share: float
@@ -88,8 +88,12 @@ class Forecast:
 
 
 def settled_settings(
-    opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds, steps: float | None
-) -> LineSettings:
+    opened: RunConfig,
+    layout: Layout,
+    now: TrafficSettings,
+    speeds: LearnerSpeeds,
+    steps: float | None,
+) -> TrafficSettings:
     """The settings that a run goes to from `now`, if this line is the one that it fits."""
     load = now.load(layout, line := speeds.line(opened, layout))
     if max(load.up, load.down) <= 1:
@@ -100,7 +104,11 @@ def settled_settings(
 
 
 def forecast(
-    opened: RunConfig, layout: Layout, now: LineSettings, speeds: LearnerSpeeds, steps: float | None
+    opened: RunConfig,
+    layout: Layout,
+    now: TrafficSettings,
+    speeds: LearnerSpeeds,
+    steps: float | None,
 ) -> Forecast:
     """For a learner that takes `steps` until the closing pass; None gives the steady state."""
     settled = settled_settings(opened, layout, now, speeds, steps)
@@ -126,7 +134,7 @@ def learner_steps(run: RunConfig, step_tokens: float, learners: int) -> float | 
 def _whole_run(
     run: RunConfig,
     layout: Layout,
-    settings: tuple[LineSettings, LineSettings],
+    settings: tuple[TrafficSettings, TrafficSettings],
     speeds: LearnerSpeeds,
     steps: float,
 ) -> tuple[float, float]:
@@ -161,13 +169,13 @@ def _whole_run(
     return (steps - counted) / trained, max(0.0, merged) / trained
 
 
-def _round_share(load: LineLoad) -> float:
+def _round_share(load: NetworkLoad) -> float:
     worst = max(load.up, load.down)
     return 1.0 if worst <= 1 else 0.85 / worst
 
 
 def _kept_share(
-    run: RunConfig, layout: Layout, settings: LineSettings, speeds: LearnerSpeeds
+    run: RunConfig, layout: Layout, settings: TrafficSettings, speeds: LearnerSpeeds
 ) -> float:
     """The share of the work that adoption does not overwrite, in the steady state."""
     if run.adoption.carry:

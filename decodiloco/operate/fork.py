@@ -80,7 +80,7 @@ from decodiloco.store.run.opening import (
 )
 from decodiloco.training.text.corpus import check_data_exists
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.manifest import Manifest
 
 COPY_THREADS = 4
@@ -155,18 +155,18 @@ class ForkReport:
 def fork_run(
     parent: ParentRun, request: ForkRequest, report_progress: Callable[[int, int], None]
 ) -> ForkReport:
-    """Raises AskedWrongly before it writes anything, if the request does not fit the parent."""
+    """Raises UsageError before it writes anything, if the request does not fit the parent."""
     began_seconds, name = time.monotonic(), request.name
     local = [each for each in request.settings if each.startswith("here.")]
     values = parse_assignments([each for each in request.settings if each not in local])
     if name == parent.opening.run.name:
-        raise AskedWrongly(f"--name {name} is the parent's name; choose another")
+        raise UsageError(f"--name {name} is the parent's name; choose another")
     data_step = request.step if request.data_step is None else request.data_step
     point = find_fork_point(parent.opening, parent.envelopes, request.step, data_step)
     run, _ = fork_settings(point.state, name, values)
     folder = request.folder or _default_folder(parent, name)
     if (folder / "run.toml").exists():
-        raise AskedWrongly(f"folder {folder} holds a run; choose another --name or --dir")
+        raise UsageError(f"folder {folder} holds a run; choose another --name or --dir")
     tables = {"run": _stated(run), "here": _fork_here(parent, folder)}
     for each in local:
         apply_override(tables, each)
@@ -307,7 +307,7 @@ class ForkStores:
 def fork_settings(
     state: RunState, name: str, values: Mapping[str, Any]
 ) -> tuple[RunConfig, ChangedValues]:
-    """The parent's settings at this state with changes, and those. Raises AskedWrongly."""
+    """The parent's settings at this state with changes, and those. Raises UsageError."""
     old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
     old = with_checked_values(old, {"name": name, "retention.pins": ()})
     check_forkable(values, STORED_TEXT_KEYS if old.model.source else ())
@@ -334,7 +334,7 @@ def store_fork(
 ) -> Opening:
     """Every blob is checked against its digest. The opening is last, so a failure leaves no run."""
     if stores.fork.keys_after(prefixes_of(run.name)["opening"], "", 1):
-        raise AskedWrongly(f"{stores.fork.url} has a run {run.name} already; choose another --name")
+        raise UsageError(f"{stores.fork.url} has a run {run.name} already; choose another --name")
     state, parent = point.state, _fitted(point.parent(source), point.state, run)
     opening = replace(state.opening, run=run, fragments=state.parameters, stored=b"", parent=parent)
     as_parent = replace(opening, run=state.opening.run)

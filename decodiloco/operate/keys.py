@@ -21,7 +21,7 @@ from streams.access.accounts import accounts_text
 from streams.access.key_file import key_path, make_key
 from streams.access.permissions import ROLES, Identity, Role, check_roster
 from streams.address import add_key_files
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 ROSTER_FILE = "roster.json"
 ACCOUNTS_FILE = "accounts.conf"
@@ -45,13 +45,13 @@ class KeyRequest:
         """The key's identity. Learners and leaf servers have one region, other roles have all."""
         id_, at, region = self.text.partition("@")
         if at and self.role != "learner":
-            raise AskedWrongly(f"{self.text!r}: only a learner has a region")
+            raise UsageError(f"{self.text!r}: only a learner has a region")
         regions = config.run.regions
         if self.role in ("learner", "leaf"):
             own = id_ if self.role == "leaf" else config.here.region
             regions = (region,) if at else (own,)
             if regions[0] not in config.run.regions:
-                raise AskedWrongly(
+                raise UsageError(
                     f"{self.text!r}: run {config.run.name} has no region {regions[0]!r}; it has "
                     f"{', '.join(config.run.regions)}"
                 )
@@ -70,7 +70,7 @@ def make_keys(config: Config, folder: Path, wanted: Sequence[KeyRequest]) -> lis
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
-        raise AskedWrongly(
+        raise UsageError(
             f"cannot create folder {folder}: {error.strerror}; choose another one with --out"
         ) from None
     paths = []
@@ -97,12 +97,12 @@ def read_roster(folder: Path, run: str) -> dict[str, Identity]:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, LookupError, TypeError) as error:
-        raise AskedWrongly(
+        raise UsageError(
             f"{path} is not a valid roster of keys: {error}; restore it from a backup, or choose "
             "another folder"
         ) from None
     if stored["run"] != run:
-        raise AskedWrongly(
+        raise UsageError(
             f"{folder} holds the keys of run {stored['run']}, not of {run}: use another folder"
         )
     return roster
@@ -126,7 +126,7 @@ async def apply_keys(config: Config, folder: Path) -> list[str]:
 
 
 def roster_learners(folder: Path, run: str) -> list[Identity]:
-    """The learners that have a key in this folder. Raises AskedWrongly if it has no keys."""
+    """The learners that have a key in this folder. Raises UsageError if it has no keys."""
     return [each for each in _roster_identities(folder, run) if each.role == "learner"]
 
 
@@ -157,7 +157,7 @@ def store_policies(config: Config, folder: Path) -> dict[str, Any]:
 def _roster_identities(folder: Path, run: str) -> list[Identity]:
     roster = read_roster(folder, run)
     if not roster:
-        raise AskedWrongly(
+        raise UsageError(
             f"{folder} holds no keys yet: make them with `decodiloco keys RUN.toml --out {folder}`"
         )
     return list(roster.values())
@@ -169,7 +169,7 @@ def _check_no_duplicates(folder: Path, old: Sequence[Identity], new: Sequence[Id
     for identity in new:
         path = key_path(folder, identity)
         if identity.name in names or path.exists():
-            raise AskedWrongly(
+            raise UsageError(
                 f"{identity} has a key already, {path}, and keys are never overwritten; to replace "
                 f"it, delete the file and its entry in {ROSTER_FILE}, then run this command again"
             )

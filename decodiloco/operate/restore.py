@@ -41,7 +41,7 @@ from decodiloco.syncer.service import fingerprint
 from streams.access.permissions import Identity
 from streams.chain import Chain
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, Corrupt, SegmentCorrupt, StreamExists, Trouble
+from streams.errors import Corrupt, SegmentCorrupt, StreamExists, TransientError, UsageError
 from streams.events import (
     DeltaOffered,
     EventsGivenUp,
@@ -155,7 +155,7 @@ def _rename_recording(recording: Path) -> Iterator[str]:
     try:
         recording.rename(renamed)
     except OSError as error:
-        raise Trouble(
+        raise TransientError(
             f"the run is restored, but {recording} cannot be renamed ({error.strerror}); "
             "rename it yourself, since it may contain the lost events"
         ) from None
@@ -169,8 +169,9 @@ async def restore(
 
     `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
     SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was opened with
-    other settings; BlobMissing if the newest versions are gone; Trouble if there is no archive; and
-    StreamExists if the server already has events of this run; with `replace`, unarchived ones.
+    other settings; BlobMissing if the newest versions are gone; TransientError if there is no
+    archive; and StreamExists if the server already has events of this run; with `replace`,
+    unarchived ones.
     """
     from streams.nats import restore
     from streams.nats.connection import connect  # the NATS client loads only where it is used
@@ -203,7 +204,7 @@ def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
         if record.position == 1:
             summary.replicas = _check_opening(config, store, record).tape_replicas
     if not summary.chain.position:
-        raise Trouble(
+        raise TransientError(
             f"run {run} has no archive in {store.url}, so it cannot be restored; "
             "`decodiloco archive` must run while the tape still exists"
         )
@@ -329,7 +330,7 @@ async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity
 async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunState, EventsGivenUp]:
     """Records the loss and sets its evidence aside. Returns the old copy's state and the event.
 
-    Raises AskedWrongly if nothing is lost, TapeLost if there is no copy to continue from, and
+    Raises UsageError if nothing is lost, TapeLost if there is no copy to continue from, and
     BlobMissing if retention has deleted that copy's newest versions.
     """
     is_behind = False
@@ -345,7 +346,7 @@ async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunSt
         position = await _record_loss(backends, state)
     event = (await read_existing(backends.tape, position - 1, 1))[0].event
     if not isinstance(event, EventsGivenUp):
-        raise AskedWrongly(
+        raise UsageError(
             f"run {state.run}: nothing to give up; {backends.store.url} proves no event after the "
             f"tape's end, position {position}"
         )

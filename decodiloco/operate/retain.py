@@ -32,7 +32,7 @@ from decodiloco.store.run.retention import (
 )
 from decodiloco.syncer.command_runner import with_older_states
 from decodiloco.syncer.leader_term import checkpoints_to_keep
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import RetentionAsked
 
 
@@ -141,8 +141,8 @@ async def retain(
 ) -> RetentionPlan:
     """Change the pins and compute what would be deleted; if `apply`, set `keep_merges` or a budget.
 
-    Raises AskedWrongly for a refused pin and for applying to a run that is closing or closed, and
-    Trouble if no syncer records a change.
+    Raises UsageError for a refused pin and for applying to a run that is closing or closed, and
+    TransientError if no syncer records a change.
     """
     async with connect_run(address, SENDER) as connection:
         run, pinned = await _read_run(connection), ""
@@ -158,7 +158,7 @@ async def retain(
         if keep_merges is None or not apply:
             return plan
         if state.closing is not None:
-            raise AskedWrongly(
+            raise UsageError(
                 f"run {state.run} is {'closed' if state.closed else 'closing'}, so its retention "
                 "cannot change. `decodiloco retain RUN --shrink` frees most of a finished run "
                 "folder; elsewhere, delete its whole prefix in the store when you no longer need it"
@@ -214,12 +214,12 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
 
 
 def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> list[int]:
-    """The run's pins after a request. Raises AskedWrongly if it cannot be met."""
+    """The run's pins after a request. Raises UsageError if it cannot be met."""
     state, before = run.state, set(run.state.config.retention.pins)
     if both := set(pin) & set(unpin):
-        raise AskedWrongly(f"merge {min(both)} is given for both --pin and --unpin")
+        raise UsageError(f"merge {min(both)} is given for both --pin and --unpin")
     if unknown := set(unpin) - before:
-        raise AskedWrongly(f"merge {min(unknown)} is not pinned; pins: {_format_pins(before)}")
+        raise UsageError(f"merge {min(unknown)} is not pinned; pins: {_format_pins(before)}")
     for step in pin:
         if not run.kept.has(step) and (step <= state.step or state.closed is not None):
             raise _not_kept(run, step)
@@ -227,7 +227,7 @@ def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> 
     if state.closing is not None or not pin:
         return after
     if not rules_of(state.rules).can_be_steered:
-        raise AskedWrongly(
+        raise UsageError(
             f"run {state.run} was opened by an older release and has no pins. Export the merge, "
             "fork the run, or stop deleting with --keep-merges 0 --apply"
         )
@@ -257,8 +257,8 @@ async def _change_pins(
     return run, f"pins recorded on the tape at position {report.position}"
 
 
-def _not_kept(run: StoredRun, step: int) -> AskedWrongly:
-    return AskedWrongly(
+def _not_kept(run: StoredRun, step: int) -> UsageError:
+    return UsageError(
         f"run {run.state.run} does not have the state at merge {step}, so it cannot be pinned. "
         f"Kept states: {run.kept.describe()}"
     )

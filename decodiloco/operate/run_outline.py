@@ -20,13 +20,13 @@ from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.fragments.layout import Dtype, Layout
 from decodiloco.fragments.partition import TensorSpec, partition, with_fitted_fragments
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
-from decodiloco.protocol.lines import LineSettings
+from decodiloco.protocol.bandwidth import TrafficSettings
 from decodiloco.protocol.pace import moving_average
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams import events
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, StreamMissing
+from streams.errors import StreamMissing, UsageError
 from streams.nats.endpoint import Endpoint
 from streams.sanitize import sanitize
 from streams.tape import Tape
@@ -45,7 +45,7 @@ class RunOutline:
 
     run: RunConfig
     layout: Layout
-    settings: LineSettings
+    settings: TrafficSettings
     source: str
     step_seconds: float | None = None
     step_tokens: float | None = None
@@ -76,7 +76,9 @@ def estimate_outline(
         specs = _model_specs(run, dtype)
         source = run.model.source or "the built-in decoder; for your own model, give --model"
     run = with_chosen_limits(with_fitted_fragments(run, specs))
-    return RunOutline(run, partition(specs, run), LineSettings.of(run), f"an estimate for {source}")
+    return RunOutline(
+        run, partition(specs, run), TrafficSettings.of(run), f"an estimate for {source}"
+    )
 
 
 async def read_outline(config: Config) -> RunOutline | None:
@@ -141,7 +143,7 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
     run = run.model_copy(update={"end": now.end, "retention": now.retention})
     source = "the open run" + ("" if is_whole else f", from its last {len(records):,} events")
     return RunOutline(
-        run, opening.layout, LineSettings.of(now), source, step, tokens, merge, len(steps), True
+        run, opening.layout, TrafficSettings.of(now), source, step, tokens, merge, len(steps), True
     )
 
 
@@ -161,7 +163,7 @@ async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
 def _square_matrices(parameters: float, dtype: Dtype) -> list[TensorSpec]:
     """A decoder's width is about twice the cube root of its parameters."""
     if not 1e3 <= parameters <= 1e13:
-        raise AskedWrongly(f"--model: {parameters:g} parameters; give 1e3 to 1e13, such as 7e9")
+        raise UsageError(f"--model: {parameters:g} parameters; give 1e3 to 1e13, such as 7e9")
     width = 2 ** round(math.log2(2 * parameters ** (1 / 3)))
     count = max(1, round(parameters / width**2))
     shape = (round(parameters / count / width), width)

@@ -38,7 +38,7 @@ from decodiloco.protocol.steering import (
     with_implied_values,
 )
 from decodiloco.rules_versions import rules_of
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import ChangedSetting
 from streams.events import MessageRefused, RunClosing, SettingsChanged
 from streams.sanitize import describe_first_error
@@ -75,17 +75,20 @@ class SettingsReport:
 async def change_settings(
     address: RunAddress, assignments: Sequence[str], reason: str = "", by: str | None = None
 ) -> SettingsReport:
-    """Applies `key=value` texts. Raises AskedWrongly if refused, Trouble if no syncer answers."""
+    """Applies `key=value` texts.
+
+    Raises UsageError if refused, TransientError if no syncer answers.
+    """
     values = parse_assignments(assignments)
     speaker = _login_name() if by is None else check_name(by, "--by")
     if len(reason) > REASON_LENGTH_MAX:
-        raise AskedWrongly(f"--reason has {len(reason)} characters; at most {REASON_LENGTH_MAX}")
+        raise UsageError(f"--reason has {len(reason)} characters; at most {REASON_LENGTH_MAX}")
     if address.recorded_folder and (address.recorded_folder / "summary.json").exists():
-        raise AskedWrongly(f"run {address.run} is finished; {USE_A_FORK}")
+        raise UsageError(f"run {address.run} is finished; {USE_A_FORK}")
     async with connect_run(address, SENDER) as connection:
         key = connection.connection.identity
         if key is not None and key.role != "operator":
-            raise AskedWrongly(f"the key of {key} cannot change settings; use the operator's")
+            raise UsageError(f"the key of {key} cannot change settings; use the operator's")
         state = initial_state(connection.opening)
         async for envelope in read_events(connection.tape, await connection.tape.last()):
             state = fold(state, envelope)
@@ -115,9 +118,9 @@ def checked_message(
         )
         admitted_change(state, message)
     except ValidationError as error:
-        raise AskedWrongly(f"run {state.run}: {describe_first_error(error)}") from None
-    except AskedWrongly as error:
-        raise AskedWrongly(f"run {state.run}: {error}") from None
+        raise UsageError(f"run {state.run}: {describe_first_error(error)}") from None
+    except UsageError as error:
+        raise UsageError(f"run {state.run}: {error}") from None
     return message
 
 
@@ -128,9 +131,9 @@ def _own_record(
         case SettingsChanged(life=message.life):
             return position, event
         case MessageRefused(source=source, reason=why) if source.endswith(f".{message.speaker}"):
-            raise AskedWrongly(f"the syncer refused the change: {why}")
+            raise UsageError(f"the syncer refused the change: {why}")
         case RunClosing():
-            raise AskedWrongly(f"the run began to close before the change arrived; {USE_A_FORK}")
+            raise UsageError(f"the run began to close before the change arrived; {USE_A_FORK}")
         case _:
             return None
 
@@ -164,7 +167,7 @@ def _login_name() -> str:
 def asked_values(run: RunConfig, values: Mapping[str, Any]) -> dict[str, Any]:
     """Those that a live run can take become the texts of a `SettingsChanged`, `auto` a number.
 
-    Raises AskedWrongly for an unknown key, and for one that no run can change.
+    Raises UsageError for an unknown key, and for one that no run can change.
     """
     known = flatten(run.model_dump())
     with_checked_values(run, {key: values[key] for key in values if key not in known})

@@ -37,7 +37,7 @@ from decodiloco.syncer.command_runner import read_needed_events, sweep_below_hor
 from decodiloco.syncer.follower import catch_up, read_snapshot
 from decodiloco.syncer.service import fingerprint
 from streams.address import strip_credentials
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from streams.events import Event, HorizonRaised, SnapshotStored, StoreSwept, SyncerTookOver
 from streams.tape import Appended, append_confirmed
 
@@ -57,15 +57,15 @@ class Shrunk(NamedTuple):
 
 
 def shrink_folder(folder: Path) -> Shrunk:
-    """Raises AskedWrongly unless it is the folder of a finished run that may delete."""
+    """Raises UsageError unless it is the folder of a finished run that may delete."""
     config = existing_config(folder) if (folder / "summary.json").is_file() else None
     if config is None:
-        raise AskedWrongly(
+        raise UsageError(
             f"{folder} is not the folder of a run that `up` has finished; a live run keeps less "
             "with --budget-mb"
         )
     if config.here.store != folder_store(folder):  # a copy's run.toml names the original's store
-        raise AskedWrongly(
+        raise UsageError(
             f"the run in {folder} has its store at {strip_credentials(config.here.store)}, and "
             "only a store in the run's own folder is shrunk; if you moved it, correct run.toml"
         )
@@ -83,7 +83,7 @@ async def _shrink(folder: Path, config: Config) -> None:
         await check_tape(backends, may_read_archive=True)
         writer = _LastWriter(backends, await catch_up(backends))
         if not writer.state.keep_merges:
-            raise AskedWrongly(f"run {served.run.name} keeps everything, by keep_merges = 0")
+            raise UsageError(f"run {served.run.name} keeps everything, by keep_merges = 0")
         try:
             await writer.raise_horizon_to_end()
         finally:
@@ -145,5 +145,7 @@ class _LastWriter:
     async def _append(self, event: Event) -> None:
         batch = compose_batch(self.state, [EventDraft(lambda _: event)], self._writer, time.time())
         if not isinstance(await append_confirmed(self._backends.tape, batch), Appended):
-            raise Trouble(f"run {self.state.run}: a syncer still writes its tape; stop that first")
+            raise TransientError(
+                f"run {self.state.run}: a syncer still writes its tape; stop that first"
+            )
         self.state = fold(self.state, batch[0])

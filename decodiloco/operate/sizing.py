@@ -52,7 +52,7 @@ from decodiloco.store.formats.tensors import (
     read_tensors,
 )
 from decodiloco.store.keys import global_key, patch_key
-from streams.errors import Trouble
+from streams.errors import TransientError
 
 SIZING_CPU_SECONDS = 3.0  # for further timings of a fragment in `doctor`; then: their median
 SAMPLE_ELEMENTS_MAX = 36 * 10**6  # far above the processor's caches
@@ -168,7 +168,10 @@ def sizing_lines(sizing: dict[str, Any]) -> list[str]:
 
 
 def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
-    """Codes, merges and patches a fragment of noise. Raises Trouble if TMPDIR has no room."""
+    """Codes, merges and patches a fragment of noise.
+
+    Raises TransientError if TMPDIR has no room.
+    """
     tensors, deltas = sample_tensors(outline.layout), min(learners, TIMED_DELTAS_MAX)
     timings: list[tuple[float, ...]] = []
     try:
@@ -177,7 +180,7 @@ def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
             with TemporaryDirectory(prefix="decodiloco-") as folder, threadpool_limits(1):
                 timings.append(_time_fragment(outline, tensors, deltas, Path(folder)))
     except (OSError, StoreUnreachable) as error:
-        raise Trouble(f"cannot time a fragment: {error}; give TMPDIR 2 GB of room") from None
+        raise TransientError(f"cannot time a fragment: {error}; give TMPDIR 2 GB of room") from None
     up, down, merge, pause = np.median(timings, axis=0).tolist()
     elements = sum(each.elements for each in tensors)
     return FragmentCosts(

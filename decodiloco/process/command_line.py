@@ -16,7 +16,7 @@ from typing import Annotated, Any
 import typer
 
 from decodiloco.errors import check_system
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 from streams.sanitize import sanitize_lines
 
 INTERRUPTED = 130  # the shell's code for SIGINT
@@ -31,9 +31,9 @@ StoreEndpoint = Annotated[
 
 
 def default_config() -> Path:
-    """run.toml in the current folder. Raises AskedWrongly if there is none."""
+    """run.toml in the current folder. Raises UsageError if there is none."""
     if not Path(DEFAULT_RUN).exists():
-        raise AskedWrongly(
+        raise UsageError(
             "no run.toml here; name the run as the first argument, or write one with "
             "`decodiloco init`"
         )
@@ -54,9 +54,7 @@ def default_run() -> str:
         live = [each for each in scripted if (each / "processes.json").exists()]
         first, *others = map(str, live or scripted)
         if others:
-            raise AskedWrongly(
-                f"name the run as an argument: {first} or {' or '.join(others[-8:])}"
-            )
+            raise UsageError(f"name the run as an argument: {first} or {' or '.join(others[-8:])}")
         typer.echo(sanitize_lines(f"using {first}"), err=True)
         return first
     match read_tables(default_config()):
@@ -81,10 +79,10 @@ def run_argument(text: str) -> Any:
 
 
 def either_spelling(values: dict[str, int | None]) -> int | None:
-    """The value of an option that has a released spelling too. Raises AskedWrongly for both."""
+    """The value of an option that has a released spelling too. Raises UsageError for both."""
     given = [value for value in values.values() if value is not None]
     if len(given) > 1:
-        raise AskedWrongly(f"{' and '.join(values)} mean the same; give only one of them")
+        raise UsageError(f"{' and '.join(values)} mean the same; give only one of them")
     return given[0] if given else None
 
 

@@ -19,7 +19,7 @@ from concurrent.futures import Future
 from types import ModuleType
 
 from decodiloco.process.logs import get_logger
-from streams.errors import Trouble
+from streams.errors import TransientError
 
 LARGE_ELEMENTS_MIN = 1 << 16
 SMALL_CODINGS_MAX = 2000  # by then numpy has taken about as long as loading does
@@ -57,7 +57,7 @@ def load_in_background(then: Callable[[], None]) -> None:
 def are_ready() -> bool:
     """Whether the merge's kernels can be used now. Loads them first, unless that is deferred.
 
-    Raises Trouble if they could not be loaded.
+    Raises TransientError if they could not be loaded.
     """
     if not _is_deferred:
         try:
@@ -100,9 +100,9 @@ def _load_codecs_or_warn() -> None:
         )
 
 
-def _loading_error(error: BaseException) -> Trouble:
+def _loading_error(error: BaseException) -> TransientError:
     cause = f"{type(error).__name__}: {error}"
-    return Trouble(f"cannot load the compiled merge kernels: {cause}; {_ADVICE}")
+    return TransientError(f"cannot load the compiled merge kernels: {cause}; {_ADVICE}")
 
 
 def _start_once(module: str, load: Callable[[], None], name: str) -> threading.Thread | None:

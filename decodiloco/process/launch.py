@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from decodiloco.config import Config, load_config
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 PREFIX = "DECODILOCO_"
 GPU_MARK = "gpu:"
@@ -54,7 +54,7 @@ class Launch:
 
     def config(self) -> Config:
         if not self.run:
-            raise AskedWrongly(
+            raise UsageError(
                 "this script names no run; start it with `decodiloco up -- COMMAND`, or set "
                 f"{PREFIX}RUN to a config and {PREFIX}LEARNER to an id. It runs alone if "
                 "`join` is given `epochs` or `steps`"

@@ -15,7 +15,7 @@ from decodiloco.protocol.shares import shares_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
-from streams.errors import AskedWrongly, Unreadable
+from streams.errors import Unreadable, UsageError
 from streams.events import (
     BuffersStored,
     CheckpointStored,
@@ -178,7 +178,7 @@ def _admit_non_learner_message(
     if isinstance(message, SettingsChanged):
         try:
             return Admitted(steering.admitted_change(state, message))
-        except AskedWrongly as error:
+        except UsageError as error:
             return InvalidMessage(subject, sanitize(str(error))[:200])
     if isinstance(message, RunClosing) and state.closing is not None:
         return Ignored("the run is already closing")

@@ -17,7 +17,7 @@ from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol import horizon
-from decodiloco.protocol.lines import wanted_change
+from decodiloco.protocol.bandwidth import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
 from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine

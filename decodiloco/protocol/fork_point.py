@@ -21,7 +21,7 @@ from decodiloco.store.run.opening import (
 from decodiloco.store.run.retention import KeptStates
 from streams.codec import pack, unpack
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, Unreadable
+from streams.errors import Unreadable, UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import BuffersStored, CheckpointStored, CheckpointWritten, EvaluationReported
 
@@ -106,7 +106,7 @@ class ForkPoint:
 def find_fork_point(
     opening: Opening, envelopes: Iterable[Envelope], step: int, data_step: int
 ) -> ForkPoint:
-    """The states right after these merges. Raises AskedWrongly unless the first one is kept.
+    """The states right after these merges. Raises UsageError unless the first one is kept.
 
     For the newest merge it is the state at the end of the tape, which has the learners' last words.
     """
@@ -126,11 +126,11 @@ def find_fork_point(
     found[NEWEST] = found[state.step] = state
     if step not in found or not kept.has(found[step].step):
         why = "was deleted by retention" if step in found else "does not exist"
-        raise AskedWrongly(
+        raise UsageError(
             f"run {state.run}: the state at merge {step} {why}; kept are {kept.describe()}"
         )
     if data_step not in found or found[data_step].step < found[step].step:
-        raise AskedWrongly(
+        raise UsageError(
             f"run {state.run}: data can be skipped until a merge from {found[step].step} to "
             f"{state.step}, not {data_step}"
         )

@@ -208,7 +208,7 @@ def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -
         version += 1
     stale = version - 1 - message.base_version
     limit = state.config.merge.staleness_versions_max
-    if stale > limit and rules_of(state.rules).fits_the_lines:
+    if stale > limit and rules_of(state.rules).fits_bandwidth:
         fetches = [each.fetch_seconds for each in (*message.adopted, *message.held)]
         seconds = message.step_seconds + message.upload_seconds
         seconds += max([learner.fetch_seconds or 0.0, *fetches])

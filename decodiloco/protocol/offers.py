@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from decodiloco.protocol.pace import moving_average
 from decodiloco.protocol.state import Learner, PendingOffer, RunState
-from decodiloco.protocol.token_accounts import FragmentAccount, TokenFate
+from decodiloco.protocol.token_accounts import FragmentAccount, TokenOutcome
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import Adoption
 from streams.events import DeltaOffered, DeltaRefused
@@ -181,7 +181,7 @@ def keep_newest_offers(state: RunState, fragment: int) -> RunState:
     return supersede_offers(state, fragment, older)
 
 
-def settle_offers(state: RunState, ends: Iterable[tuple[int, TokenFate]]) -> RunState:
+def settle_offers(state: RunState, ends: Iterable[tuple[int, TokenOutcome]]) -> RunState:
     """Removes pending offers, given with their fates, and settles their tokens."""
     learners, removed = dict(state.learners), []
     for position, fate in ends:

@@ -18,7 +18,7 @@ from streams.value import Value
 
 AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload or pause
 AWAITED_STEP_RATIO = 4.0  # to the step that sets the pace
-VAIN_POINTS, VAIN_POINTS_TOLERATED = 3, 24  # a window that waits in vain adds 3, any other -1
+TIMEOUT_POINTS, TIMEOUT_POINTS_TOLERATED = 3, 24  # a window that waits in vain adds 3, any other -1
 CLOSING_CYCLES = 1.5  # of H steps
 UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
 UPLOADS_AT_ONCE = 2  # one fills the line while the other is encoded or waits for its reply
@@ -81,7 +81,7 @@ def pace_of(state: RunState) -> Pace:
     merge = state.timings.merge_seconds or 0.0
     pace = config.inner_steps / config.fragments * step
     answer, busy = step + 1.1 * upload, quorum + merge + fetch + step
-    if rules_of(state.rules).fits_the_lines:
+    if rules_of(state.rules).fits_bandwidth:
         answer = _answer_seconds(state, live, step)
         busy = max(busy, answer + merge)
     overlap = _rounds_in_flight_max(state, busy, pace)
@@ -111,21 +111,21 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
     The others are merged whenever their offers come.
     """
     live = state.live_learners
-    if state.closing is not None or not rules_of(state.rules).fits_the_lines:
+    if state.closing is not None or not rules_of(state.rules).fits_bandwidth:
         return live
     return _awaited(state, live, _pacing_step_seconds(state, live))
 
 
-def next_vain_points(state: RunState, has_waited_in_vain: bool) -> int:
+def next_timeout_points(state: RunState, has_timed_out: bool) -> int:
     """The points after this window; 0 where windows wait for slow learners in any case."""
-    points = vain_points_after(state.timings.vain_points, has_waited_in_vain)
+    points = timeout_points_after(state.timings.vain_points, has_timed_out)
     return points if _passes_slow_learners(state) else 0
 
 
-def vain_points_after(points: int, has_waited_in_vain: bool) -> int:
+def timeout_points_after(points: int, has_timed_out: bool) -> int:
     """They rise while over a quarter of the windows close without an awaited learner."""
-    points += VAIN_POINTS if has_waited_in_vain else -1
-    return max(0, min(points, 2 * VAIN_POINTS_TOLERATED))
+    points += TIMEOUT_POINTS if has_timed_out else -1
+    return max(0, min(points, 2 * TIMEOUT_POINTS_TOLERATED))
 
 
 def model_bytes(layout: Layout, codec: str) -> int:
@@ -174,7 +174,7 @@ def closing_seconds_max(settings: RunConfig, step_seconds: float) -> float:
 
 def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
     window, steps = state.config.window, [learner.step_seconds for learner in live]
-    if not rules_of(state.rules).fits_the_lines:
+    if not rules_of(state.rules).fits_bandwidth:
         return _quantile_of_known(steps, window.pace_quantile, window.step_seconds)
     # Without interpolation: of two learners, the slower one must not set the pace.
     known = sorted(seconds for seconds in steps if seconds)
@@ -226,7 +226,9 @@ def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> fl
         awaited = _awaited(state, live, step)
         upload = max((each.upload_seconds or first for each in awaited), default=0.0)
         pause = min(settings.window.gamma, _awaited_share(settings)) * settings.inner_steps * step
-        is_worth_it = settings.adoption.carry and state.timings.vain_points <= VAIN_POINTS_TOLERATED
+        is_worth_it = (
+            settings.adoption.carry and state.timings.vain_points <= TIMEOUT_POINTS_TOLERATED
+        )
         if not is_worth_it or any((each.step_seconds or 0) > pause for each in awaited):
             pause = 0.0
         return max(step + UPLOAD_MARGIN * upload, pause)

@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from decodiloco.merge.gates import DIRECTION, STORE_REASONS
-from decodiloco.protocol import lines, offers
-from decodiloco.protocol.pace import awaited_learners, moving_average, next_vain_points
-from decodiloco.protocol.shares import attendance_of
+from decodiloco.protocol import bandwidth, offers
+from decodiloco.protocol.pace import awaited_learners, moving_average, next_timeout_points
+from decodiloco.protocol.shares import participation_of
 from decodiloco.protocol.state import FragmentVersion, Learner, PendingOffer, Round, RunState
-from decodiloco.protocol.token_accounts import TokenFate
+from decodiloco.protocol.token_accounts import TokenOutcome
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, MergeAbandoned, RoundOpened, WindowClosed
@@ -46,7 +46,7 @@ def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
         grace_seconds_max=event.grace_seconds_max,
     )
     return replace(
-        lines.review_lines(state, event.round),
+        bandwidth.review_bandwidth(state, event.round),
         rounds={**state.rounds, event.round: round_},
         next_round=event.round + 1,
         last_opened=state.position,
@@ -76,7 +76,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 offers=event.offers,
                 distrusted=distrusted,
                 unlike=_unlike_offers(state, window),
-                attendance=attendance_of(state, round_.fragment, present),
+                attendance=participation_of(state, round_.fragment, present),
                 closed_at=state.position,
                 lowered_quorum=0 if state.quorum == state.opening.run.quorum else state.quorum,
             ),
@@ -85,7 +85,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
         timings=replace(
             state.timings,
             quorum_seconds=moving_average(state.timings.quorum_seconds, event.quorum_seconds),
-            vain_points=next_vain_points(state, bool(absent)),
+            vain_points=next_timeout_points(state, bool(absent)),
         ),
     )
 
@@ -106,7 +106,7 @@ def _unlike_offers(state: RunState, window: Sequence[PendingOffer]) -> tuple[int
 def _newly_absent(state: RunState, round_: Round) -> dict[str, Learner]:
     """Learners that a window awaited in vain are probably paused: later windows do not wait."""
     answered = {offer.learner for offer in offers_for_round(state, round_)}
-    if len(answered) == len(state.learners) or not rules_of(state.rules).fits_the_lines:
+    if len(answered) == len(state.learners) or not rules_of(state.rules).fits_bandwidth:
         return {}
     return {
         learner.id: replace(learner, is_absent=True)
@@ -178,7 +178,7 @@ def offers_for_round(state: RunState, round_: Round) -> tuple[PendingOffer, ...]
 
 def _offer_fates(
     merged: Iterable[int], left_out: Iterable[LeftOut]
-) -> Iterator[tuple[int, TokenFate]]:
+) -> Iterator[tuple[int, TokenOutcome]]:
     """The fate of each offer of a merge."""
     for position in merged:
         yield position, "merged"

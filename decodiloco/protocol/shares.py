@@ -10,7 +10,7 @@ from collections.abc import Collection
 from decodiloco.exact import ordered_sum
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import ATTENDANCE_MIN, SHARE_MAX, Shares
+from streams.event_parts import PARTICIPATION_MIN, SHARE_MAX, Shares
 
 FASTER_MAX = 16  # times the mean of those present; it limits the harm of a wrong step time
 EXPECTED_VERSIONS_MAX = 8  # a learner that is further behind hangs, or its offers are refused
@@ -40,7 +40,7 @@ def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
     return before / total, (before + own) / total
 
 
-def attendance_of(state: RunState, fragment: int, present: Collection[str]) -> float:
+def participation_of(state: RunState, fragment: int, present: Collection[str]) -> float:
     """The tokens per second of these learners, over those of all whose work is still expected."""
     if not present or not state.config.outer.allows_for_absences:
         return 1.0
@@ -50,7 +50,7 @@ def attendance_of(state: RunState, fragment: int, present: Collection[str]) -> f
         for each in _expected(state, fragment)
         if each.id not in present
     )
-    return max(ATTENDANCE_MIN, round(held / (held + missing), 3)) if held else 1.0
+    return max(PARTICIPATION_MIN, round(held / (held + missing), 3)) if held else 1.0
 
 
 def _expected(state: RunState, fragment: int) -> list[Learner]:

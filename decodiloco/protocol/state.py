@@ -148,7 +148,7 @@ class Learner(Value):
     marked_step: int = 0  # where the last penalized stretch of work ended
     marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch
     traffic: Traffic | None = None  # as last reported, for display only
-    line: LineRates | None = None  # as last reported; see `decodiloco.protocol.lines`
+    line: LineRates | None = None  # as last reported; see `decodiloco.protocol.bandwidth`
     # A window has waited for it in vain, and it has offered nothing since. No other window waits.
     is_absent: bool = False
     work: ScriptWork | None = None  # as last reported; see `decodiloco.protocol.shares`
@@ -249,7 +249,7 @@ class Timings(Value):
     vain_points: int = 0  # for recent windows that waited in vain; see `decodiloco.protocol.pace`
 
 
-class LineReview(Value):
+class BandwidthReview(Value):
     """The slowest lines that the run fits itself to: whose, and their bytes per step.
 
     A direction that nobody has measured has no learner. The longest latencies, in steps, may be
@@ -306,7 +306,7 @@ class RunState(Value):
     lowered_quorum: int = 0  # 0 while the configured quorum applies, and then not in snapshots
     changes: tuple[SettingsChange, ...] = ()  # those that unmerged and later rounds need
     steered: Values = ()  # the newest values that operators have set
-    reviews: tuple[LineReview, ...] = ()  # the last few since the last change, oldest first
+    reviews: tuple[BandwidthReview, ...] = ()  # the last few since the last change, oldest first
     reversals: int = 0  # between changes to fewer bytes and to more; odd after one to more
 
     @property

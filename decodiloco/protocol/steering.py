@@ -22,10 +22,10 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_change, with_checked_values
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, ramp_values
 from decodiloco.config.table import setting_name
-from decodiloco.protocol import lines
+from decodiloco.protocol import bandwidth
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
-from streams.errors import AskedWrongly, ChainBroken
+from streams.errors import ChainBroken, UsageError
 from streams.event_parts import KEPT_MAX, ChangedSetting
 from streams.events import (
     BuffersStored,
@@ -79,12 +79,12 @@ EARLIER_INCARNATIONS_MAX = 1024  # of all senders together; the oldest is forgot
 def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChanged:
     """An operator's change with its round and the values that follow from it.
 
-    Raises AskedWrongly if the run cannot take it.
+    Raises UsageError if the run cannot take it.
     """
     if not rules_of(state.rules).can_be_steered:
-        raise AskedWrongly(f"a run of an earlier release keeps its settings; {USE_A_FORK}")
+        raise UsageError(f"a run of an earlier release keeps its settings; {USE_A_FORK}")
     if state.closing is not None:
-        raise AskedWrongly(f"the run is {'closed' if state.closed else 'closing'}; {USE_A_FORK}")
+        raise UsageError(f"the run is {'closed' if state.closed else 'closing'}; {USE_A_FORK}")
     asked = {each.key: each.value for each in message.values if RAMP_PREFIX not in each.key}
     check_changeable(asked)
     clock = state.step + len(state.rounds), state.tokens  # of the merge of the next round
@@ -96,22 +96,22 @@ def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChange
 
 
 def check_changeable(keys: Collection[str]) -> None:
-    """Raises AskedWrongly with the way out."""
+    """Raises UsageError with the way out."""
     if not keys:
-        raise AskedWrongly("the change names no setting")
+        raise UsageError("the change names no setting")
     check_forkable(keys)
     for key in keys:
         if key not in CHANGEABLE_KEYS:
-            raise AskedWrongly(f"{key} cannot change in a live run; {USE_A_FORK}")
+            raise UsageError(f"{key} cannot change in a live run; {USE_A_FORK}")
 
 
 def check_forkable(keys: Collection[str], fixed: tuple[str, ...] = MODEL_KEYS) -> None:
-    """Raises AskedWrongly for a setting that neither a live run nor a fork can change."""
+    """Raises UsageError for a setting that neither a live run nor a fork can change."""
     for key in keys:
         if key.startswith(fixed):
-            raise AskedWrongly(f"{key} cannot change, not even in a fork; {USE_AN_EXPORT}")
+            raise UsageError(f"{key} cannot change, not even in a fork; {USE_AN_EXPORT}")
         if key == "name":
-            raise AskedWrongly("a run keeps its name; `decodiloco fork --name` gives a new one")
+            raise UsageError("a run keeps its name; `decodiloco fork --name` gives a new one")
 
 
 def with_implied_values(
@@ -129,16 +129,16 @@ def with_implied_values(
 
 
 def check_end(run: RunConfig, step: int, tokens: int, advice: str) -> None:
-    """Raises AskedWrongly if a run at this clock has reached its end."""
+    """Raises UsageError if a run at this clock has reached its end."""
     for key, end, reached in (("steps", run.end.steps, step), ("tokens", run.end.tokens, tokens)):
         if end is not None and end <= reached:
             name = setting_name(f"run.end.{key}").removeprefix("run.")
-            raise AskedWrongly(f"{name} = {end}, but the run is at {reached}; {advice}")
+            raise UsageError(f"{name} = {end}, but the run is at {reached}; {advice}")
 
 
 def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
     """Applies a change of the syncer or of an operator."""
-    if event.round < state.next_round or not rules_of(state.rules).fits_the_lines:
+    if event.round < state.next_round or not rules_of(state.rules).fits_bandwidth:
         raise ChainBroken(state.position, f"the settings of round {event.round} cannot change")
     changes = with_change(state.changes, event, min(state.rounds, default=state.next_round))
     after = replace(state, changes=changes)
@@ -148,7 +148,7 @@ def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
         _ = after.config, after.settings_of(event.round)
     except (ValidationError, TypeError) as error:
         raise ChainBroken(state.position, f"settings: {describe_first_error(error)}") from None
-    return lines.restart_reviews(state, after, event)
+    return bandwidth.restart_reviews(state, after, event)
 
 
 def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
@@ -168,23 +168,23 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
 def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str]) -> None:
     after = with_checked_values(before, values)
     if after.outer.has_auto:
-        raise AskedWrongly("`auto` is chosen when a run opens; give a number")
+        raise UsageError("`auto` is chosen when a run opens; give a number")
     for way in ("delta", "fragment"):
         old, new = getattr(before.codecs, way), getattr(after.codecs, way)
         # Other codecs differ in what learners and the syncer carry from one version to the next.
         if old != new and {old, new} != {"q4", "q2"}:
-            raise AskedWrongly(f"codecs.{way} can only change between q4 and q2; {USE_A_FORK}")
+            raise UsageError(f"codecs.{way} can only change between q4 and q2; {USE_A_FORK}")
     check_pins(before, after)
     if after.end != before.end:
         check_end(after, state.step, state.tokens, "to end it now, use `decodiloco close`")
 
 
 def check_pins(before: RunConfig, after: RunConfig) -> None:
-    """Raises AskedWrongly if the event that raises the horizon could not name all that is kept."""
+    """Raises UsageError if the event that raises the horizon could not name all that is kept."""
     # The horizon itself needs up to two versions of each fragment.
     pins_max = max(0, KEPT_MAX // after.fragments - 2)
     if len(after.retention.pins) > max(pins_max, len(before.retention.pins)):
-        raise AskedWrongly(
+        raise UsageError(
             f"a run of {after.fragments} fragments can have {pins_max} pins. Export the merge or "
             "fork the run instead"
         )

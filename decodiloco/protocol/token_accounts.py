@@ -16,9 +16,9 @@ from typing import Literal
 
 from streams.value import Value, replace
 
-TokenFate = Literal["merged", "left_out", "refused", "superseded", "dropped", "lost"]
+TokenOutcome = Literal["merged", "left_out", "refused", "superseded", "dropped", "lost"]
 SpanUpdate = Callable[["TokenSpan"], "TokenSpan"]
-TOKEN_FATES: tuple[TokenFate, ...] = (
+TOKEN_OUTCOMES: tuple[TokenOutcome, ...] = (
     "merged",
     "left_out",
     "refused",
@@ -26,7 +26,7 @@ TOKEN_FATES: tuple[TokenFate, ...] = (
     "dropped",
     "lost",
 )
-_FATE_INDEX = {fate: place for place, fate in enumerate(TOKEN_FATES)}
+_FATE_INDEX = {fate: place for place, fate in enumerate(TOKEN_OUTCOMES)}
 
 
 class TokenSpan(Value):
@@ -40,12 +40,12 @@ class TokenSpan(Value):
     begin: int
     end: int
     offer: int = 0
-    fate: TokenFate | None = None
+    fate: TokenOutcome | None = None
     by: int = 0
     gone: Literal["", "merged", "overwritten", "died"] = ""
 
     @property
-    def settled_fate(self) -> TokenFate | None:
+    def settled_outcome(self) -> TokenOutcome | None:
         """The final fate, or None if it can still change."""
         if self.gone == "merged":
             return "merged"
@@ -62,7 +62,7 @@ class FragmentAccount(Value):
 
     merged_step: int = 0  # its step in the last merged offer; no offer may begin before it
     settled_tokens: int = 0  # tokens up to here are only counted, which keeps the account small
-    counts: tuple[int, ...] = (0,) * len(TOKEN_FATES)  # of those, in the order of TOKEN_FATES
+    counts: tuple[int, ...] = (0,) * len(TOKEN_OUTCOMES)  # of those, in the order of TOKEN_OUTCOMES
     spans: tuple[TokenSpan, ...] = ()  # the tokens after them, without gaps
 
     def with_offer(self, begin: int, end: int, position: int) -> FragmentAccount:
@@ -79,7 +79,7 @@ class FragmentAccount(Value):
             lambda span: replace(span, fate="refused", by=position if span.offer else 0),
         )
 
-    def settle(self, offer: int, fate: TokenFate, learner_step: int = 0) -> FragmentAccount:
+    def settle(self, offer: int, fate: TokenOutcome, learner_step: int = 0) -> FragmentAccount:
         """Settles a pending offer as merged, left out or superseded."""
         step = max(self.merged_step, learner_step) if fate == "merged" else self.merged_step
         if fate == "merged" and len(self.spans) == 1 and self.spans[0].offer == offer:
@@ -116,17 +116,17 @@ class FragmentAccount(Value):
         ends = [span.end for span in self.spans if span.gone == "merged" or span.offer in merging]
         return max(self.settled_tokens, *ends) if ends else self.settled_tokens
 
-    def totals(self) -> dict[TokenFate, int]:
+    def totals(self) -> dict[TokenOutcome, int]:
         """Settled tokens by fate; all other trained tokens are open."""
-        return dict(zip(TOKEN_FATES, self.settled_counts, strict=True))
+        return dict(zip(TOKEN_OUTCOMES, self.settled_counts, strict=True))
 
     @property
     def settled_counts(self) -> tuple[int, ...]:
-        """Settled tokens by fate, in the order of TOKEN_FATES."""
+        """Settled tokens by fate, in the order of TOKEN_OUTCOMES."""
         if len(self.spans) < 2:  # the first span is never settled: it would have been counted
             return self.counts
         return _add_counts(
-            self.counts, [span for span in self.spans if span.settled_fate is not None]
+            self.counts, [span for span in self.spans if span.settled_outcome is not None]
         )
 
     @property
@@ -134,7 +134,7 @@ class FragmentAccount(Value):
         """The last token that is settled or in a span."""
         return self.spans[-1].end if self.spans else self.settled_tokens
 
-    def _settle_up_to(self, fate: TokenFate, end: int, merged_step: int) -> FragmentAccount:
+    def _settle_up_to(self, fate: TokenOutcome, end: int, merged_step: int) -> FragmentAccount:
         """Settles all unsettled tokens up to `end` with this fate."""
         counts = list(self.counts)
         counts[_FATE_INDEX[fate]] += end - self.settled_tokens
@@ -165,7 +165,7 @@ class FragmentAccount(Value):
     def _compact(self, spans: list[TokenSpan], merged_step: int) -> FragmentAccount:
         """The account with these spans: counts settled ones at the front and joins equal ones."""
         done = 0
-        while done < len(spans) and spans[done].settled_fate is not None:
+        while done < len(spans) and spans[done].settled_outcome is not None:
             done += 1
         counts, settled_tokens = self.counts, self.settled_tokens
         if done:
@@ -179,12 +179,12 @@ def _add_counts(counts: Iterable[int], settled: Iterable[TokenSpan]) -> tuple[in
     """Adds the tokens of settled spans to the counts."""
     sums = list(counts)
     for span in settled:
-        assert span.settled_fate is not None
-        sums[_FATE_INDEX[span.settled_fate]] += span.end - span.begin
+        assert span.settled_outcome is not None
+        sums[_FATE_INDEX[span.settled_outcome]] += span.end - span.begin
     return tuple(sums)
 
 
-def _settle_span(span: TokenSpan, offer: int, fate: TokenFate) -> TokenSpan:
+def _settle_span(span: TokenSpan, offer: int, fate: TokenOutcome) -> TokenSpan:
     if span.offer != offer:
         return span
     if fate == "merged":

@@ -23,7 +23,7 @@ from decodiloco.process.launch import Launch
 from decodiloco.session.handed_loader import EpochBatches
 from decodiloco.session.length import ScriptLength
 from decodiloco.session.loop import NO_BATCH_TAKEN
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 def is_alone(config: object) -> bool:
@@ -94,7 +94,7 @@ class AloneLoop:
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         if not self._part:
-            raise AskedWrongly(NO_BATCH_TAKEN)
+            raise UsageError(NO_BATCH_TAKEN)
         self._reports += 1
         batches = self._reports
         if self._epoch_reports:
@@ -142,4 +142,4 @@ def endless(loader: Any) -> Iterator[Any]:
             is_empty = False
             yield batch
         if is_empty:
-            raise AskedWrongly(f"pass {number} over the data has no batch")
+            raise UsageError(f"pass {number} over the data has no batch")

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler, SequentialSam
 from decodiloco.learner.data_start import first_window
 from decodiloco.process.host import REAL_HOST
 from decodiloco.session import warn
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 STATE_BYTES_MAX = CURSOR_BYTES_MAX - 64  # the rest is for counters
@@ -107,7 +107,7 @@ class ResumableBatches:
                 self._at = self._at._replace(batches=self._at.batches + 1, state=state)
                 return batch
             if not self._at.batches:
-                raise AskedWrongly(
+                raise UsageError(
                     f"pass {self.passes + 1} over the data has no batch; use a loader that is not "
                     "empty and can be iterated repeatedly"
                 )
@@ -124,15 +124,15 @@ class ResumableBatches:
     def _check_loader(self) -> None:
         loader, passes = self.loader, self._passes
         if is_mosaic(loader) != is_mosaic(getattr(loader, "dataset", None)):
-            raise AskedWrongly("a StreamingDataset resumes only in a StreamingDataLoader; use one")
+            raise UsageError("a StreamingDataset resumes only in a StreamingDataLoader; use one")
         if not getattr(loader, "in_order", True):
-            raise AskedWrongly("a loader with in_order=False cannot resume; remove that option")
+            raise UsageError("a loader with in_order=False cannot resume; remove that option")
         if self._use_state and not hasattr(loader, "state_dict"):
-            raise AskedWrongly(
+            raise UsageError(
                 f"use_state: {type(loader).__name__} has no state_dict; use a StatefulDataLoader"
             )
         if self._use_state and has_ranks() and not is_mosaic(loader):
-            raise AskedWrongly("use_state: the state of rank 0 does not fit other ranks; remove it")
+            raise UsageError("use_state: the state of rank 0 does not fit other ranks; remove it")
         if has_ranks() and passes.is_indexed and passes.ranks == 1 and loader.generator is None:
             warn("all ranks may read the same batches; give the loader a DistributedSampler")
 
@@ -156,7 +156,7 @@ class ResumableBatches:
         raise foreign_cursor(cursor)
 
 
-class Deal(NamedTuple):
+class DataShard(NamedTuple):
     """`learners` are those that the run began with; `run_passes` are its completed passes.
 
     A loader that yields each batch `repeats` times in a row gives them all to one learner.
@@ -175,14 +175,14 @@ def is_in_stripe(place: int, low: float, high: float) -> bool:
     return low <= place * GOLDEN % 2**64 / 2**64 < high
 
 
-def dealt_order(slot: int, learners: int, batches: int) -> list[int]:
+def sharded_order(slot: int, learners: int, batches: int) -> list[int]:
     """All places in a pass, as this slot takes them."""
     start = first_window(slot, learners, batches)
     offsets = (-(n + 1) // 2 if n % 2 else n // 2 for n in range(batches))
     return [(start + offset) % batches for offset in offsets]
 
 
-class DealtBatches(ResumableBatches):
+class ShardedBatches(ResumableBatches):
     """Shards a stream, or any loader in a run of release 0.4, without knowing who else trains.
 
     All learners shuffle a pass alike and see it as a ring. Each begins at a place of its own and
@@ -192,7 +192,7 @@ class DealtBatches(ResumableBatches):
     A stream has no ring: all learners read it, and take their stripes, or take turns.
     """
 
-    def __init__(self, loader: Any, deal: Deal, cursor: Any, use_state: bool = False) -> None:
+    def __init__(self, loader: Any, deal: DataShard, cursor: Any, use_state: bool = False) -> None:
         super().__init__(loader, 0, cursor, use_state)
         self._deal = deal
         self._repeated: list[Any] = []
@@ -227,7 +227,7 @@ class DealtBatches(ResumableBatches):
             return super()._open_pass()
         self._passes.shuffle(self.passes)
         batches = list(islice(self.loader.batch_sampler, 0, None, self._deal.repeats))
-        order = dealt_order(self._deal.slot, self._deal.learners, len(batches))
+        order = sharded_order(self._deal.slot, self._deal.learners, len(batches))
         return self._passes.choose([batches[place] for place in order], self._at.batches)
 
 
@@ -253,8 +253,8 @@ def loader_of(data: DataSource, slot: int) -> Any:
     return data if isinstance(data, Iterable) else data(slot)
 
 
-def foreign_cursor(cursor: Any) -> AskedWrongly:
-    return AskedWrongly(
+def foreign_cursor(cursor: Any) -> UsageError:
+    return UsageError(
         f"this learner's cursor, {cursor!r:.80}, was written by another kind of training loop; "
         "use that loop, or join under a new learner id"
     )
@@ -267,10 +267,10 @@ def _encode_state(state: Any) -> bytes:
         if json.loads(text) != state:
             raise ValueError("it has tuples, or keys that are not strings")
     except (TypeError, ValueError) as error:
-        raise AskedWrongly(f"the loader's state is not JSON ({error}); {advice}") from None
+        raise UsageError(f"the loader's state is not JSON ({error}); {advice}") from None
     encoded = zlib.compress(text.encode())
     if len(encoded) > STATE_BYTES_MAX:
-        raise AskedWrongly(
+        raise UsageError(
             f"the loader's state takes {len(encoded)} bytes compressed, and a cursor holds "
             f"{STATE_BYTES_MAX}; {advice}"
         )

@@ -70,7 +70,7 @@ from decodiloco.session.schedules import FollowedSchedule, PlateauState, followa
 from decodiloco.session.session import Session
 from decodiloco.store.run.opening import Opening
 from streams.access.key_file import read_key
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
 from streams.subjects import check_name
@@ -133,7 +133,7 @@ def join(
     `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them;
     of a tensor that is split by rows, only `parameters.rows[name]` were written.
 
-    Raises AskedWrongly if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
+    Raises UsageError if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
     not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
     no syncer admits the learner within `orphan_seconds_max`.
     """
@@ -161,9 +161,9 @@ def _user_model(
     model: Any, optimizer: Any, masters: Masters, on_adopt: OnAdopt | None, state: Any
 ) -> UserModel:
     if not hasattr(model, "parameters"):
-        raise AskedWrongly("decodiloco.join needs model=...; put several in an nn.ModuleList")
+        raise UsageError("decodiloco.join needs model=...; put several in an nn.ModuleList")
     if not isinstance(state, dict):
-        raise AskedWrongly('decodiloco.join: `state` must be a dict, such as {"ema": ema}')
+        raise UsageError('decodiloco.join: `state` must be a dict, such as {"ema": ema}')
     if optimizer is None:  # the script updates its weights by hand
         optimizer = torch.optim.Optimizer(model.parameters(), {})
     return UserModel(model, as_optimizers(optimizer), masters, on_adopt, state)
@@ -207,17 +207,15 @@ def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) ->
     given = {name: value for name, value in numbers.items() if value is not None}
     for name, value in given.items():
         if not (isinstance(value, Real) and 0 < float(value) < math.inf):
-            raise AskedWrongly(f"decodiloco.join: {name} must be a number above 0, got {value!r}")
+            raise UsageError(f"decodiloco.join: {name} must be a number above 0, got {value!r}")
     forms = ([], ["steps", "tokens_per_step"]) if data is None else (["epochs"], ["steps"])
     if [*given] not in forms:
-        raise AskedWrongly(
+        raise UsageError(
             "decodiloco.join: state the length as `data` and `epochs`, as `data` and `steps` (its "
             "batches), or as `steps` and `tokens_per_step`"
         )
     if is_needed and not given:
-        raise AskedWrongly(
-            "decodiloco.join: split_batches or a scheduler needs `epochs` or `steps`"
-        )
+        raise UsageError("decodiloco.join: split_batches or a scheduler needs `epochs` or `steps`")
 
 
 def _length_over(one: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:
@@ -225,7 +223,7 @@ def _length_over(one: ScriptLength, epochs: Any, steps: float | None) -> ScriptL
     if steps:
         return one._replace(batches=steps, epochs=steps / (one.batches or steps))
     if not one.batches:
-        raise AskedWrongly("decodiloco.join: `data` has no length; give `steps`, not `epochs`")
+        raise UsageError("decodiloco.join: `data` has no length; give `steps`, not `epochs`")
     return one._replace(batches=epochs * one.batches, epochs=epochs)
 
 
@@ -240,7 +238,7 @@ def _meet_ranks(
     """The learner's id and its ranks. No collective is used: NCCL would take the current GPU."""
     learner = config.here.id if learner is None else learner
     if learner is None:
-        raise AskedWrongly("this learner has no id: pass `learner`, or set here.id in the config")
+        raise UsageError("this learner has no id: pass `learner`, or set here.id in the config")
     check_name(learner, "learner")
     host = REAL_HOST if places is None else places.host
     label = f"learner {learner} of run {config.run.name}"
@@ -285,7 +283,7 @@ def join_script(
     launch, is_first_rank, rank_tokens = Launch.read(), True, length.batch_tokens
     is_launched, parameter = config is None, next(trained.module.parameters(), None)
     if is_launched and any(x.view.is_finished or own is not parameter for x, own in _launched):
-        raise AskedWrongly(
+        raise UsageError(
             "this script trains a second time, but a run is one training of one model; start the "
             "launcher once for each fold, seed or stage"
         )

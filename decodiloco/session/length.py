@@ -14,7 +14,7 @@ import torch
 from decodiloco.session.data_fingerprint import data_fingerprint
 from decodiloco.session.data_order import DataSource, LoaderPasses, is_mosaic, loader_of
 from decodiloco.session.parts import ScriptBatch
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import DataFingerprint
 
 SAMPLED_BATCHES_MIN, SAMPLED_BATCHES_MAX = 16, 256
@@ -66,7 +66,7 @@ class ScriptLength(NamedTuple):
 def size_data(loader: Any) -> ScriptLength:
     """One pass, without reading a batch, and so without its tokens."""
     if isinstance(loader, Iterator):
-        raise AskedWrongly(
+        raise UsageError(
             f"a {type(loader).__name__} can be read only once; pass the loader that it comes from"
         )
     try:
@@ -74,7 +74,7 @@ def size_data(loader: Any) -> ScriptLength:
     except TypeError:  # a stream
         return ScriptLength()
     if not batches:
-        raise AskedWrongly("the training data has no batch")
+        raise UsageError("the training data has no batch")
     return ScriptLength(batches, 1, batches)
 
 
@@ -98,7 +98,7 @@ def measure_data(
         rows = round(fmean(map(len, batches)) * (size.pass_batches or ENDLESS_BATCHES))
         size = size._replace(pass_rows=rows, batch=ScriptBatch(rows=len(batches[0]), limit="rows"))
     if not tokens:
-        raise AskedWrongly("the training data has no batch, or no token in its batches")
+        raise UsageError("the training data has no batch, or no token in its batches")
     return size._replace(batch_tokens=tokens)
 
 
@@ -137,7 +137,7 @@ def tokens_in(batch: Any) -> int:
         return tokens_in(batch[0])
     if isinstance(batch, torch.Tensor) and batch.ndim:
         return batch.numel() if batch.dtype in (torch.int32, torch.int64) else len(batch)
-    raise AskedWrongly(
+    raise UsageError(
         f"cannot count the tokens of a {type(batch).__name__}; pass count_tokens to the callback "
         "or to `join`"
     )

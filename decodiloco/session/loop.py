@@ -20,7 +20,7 @@ from decodiloco.session.policy import OBSERVED_STEPS, SharedLength
 from decodiloco.session.schedules import FollowedSchedule
 from decodiloco.session.step_numbers import ROUND_STEPS, next_step
 from streams.codec import pack
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
@@ -65,7 +65,7 @@ class SharedLoop:
         self._unfollowed = policy.optimizers if schedules is None else ()
         # For each optimizer, the batches after which it has stepped, until the first report.
         self._stepped: dict[Any, set[int]] = {}
-        with suppress(AskedWrongly):  # without hooks, only UNREPORTED_BATCHES_MAX applies
+        with suppress(UsageError):  # without hooks, only UNREPORTED_BATCHES_MAX applies
             self._stepped = {with_hooks(each): set() for each in policy.optimizers}
         hook = torch.compiler.disable(self._on_optimizer_step)  # type: ignore[no-untyped-call]  # torch
         for optimizer in self._stepped:
@@ -109,7 +109,7 @@ class SharedLoop:
             if policy.steps and not is_whole and epoch + 1 >= policy.length.epochs:
                 return  # the script has left its last epoch by `break`
             if policy.steps == steps and not (is_counting or self._member.view.has_ended):
-                raise AskedWrongly(
+                raise UsageError(
                     "session.epochs: an epoch had no step; train on the batches that it yields, "
                     "and call session.step(loss=loss) after each optimizer step"
                 )
@@ -136,7 +136,7 @@ class SharedLoop:
         if not script.rows:
             policy.divide(policy.length.batch._replace(rows=whole))
         elif whole != script.rows:
-            raise AskedWrongly(
+            raise UsageError(
                 f"session.batch_size: got {whole} after {script.rows}; always pass the batch size "
                 "that tokens_per_step is for"
             )
@@ -149,7 +149,7 @@ class SharedLoop:
             return False
         self._extra_steps, self.may_train_on = self._extra_steps + 1, True
         if self._extra_steps > EXTRA_STEPS_MAX:
-            raise AskedWrongly(NO_BATCH_TAKEN)
+            raise UsageError(NO_BATCH_TAKEN)
         self._observe_schedules()
         for schedule in self._schedules:
             schedule.stay_within_total()
@@ -162,7 +162,7 @@ class SharedLoop:
             self._follow_schedules()
         if self.has_data:
             if cursor or (tokens != self.tokens and not self._is_read_beside):
-                raise AskedWrongly(
+                raise UsageError(
                     f"session.step: the session has counted {self.tokens} tokens in `data` and "
                     "keeps its cursor; leave both out, or pass count_tokens to decodiloco.join"
                 )
@@ -243,7 +243,7 @@ class SharedLoop:
         self._extra_steps, self._unobserved = 0, self._unobserved + 1
         self._unreported += not self._member.view.is_finished
         if self._unreported > UNREPORTED_BATCHES_MAX:
-            raise AskedWrongly(
+            raise UsageError(
                 f"{UNREPORTED_BATCHES_MAX} batches were taken without a step; call "
                 "session.step(loss=loss) after each optimizer step, and read fewer ahead"
             )

@@ -29,18 +29,18 @@ from decodiloco.process.launch import Launch
 from decodiloco.process.signals import handle_sigterm
 from decodiloco.session import warn
 from decodiloco.session.data_order import (
+    DataShard,
     DataSource,
-    Deal,
-    DealtBatches,
     LoaderPasses,
     ResumableBatches,
+    ShardedBatches,
 )
 from decodiloco.session.length import SAME_LENGTH_SHARE, ScriptLength
 from decodiloco.session.parts import TIMED_STEPS, BatchDivision, ScriptBatch, is_summed
 from decodiloco.session.schedules import MISSED_CALLS_MAX, scale_rates
 from decodiloco.session.step_numbers import StepCounter
 from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
-from streams.errors import AskedWrongly, RunForked
+from streams.errors import RunForked, UsageError
 from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork
 
 # Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
@@ -136,7 +136,7 @@ class SharedLength(OwnLength):
         if member.view.is_finished:
             self._launch.mark("finished")
             return
-        with suppress(AskedWrongly):  # without hooks, a changed rate gets a warning instead
+        with suppress(UsageError):  # without hooks, a changed rate gets a warning instead
             for optimizer in [with_hooks(each) for each in optimizers]:
                 scale_rates(optimizer, self._scaling, self.hooks)
             has_rates = "lr" in optimizers[0].param_groups[0]
@@ -229,10 +229,10 @@ class SharedLength(OwnLength):
             return StripedBatches(data, 0 if is_shared else view.slot, cursor, source).seeded(seed)
         if not is_shared:
             return ResumableBatches(data, view.slot, cursor, use_state).seeded(seed)
-        deal = Deal(
+        deal = DataShard(
             view.slot, learners, lambda: int(run_passes()), repeats, lambda: self.member.view.stripe
         )
-        return DealtBatches(data, deal, cursor, use_state).seeded(seed)
+        return ShardedBatches(data, deal, cursor, use_state).seeded(seed)
 
     def divide(self, batch: ScriptBatch) -> None:
         """Chooses the part anew, from that of the last incarnation if there is one."""
@@ -344,7 +344,7 @@ class SharedLength(OwnLength):
 
     def note_error(self, error: BaseException | None) -> None:
         """A restart helps neither after a usage error nor when the user has quit the debugger."""
-        if isinstance(error, AskedWrongly | BdbQuit):
+        if isinstance(error, UsageError | BdbQuit):
             self._launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
 
     @property

@@ -50,7 +50,7 @@ from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
 from decodiloco.session.variables import VariableWatch
 from streams.codec import pack, unpack
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 T = TypeVar("T")
@@ -190,7 +190,7 @@ class Session:
         final one. The batches have the loader's attributes, and their own number as length.
         """
         if self._loop is None or not self._loop.has_data:
-            raise AskedWrongly("session.epochs: pass `data` and `epochs` to decodiloco.join")
+            raise UsageError("session.epochs: pass `data` and `epochs` to decodiloco.join")
         return self._loop.epochs(start)
 
     def steps(self) -> Iterator[int]:
@@ -201,7 +201,7 @@ class Session:
         several times.
         """
         if self._loop is None or self._loop.has_data:
-            raise AskedWrongly("session.steps: pass `steps` and `tokens_per_step` to join")
+            raise UsageError("session.steps: pass `steps` and `tokens_per_step` to join")
         return self._loop.steps()
 
     def batch_size(self, whole: int) -> int:
@@ -210,9 +210,9 @@ class Session:
         Ask in every step. It is `whole` in an evaluation, and without `split_batches=True`.
         """
         if not hasattr(whole, "__index__") or whole < 1:
-            raise AskedWrongly(f"session.batch_size: pass a whole number above 0, not {whole!r}")
+            raise UsageError(f"session.batch_size: pass a whole number above 0, not {whole!r}")
         if self._loop is None or self._loop.has_data:
-            raise AskedWrongly("session.batch_size: pass `steps` and `tokens_per_step` to join")
+            raise UsageError("session.batch_size: pass `steps` and `tokens_per_step` to join")
         is_training = self._report is None and not self._member.view.has_ended
         if is_training and isinstance(self._loop, SharedLoop):
             return self._loop.batch_size(int(whole))
@@ -245,7 +245,7 @@ class Session:
         PermissionDenied for a missing permission, and any other background failure.
         """
         if loss is None:
-            raise AskedWrongly("session.step: pass the loss, as in session.step(loss=loss)")
+            raise UsageError("session.step: pass the loss, as in session.step(loss=loss)")
         is_training = self._report is None and not self.has_left_early
         if isinstance(self._loop, SharedLoop) and is_training and self._loop.is_extra_step():
             self._weights.hide(has_stepped=True)
@@ -254,11 +254,11 @@ class Session:
             return
         if tokens is None:
             if self._loop is None:
-                raise AskedWrongly("session.step: pass `tokens`, or state a length in `join`")
+                raise UsageError("session.step: pass `tokens`, or state a length in `join`")
             tokens = self._loop.tokens
         self._check_report("step", tokens, leave)
         if self._hook is not None:
-            raise AskedWrongly("session.step: the attached optimizer calls it; use session.record")
+            raise UsageError("session.step: the attached optimizer calls it; use session.record")
         self._step(int(tokens), loss, _pack_cursor("step", cursor), leave)
 
     def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
@@ -299,7 +299,7 @@ class Session:
             yield self._report
             return
         if self.has_left_early:
-            raise AskedWrongly("this learner has left the run, and has no merged weights")
+            raise UsageError("this learner has left the run, and has no merged weights")
         if not self.finished:
             self._stay()
             self._weights.show()
@@ -324,7 +324,7 @@ class Session:
         that a gradient scaler skips count towards the next. The hooks end with the session.
         """
         if self._hook is not None:
-            raise AskedWrongly("session.attach: call it once, with a list of all optimizers")
+            raise UsageError("session.attach: call it once, with a list of all optimizers")
         if not (self._member.view.has_ended or self._is_alone):
             self._hook = StepHook(optimizer, self._report_step)
 
@@ -345,7 +345,7 @@ class Session:
         if self._is_alone:  # no hook sees the optimizer, so each batch counts as progress
             self._step(int(tokens), loss, packed, leave)
         elif self._hook is None:
-            raise AskedWrongly("session.record: call session.attach(optimizer) first")
+            raise UsageError("session.record: call session.attach(optimizer) first")
         else:
             self._hook.record(int(tokens), loss, packed, leave)
 
@@ -427,11 +427,11 @@ class Session:
 
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
         if self._member.view.has_ended:
-            raise AskedWrongly("this session has ended; stop when `session.finished`, or rejoin")
+            raise UsageError("this session has ended; stop when `session.finished`, or rejoin")
         if self._report is not None:
-            raise AskedWrongly(f"session.{call}: the merged weights must not be trained")
+            raise UsageError(f"session.{call}: the merged weights must not be trained")
         if tokens < 0:
-            raise AskedWrongly(f"session.{call}: tokens must be >= 0, got {tokens}")
+            raise UsageError(f"session.{call}: tokens must be >= 0, got {tokens}")
         if leave is not None:
             _check_reason(leave)
 
@@ -532,7 +532,7 @@ def _ignore(loss: float) -> None:
 
 def _check_reason(reason: str) -> None:
     if reason not in get_args(LeaveReason):
-        raise AskedWrongly(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
+        raise UsageError(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
 
 
 def _pack_cursor(call: str, cursor: Any) -> bytes:
@@ -541,9 +541,9 @@ def _pack_cursor(call: str, cursor: Any) -> bytes:
     try:
         packed = pack(cursor)
     except (TypeError, ValueError, OverflowError) as error:
-        raise AskedWrongly(f"session.{call}: cursor is not a msgpack value: {error}") from None
+        raise UsageError(f"session.{call}: cursor is not a msgpack value: {error}") from None
     if len(packed) > CURSOR_BYTES_MAX:
-        raise AskedWrongly(
+        raise UsageError(
             f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
         )
     return packed

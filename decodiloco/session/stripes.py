@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from decodiloco.session.data_order import DataCursor, DataSource, ResumableBatches, is_in_stripe
 from decodiloco.session.length import ENDLESS_BATCHES, ScriptLength
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 class Stripe(NamedTuple):
@@ -34,7 +34,7 @@ class StripeSource(NamedTuple):
     stripe: Callable[[], Stripe]
     on_rows: Callable[[int], None]  # of each batch that is handed out, if rows are divided
     slack_steps: int
-    repeats: int = 1  # see `Deal`
+    repeats: int = 1  # see `DataShard`
 
 
 class StripedBatches(ResumableBatches):
@@ -86,7 +86,7 @@ class StripedBatches(ResumableBatches):
                     yield self._take(passes, place)
                     stripe, first = self._source.stripe(), self._caught_up(start + place) - start
         if place < 0:
-            raise AskedWrongly(f"pass {passes + 1} over the data has no batch")
+            raise UsageError(f"pass {passes + 1} over the data has no batch")
         is_alone = stripe[:3] == (0, 1, self._rows)
         if is_alone and self._chosen and len(self._chosen) == (place + 1) % self._rows:
             yield self._take(passes, place)  # the script's own short batch

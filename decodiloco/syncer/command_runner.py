@@ -70,7 +70,7 @@ from decodiloco.store.run.retention import (
 from decodiloco.store.run.sweep import delete_blobs, read_blob_events
 from decodiloco.syncer.follower import read_snapshot
 from streams.calls import CALL_BYTES_MAX, Calls
-from streams.errors import Failure, ServerUnreachable, Trouble
+from streams.errors import Failure, ServerUnreachable, TransientError
 from streams.event_parts import KEPT_MAX
 from streams.manifest import Manifest
 from streams.times import doubling_pauses
@@ -401,7 +401,7 @@ class MergerClient:
             try:
                 payload = await self._calls.call(name, request.payload)
                 outcome = request.handle_answer(payload, self._clock())
-            except Trouble as error:  # only the call failed; a local merge may still work
+            except TransientError as error:  # only the call failed; a local merge may still work
                 outcome = MergeFailed(str(error))
             if isinstance(outcome, AskLater):
                 await asyncio.sleep(outcome.after_seconds)

@@ -26,7 +26,7 @@ from decodiloco.store.keys import snapshot_key
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import FragmentMerged, RunOpened, SnapshotStored, SyncerTookOver
 from streams.manifest import Manifest
 from streams.tape import BATCH_MAX, Tape
@@ -127,7 +127,7 @@ async def catch_up(backends: Backends) -> RunState:
     """The state at the tape's end, folded from the newest usable snapshot or the start."""
     first = await backends.tape.read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
-        raise AskedWrongly(f"run {backends.tape.run} is not opened yet: `decodiloco open` first")
+        raise UsageError(f"run {backends.tape.run} is not opened yet: `decodiloco open` first")
     opening = await asyncio.to_thread(read_opening, backends.store, first[0].event)
     last = await backends.tape.last()
     state = await newest_stored_state(

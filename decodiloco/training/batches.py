@@ -28,10 +28,10 @@ from decodiloco.training.text.blocks import (
 )
 from decodiloco.training.text.encoding import TokenIds
 from decodiloco.training.text.shards import Cursor, window_order
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 
 
-class StoppedWaiting(Trouble):
+class StoppedWaiting(TransientError):
     """The learner was asked to stop while it waited for text."""
 
 
@@ -93,7 +93,7 @@ class TokenBatches:
         elif place := parse_cursor(cursor):
             block, window = self._await(self._executor.submit(self._read, *place[:2])), place[2]
         else:
-            raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
+            raise UsageError(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
         get_logger("trainer").info(
             "first tokens are ready", shards=self._blocks.shards, cached=not self._blocks.tokenized
         )
@@ -101,7 +101,7 @@ class TokenBatches:
         return block, window
 
     def _advance(self) -> _Block:
-        if self._ahead.done() and isinstance(self._ahead.exception(), Trouble | BlobMissing):
+        if self._ahead.done() and isinstance(self._ahead.exception(), TransientError | BlobMissing):
             # It gave up before the block was needed, so the outage may have passed.
             self._ahead = self._executor.submit(
                 self._read, self._block.shard, self._block.number + 1
@@ -130,7 +130,7 @@ class TokenBatches:
                     return _Block(shard, number, windows[window_order(shard, number, count)])
                 number += 1
             number = 0
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {self._run.training.data!r} has no block of {size} tokens; open a run "
             "with more text or a lower model.context"
         )

@@ -31,7 +31,7 @@ from decodiloco.store.keys import global_key
 from decodiloco.training.evaluation import load_parameters, mean_loss
 from decodiloco.training.run_model import EvaluationTask, evaluation_task, opened_config
 from streams.envelope import Envelope
-from streams.errors import ChainBroken, Trouble
+from streams.errors import ChainBroken, TransientError
 from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunClosed, RunOpened
 from streams.heartbeats import Heartbeat
 from streams.manifest import Manifest
@@ -64,7 +64,8 @@ class Evaluator:
         """Evaluates until the run is closed and its last evaluation is on the tape.
 
         Raises ConfigDiffers for a run opened with another config, Corrupt when what was stored
-        cannot be read, and Trouble when no syncer admits the last evaluation within a minute.
+        cannot be read, and TransientError when no syncer admits the last evaluation within a
+        minute.
         """
         try:
             await self._run()
@@ -133,7 +134,7 @@ class Evaluator:
             if (model := due()) and not schedule.is_finished:
                 await self._report(model, schedule)
             elif not await self._new_record.wait(lambda: schedule.is_finished, seconds):
-                raise Trouble(
+                raise TransientError(
                     f"run {self._config.run.name}: the last evaluation (merge "
                     f"{schedule.newest.step}) was not admitted within {seconds:.0f} s; is a syncer "
                     "running?"
@@ -169,13 +170,13 @@ class Evaluator:
         self._log.info("evaluated", step=model.step, tokens=model.tokens, loss=round(loss, 4))
 
     async def _retry(self, attempt: Callable[[], Awaitable[Value]]) -> Value:
-        """Retries on Trouble for `orphan_seconds_max`, like a learner."""
+        """Retries on TransientError for `orphan_seconds_max`, like a learner."""
         timeout_seconds = self._config.run.times.orphan_seconds_max
         deadline = asyncio.get_running_loop().time() + timeout_seconds
         while True:
             try:
                 result = await attempt()
-            except Trouble as trouble:
+            except TransientError as trouble:
                 if asyncio.get_running_loop().time() > deadline:
                     raise
                 is_store = isinstance(trouble, StoreDenied | StoreUnreachable)

@@ -20,7 +20,7 @@ from torch import nn
 
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.text.hf_source import WEIGHT_FILES, import_hf, refusing
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 CONFIG_FILE = "config.json"
 _ADVICE = "run.model.from must be a causal language model that the installed transformers includes"
@@ -40,7 +40,7 @@ def parse_model_config(payload: bytes) -> Any:
     ):
         values = json.loads(payload, object_hook=without_loaders)
         if values.get("quantization_config"):
-            raise AskedWrongly(
+            raise UsageError(
                 "run.model.from is quantized; name the model that it was made from, and for QLoRA "
                 "set load_in_4bit = true in [run.model.lora]"
             )
@@ -61,10 +61,10 @@ def fresh_model(config: bytes, seed: int) -> Any:
 def pretrained_model(
     config: bytes, folder: Path, dtype: torch.dtype = torch.float32, in_4bit: bool = False
 ) -> Any:
-    """A model with the weights in a folder. Raises AskedWrongly unless it has all of them."""
+    """A model with the weights in a folder. Raises UsageError unless it has all of them."""
     loader = import_hf("transformers").AutoModelForCausalLM
     if not any(folder.glob(WEIGHT_FILES)):
-        raise AskedWrongly(
+        raise UsageError(
             f"run.model.from: {folder} has no model.safetensors, and pickled weights are not "
             'loaded; convert them, or set model.weights = "fresh"'
         )
@@ -72,9 +72,9 @@ def pretrained_model(
         for index in folder.glob("model.safetensors.index.json"):
             for name in json.loads(index.read_bytes())["weight_map"].values():
                 if not name.endswith(".safetensors"):
-                    raise AskedWrongly(f"{index} names {name!r}; convert it to safetensors")
+                    raise UsageError(f"{index} names {name!r}; convert it to safetensors")
         if (folder / "adapter_config.json").exists():
-            raise AskedWrongly(f"run.model.from: {folder} has an adapter; merge it into the model")
+            raise UsageError(f"run.model.from: {folder} has an adapter; merge it into the model")
         model, report = loader.from_pretrained(
             folder,
             config=parse_model_config(config),
@@ -86,7 +86,7 @@ def pretrained_model(
             **(loading_options() if in_4bit else {}),
         )
     if missing := sorted(report["missing_keys"]):
-        raise AskedWrongly(
+        raise UsageError(
             f"run.model.from: the weights in {folder} lack {len(missing)} tensors, such as "
             f'{missing[0]}; use a complete language model, or set model.weights = "fresh"'
         )
@@ -99,7 +99,7 @@ def check_causal(model: nn.Module) -> None:
         first, second = model.eval()(torch.tensor([[3, 4, 5, 6], [3, 7, 8, 9]])).logits
     if (first[0] - second[0]).norm() > 1e-3 * (first[1] - second[1]).norm():
         kind = type(getattr(model, "get_base_model", lambda: model)())  # below an adapter
-        raise AskedWrongly(f"{kind.__name__} attends to later tokens; {_ADVICE}")
+        raise UsageError(f"{kind.__name__} attends to later tokens; {_ADVICE}")
 
 
 def check_gradients(model: nn.Module, advice: str) -> None:
@@ -132,9 +132,9 @@ def stored_model(config: bytes, frozen: bytes) -> nn.Module:
 
 
 def check_bitsandbytes() -> None:
-    """Raises AskedWrongly without the extra. Imports nothing."""
+    """Raises UsageError without the extra. Imports nothing."""
     if find_spec("bitsandbytes") is None:
-        raise AskedWrongly('a 4-bit base needs bitsandbytes; pip install "decodiloco[hf,qlora]"')
+        raise UsageError('a 4-bit base needs bitsandbytes; pip install "decodiloco[hf,qlora]"')
 
 
 def loading_options() -> dict[str, Any]:

@@ -34,7 +34,7 @@ from decodiloco.training import hf_model
 from decodiloco.training.hf_model import CONFIG_FILE, pretrained_model
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.hf_source import fetch_folder, import_hf, refusing
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -107,11 +107,11 @@ def read_adapter(run: RunConfig, folder: Path) -> tuple[RunConfig, dict[str, Any
     with refusing(f"{where} cannot be read", "name what PEFT's `save_pretrained` wrote"):
         adapter = {**json.loads((folder / ADAPTER_CONFIG).read_bytes())}
         if adapter.get("peft_type") != "LORA" or adapter.get("megatron_config"):
-            raise AskedWrongly(f"{where} is not a plain LoRA adapter; {advice}")
+            raise UsageError(f"{where} is not a plain LoRA adapter; {advice}")
         if adapter.get("init_lora_weights", True) not in INITS_THAT_KEEP_THE_BASE:
-            raise AskedWrongly(f"{where} has an init_lora_weights that changes the base; {advice}")
+            raise UsageError(f"{where} has an init_lora_weights that changes the base; {advice}")
         if not isinstance(adapter.get("base_model_name_or_path") or None, str):
-            raise AskedWrongly(f"{where} names no base; set base_model_name_or_path in its config")
+            raise UsageError(f"{where} names no base; set base_model_name_or_path in its config")
         if run.model.weights == "fresh" or (
             run.model.lora and run.model.lora.model_fields_set - {"store_base", "load_in_4bit"}
         ):
@@ -129,19 +129,19 @@ def read_adapter(run: RunConfig, folder: Path) -> tuple[RunConfig, dict[str, Any
 
 
 def load_adapter(model: Any, folder: Path) -> None:
-    """Raises AskedWrongly unless the folder has a value for each trained tensor."""
+    """Raises UsageError unless the folder has a value for each trained tensor."""
     peft, advice = import_hf("peft"), f"name a folder with a complete {ADAPTER_WEIGHTS}"
     with refusing(f"the adapter in {folder} cannot be loaded", advice):
         saved = safetensors.torch.load_file(folder / ADAPTER_WEIGHTS)
         wanted = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
         if missing := sorted(wanted.keys() - saved.keys()):
-            raise AskedWrongly(f"the adapter in {folder} lacks {missing[0]}; {advice}")
+            raise UsageError(f"the adapter in {folder} lacks {missing[0]}; {advice}")
         peft.set_peft_model_state_dict(model, {name: saved[name] for name in wanted})
         state = {name.replace(".base_layer", ""): each for name, each in model.state_dict().items()}
         for name in sorted(saved.keys() - wanted.keys()):  # PEFT saves some frozen embeddings too
             own = state.get(name.replace(".base_layer", ""))
             if own is None or not torch.equal(own.bfloat16(), saved[name].bfloat16()):
-                raise AskedWrongly(
+                raise UsageError(
                     f"the adapter in {folder} changes {name} of its base; merge it into its model "
                     "and name that"
                 )
@@ -255,7 +255,7 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
         case {"pieces": dict(pieces)} if all(map(_WEIGHTS.fullmatch, pieces)):
             folder = cache_folder(disk) / ".base-models" / blake3(source).hexdigest(8)
         case _:
-            raise AskedWrongly(f"the run's {BASE_FILE} names no weights; open a new run")
+            raise UsageError(f"the run's {BASE_FILE} names no weights; open a new run")
 
     def copy(call: DiskCall) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -265,7 +265,7 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
     try:
         DiskWatch(folder.as_uri()).run(copy)
     except OSError as error:
-        raise Trouble(
+        raise TransientError(
             f"the base model cannot be copied to {folder}: {error}; make room, or set here.disk"
         ) from None
     return folder

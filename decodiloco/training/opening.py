@@ -49,7 +49,7 @@ from decodiloco.training.text.hf_source import (
     refusing,
 )
 from decodiloco.training.text.sample import prepare_text
-from streams.errors import AskedWrongly, StreamExists
+from streams.errors import StreamExists, UsageError
 
 
 def open_built_in_run(config: Config, exist_ok: bool) -> None:
@@ -126,7 +126,7 @@ def find_source(run: RunConfig, with_weights: bool = True) -> ModelSource:
         run = with_defaults(run, {"training.lr": lora.LORA_LR})
     files = read_files(folder, MODEL_FILES)
     if CONFIG_FILE not in files:
-        raise AskedWrongly(
+        raise UsageError(
             f"run.model.from {name!r} has no {CONFIG_FILE}; name what `save_pretrained` wrote"
         )
     parse_model_config(files[CONFIG_FILE])  # otherwise the tokenizer gets the blame

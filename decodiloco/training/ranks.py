@@ -18,7 +18,7 @@ from decodiloco.errors import ConfigInvalid, RankFailed
 from decodiloco.learner.device_link import first_line, is_gpu
 from decodiloco.training.devices import usable_device
 from decodiloco.training.gpt import Gpt
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 
 Value = TypeVar("Value")
 
@@ -90,11 +90,11 @@ class Ranks:
         return value
 
     def check_same(self, what: str, value: str) -> None:
-        """Raises AskedWrongly on all ranks unless they have the same value."""
+        """Raises UsageError on all ranks unless they have the same value."""
         values = _gather(value, self.waiting) if self.count > 1 else [value]
         for rank, other in enumerate(values):
             if other != values[0]:
-                raise AskedWrongly(
+                raise UsageError(
                     f"{what} is {values[0]} on rank 0 and {other} on rank {rank}; "
                     "give all ranks of a learner the same"
                 )

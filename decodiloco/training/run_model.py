@@ -36,7 +36,7 @@ from decodiloco.training.text.corpus import Corpus, check_data_exists, read_corp
 from decodiloco.training.text.hf_source import check_installed
 from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.sample import HELD_OUT_FILE
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 EVALUATED_TOKENS_AT_ONCE = 512  # each has a logit for the whole vocabulary
 
@@ -110,7 +110,7 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
             get_logger(role),
         )
     if opening.run.is_scripted:
-        raise AskedWrongly(
+        raise UsageError(
             f"run {config.run.name} trains the model of a script ({opening.model_name}), which the "
             f"built-in {role} cannot build; get that script from whoever started the run, and use "
             "`decodiloco join INVITATION -- COMMAND`"

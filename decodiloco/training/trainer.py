@@ -65,7 +65,7 @@ LOG_LINES_FOR_RATE = 20
 def run_learner(config: Config, learner_id: str, wait_seconds: float = OPEN_WAIT_SECONDS) -> None:
     """Trains as `learner_id` until the run is finished or a stop signal arrives.
 
-    Raises ConfigInvalid if `here.device` is unusable, AskedWrongly if there is too little text, and
+    Raises ConfigInvalid if `here.device` is unusable, UsageError if there is too little text, and
     the session's errors. A signal exits the process, with code 3 if `LearnerLeft` is not delivered.
     """
     stop = StopNotice()

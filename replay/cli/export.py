@@ -27,7 +27,7 @@ from replay.cli.options import (
     print_note,
 )
 from replay.progress import progress
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.json_text import to_json
 
 LikeOption = Annotated[
@@ -85,7 +85,7 @@ def export(
     shard_bytes_max = _parse_size(max_shard_size)
     moment = parse_moment(position, either_spelling({"--merge": merge, "--step": step}), None, None)
     if best and not moment.is_end:
-        raise AskedWrongly("--best chooses the merge; leave out --merge and --at")
+        raise UsageError("--best chooses the merge; leave out --merge and --at")
     source = find_tape(place, store, store_endpoint)
     lowest = best_evaluation(source, print_note) if best else None
     moment = Moment(step=lowest.step) if lowest else moment
@@ -125,7 +125,7 @@ def _parse_size(text: str) -> int:
             return size_bytes
     except (ValueError, OverflowError):
         pass
-    raise AskedWrongly(f"--max-shard-size must be a size such as 500MB or 5GB, got {text!r}")
+    raise UsageError(f"--max-shard-size must be a size such as 500MB or 5GB, got {text!r}")
 
 
 def fork(
@@ -170,7 +170,7 @@ def fork(
 
     until = str(NEWEST) if skip_data_until == "end" else skip_data_until
     if until is not None and not (until.isdecimal() and len(until) <= len(str(NEWEST))):
-        raise AskedWrongly(f"--skip-data-until takes a merge number or `end`, got {until[:40]!r}")
+        raise UsageError(f"--skip-data-until takes a merge number or `end`, got {until[:40]!r}")
     step = NEWEST if at_merge is None else at_merge
     data_step = None if until is None else int(until)
     request = ForkRequest(check_name(name, "--name"), step, data_step, settings or (), folder)
@@ -178,7 +178,7 @@ def fork(
     envelopes = source.envelopes()
     first = next(envelopes, None)
     if first is None or not isinstance(first.event, RunOpened):
-        raise AskedWrongly(f"{source.description} has no run that was opened")
+        raise UsageError(f"{source.description} has no run that was opened")
     old = source.stores.beside and source.stores.beside.parent
     place = source.description if "://" in run else str(Path(run).resolve())
     config = Path(run) if run.endswith(".toml") else old and old / "run.toml"

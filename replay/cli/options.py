@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decodiloco.process.command_line import run_argument
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.json_text import to_json
 
 if TYPE_CHECKING:
@@ -33,9 +33,9 @@ StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=
 
 
 def refuse_options(why: str, given: Mapping[str, object]) -> None:
-    """Raises AskedWrongly if any of these options, by name, has a value."""
+    """Raises UsageError if any of these options, by name, has a value."""
     if names := [name for name, value in given.items() if value is not None and value is not False]:
-        raise AskedWrongly(f"{', '.join(names)}: {why}")
+        raise UsageError(f"{', '.join(names)}: {why}")
 
 
 def print_note(text: str) -> None:

@@ -20,7 +20,7 @@ from replay.cli.options import (
     refuse_options,
 )
 from replay.progress import progress
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 if TYPE_CHECKING:
     from replay.page.server import Listener
@@ -156,7 +156,7 @@ def _finders(
     from replay.tape.source import find_source
 
     if others and len(others) > OTHERS_MAX:
-        raise AskedWrongly(f"a run is compared with at most {OTHERS_MAX} others, got {len(others)}")
+        raise UsageError(f"a run is compared with at most {OTHERS_MAX} others, got {len(others)}")
     runs = [(place, store), *((each, None) for each in others or ())]
     return [(shown_place(each), partial(find_source, each, url, endpoint)) for each, url in runs]
 

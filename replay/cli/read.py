@@ -27,7 +27,7 @@ from replay.cli.options import (
 )
 from replay.cli.verify import follow
 from replay.progress import progress
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 def record(
@@ -97,7 +97,7 @@ def show(
     except ValueError:
         position = 0
     if position < 1:
-        raise AskedWrongly(f"--from must be a position >= 1, or `now` with --follow; got {first!r}")
+        raise UsageError(f"--from must be a position >= 1, or `now` with --follow; got {first!r}")
     source = find_tape(place)
     with ignore_broken_pipe():
         print_tape(source, TableFilter(learner, fragment, position, last, clocks))
@@ -135,7 +135,7 @@ def state(
     from replay.state.rebuild import rebuild_state, state_as_json
 
     if like is not None and output is None:
-        raise AskedWrongly("--like describes the model file; name that file with -o")
+        raise UsageError("--like describes the model file; name that file with -o")
     source = find_tape(place, store, store_endpoint)
     moment = parse_moment(
         position, either_spelling({"--merge": merge, "--step": step}), fragment, version
@@ -205,10 +205,10 @@ def table(
     from replay.tape.source import SinglePass
 
     if norms and what != TableName.OFFERS:
-        raise AskedWrongly("--norms fills columns of the offers; add --what offers")
+        raise UsageError("--norms fills columns of the offers; add --what offers")
     if what == TableName.TRACE:
         if output.suffix.lower() in (".csv", ".parquet"):
-            raise AskedWrongly(f"-o {output}: a trace is JSON; name a .json or .json.gz file")
+            raise UsageError(f"-o {output}: a trace is JSON; name a .json or .json.gz file")
         refuse_options("a trace reads no blobs", {"--store": store})
         trace(
             place,
@@ -245,7 +245,7 @@ def trace(
     from replay.tape.source import SinglePass
 
     if last is not None and last < first:
-        raise AskedWrongly(f"--to {last} is before --from {first}")
+        raise UsageError(f"--to {last} is before --from {first}")
     source = find_tape(place, None, store_endpoint)
     with progress("reading") as report_progress:
         tape = SinglePass(source, report_progress, print_note)

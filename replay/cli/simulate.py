@@ -20,7 +20,7 @@ from decodiloco.process.command_line import AsJson
 from replay.cli.options import print_json
 from replay.progress import progress
 from replay.world.fault_plan import FAULT_KINDS
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 if TYPE_CHECKING:
     from replay.goodput.settings import Clock
@@ -111,7 +111,7 @@ def simulate(
     wanted = _parse_faults(faults)
     asked = _parse_seeds(seed, seeds)
     if not next(path for path in (folder, *folder.absolute().parents) if path.exists()).is_dir():
-        raise AskedWrongly(f"--dir {folder}: a file is in the way; choose another folder")
+        raise UsageError(f"--dir {folder}: a file is in the way; choose another folder")
     from replay.world import campaign
     from replay.world.case import draw_scenario
     from replay.world.world import World
@@ -153,15 +153,15 @@ def _planned(seed: int, wanted: tuple[str, ...], merges: int) -> tuple[str, ...]
 
 def _parse_seeds(seed: int | None, seeds: str | None) -> range:
     if (seed is None) == (seeds is None):
-        raise AskedWrongly("pass either --seed N or --seeds A..B")
+        raise UsageError("pass either --seed N or --seeds A..B")
     if seed is not None:
         return range(seed, seed + 1)
     match = SEED_RANGE.fullmatch(seeds or "")
     if match is None or int(match[1]) >= int(match[2]):
-        raise AskedWrongly(f"--seeds {seeds}: write it as A..B, such as 0..200; B is excluded")
+        raise UsageError(f"--seeds {seeds}: write it as A..B, such as 0..200; B is excluded")
     chosen = range(int(match[1]), int(match[2]))
     if len(chosen) > SEEDS_PER_CAMPAIGN_MAX:
-        raise AskedWrongly(f"--seeds {seeds}: at most {SEEDS_PER_CAMPAIGN_MAX:,} seeds at a time")
+        raise UsageError(f"--seeds {seeds}: at most {SEEDS_PER_CAMPAIGN_MAX:,} seeds at a time")
     return chosen
 
 
@@ -173,7 +173,7 @@ def _parse_faults(faults: str | None) -> tuple[str, ...] | None:
         kind, dot, number = name.partition(".")
         if kind not in FAULT_KINDS or (dot and not number.isdecimal()):
             (nearest,) = get_close_matches(kind, FAULT_KINDS, n=1, cutoff=0.0)
-            raise AskedWrongly(
+            raise UsageError(
                 f"unknown fault {name!r}; did you mean {nearest}? `--faults list` prints all kinds"
             )
     return names
@@ -318,15 +318,15 @@ def goodput(
 
 def _parse_clocks(option: str) -> list[Clock]:
     if option not in CLOCKS:
-        raise AskedWrongly(f"--clock must be executed, wall or both, got {option}")
+        raise UsageError(f"--clock must be executed, wall or both, got {option}")
     return CLOCKS[option]
 
 
 def _check_mode(table: bool, other_modes: list[bool], plot: list[Path] | None) -> None:
     if table + sum(other_modes) > 1:
-        raise AskedWrongly("pass only one of --table, --bandwidth, --checkpoints and --scavenge")
+        raise UsageError("pass only one of --table, --bandwidth, --checkpoints and --scavenge")
     if plot and not table:
-        raise AskedWrongly("--plot requires --table")
+        raise UsageError("--plot requires --table")
 
 
 def _check_tape_options(
@@ -338,13 +338,13 @@ def _check_tape_options(
 ) -> None:
     if tape is None:
         if run is not None or failures is not None:
-            raise AskedWrongly("--run and --failures require --tape")
+            raise UsageError("--run and --failures require --tape")
         return
     if run is None:
-        raise AskedWrongly("--tape requires a run config: pass --run run.toml")
+        raise UsageError("--tape requires a run config: pass --run run.toml")
     if has_other_mode:
-        raise AskedWrongly("--tape cannot be combined with --table, --bandwidth or --checkpoints")
+        raise UsageError("--tape cannot be combined with --table, --bandwidth or --checkpoints")
     if length != (DAYS, SEEDS, ROUNDS_DAYS):
-        raise AskedWrongly(
+        raise UsageError(
             "--tape cannot be combined with --days, --seeds or --rounds-days; set run.end"
         )

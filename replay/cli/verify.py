@@ -26,7 +26,7 @@ from replay.cli.options import (
 )
 from replay.progress import progress
 from streams.atomic_file import write_atomically
-from streams.errors import AskedWrongly, Corrupt
+from streams.errors import Corrupt, UsageError
 from streams.json_text import to_json
 
 if TYPE_CHECKING:
@@ -202,7 +202,7 @@ def follow(
     from replay.verify.live_verifier import verify_live
 
     if not verify and (alarm or store or store_endpoint or threads != 1):
-        raise AskedWrongly("--alarm, --store, --store-endpoint and --threads require --verify")
+        raise UsageError("--alarm, --store, --store-endpoint and --threads require --verify")
     source = find_live_run(run, store, store_endpoint)
     if not verify:
         from replay.tables.live import print_live

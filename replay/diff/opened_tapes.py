@@ -68,7 +68,7 @@ class OpenedTape:
 def open_tapes(one: TapeSource, other: TapeSource) -> tuple[OpenedTape, OpenedTape]:
     """Both tapes, opened, with their stored openings where these can be read.
 
-    Raises Corrupt for an invalid first record, and Trouble for an unreachable tape.
+    Raises Corrupt for an invalid first record, and TransientError for an unreachable tape.
     """
     mine, theirs = _open_one(one), _open_one(other)
     same = mine.opened.opening == theirs.opened.opening

@@ -23,7 +23,7 @@ from decodiloco.training.export.model import (
 from replay.errors import Unwritable
 from replay.progress import ReportProgress
 from replay.state.weights_file import write_weights
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 STAGING = ".unfinished-export"
 
@@ -43,7 +43,7 @@ def staged_folder(folder: Path) -> Iterator[Path]:
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if others := {path.name for path in folder.iterdir()} - {STAGING, "lost+found"}:
-                raise AskedWrongly(
+                raise UsageError(
                     f"folder {folder} is not empty (it has {min(others)}); delete it, or name "
                     "another one with -o"
                 )

@@ -19,11 +19,11 @@ from decodiloco.learner.machine.commands import SKIPPED_MAX
 from decodiloco.protocol.pace import (
     AWAITED_CYCLE_SHARE,
     AWAITED_STEP_RATIO,
+    TIMEOUT_POINTS_TOLERATED,
     UPLOAD_MARGIN,
     UPLOADS_AT_ONCE,
-    VAIN_POINTS_TOLERATED,
     moving_average,
-    vain_points_after,
+    timeout_points_after,
 )
 from replay.goodput.learner import LearnerHistory, SteppingIntervals
 from replay.goodput.settings import Scenario
@@ -174,7 +174,7 @@ class RoundsSimulation:
         fetch = median(each.down_seconds for each in self.learners) + sync.fetch_seconds
         uploads = (each.upload_seconds for each in self._awaited())
         answer = step + UPLOAD_MARGIN * max(uploads, default=0.0)
-        is_worth_it = sync.carry and self.vain_points <= VAIN_POINTS_TOLERATED
+        is_worth_it = sync.carry and self.vain_points <= TIMEOUT_POINTS_TOLERATED
         if is_worth_it and all(
             each.step_seconds <= self._pause_seconds for each in self._awaited()
         ):
@@ -230,7 +230,7 @@ class RoundsSimulation:
             return
         round_.closed = True
         absent = [each for each in self._awaited() if each not in round_.in_time]
-        self.vain_points = vain_points_after(self.vain_points, bool(absent))
+        self.vain_points = timeout_points_after(self.vain_points, bool(absent))
         for learner in absent:
             learner.is_absent = True
         round_.in_time.clear()

@@ -49,7 +49,7 @@ class LearnerPlan:
     batch_share: float = 1.0
 
 
-class LineQueue:
+class TransferQueue:
     """One direction of a learner's line. `rates` has the time and the rate of each change."""
 
     def __init__(self, rates: Sequence[tuple[float, float]]) -> None:

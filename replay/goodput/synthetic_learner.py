@@ -48,7 +48,7 @@ from decodiloco.learner.machine.state import (
 )
 from decodiloco.store.formats.codecs import LOSSLESS
 from replay.goodput.synthetic_cluster import Lifetime
-from replay.goodput.synthetic_context import LearnerPlan, LineQueue, SyntheticContext
+from replay.goodput.synthetic_context import LearnerPlan, SyntheticContext, TransferQueue
 from replay.goodput.synthetic_syncer import SyntheticSyncer
 from replay.tape.synthetic_marker import NAME
 from streams.envelope import Envelope
@@ -77,8 +77,8 @@ class SyntheticLearner:
         self._resume_check_at = -math.inf
         self._on_disk: list[int] = []  # the version of each fragment, from which patches start
         self._clocks: dict[int, RunClock] = {}  # of the last fetch of each fragment
-        self._up = LineQueue([(line.begins_seconds, line.up) for line in plan.lines])
-        self._down = LineQueue([(line.begins_seconds, line.down) for line in plan.lines])
+        self._up = TransferQueue([(line.begins_seconds, line.up) for line in plan.lines])
+        self._down = TransferQueue([(line.begins_seconds, line.down) for line in plan.lines])
 
     def begin(self) -> None:
         """Fetches the newest version of every fragment in parallel, then joins."""

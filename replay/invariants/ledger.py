@@ -18,7 +18,7 @@ from decodiloco.fragments.layout import Layout
 from decodiloco.store.formats.codecs import tensor_bytes
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.event_parts import ATTENDANCE_MIN, Adoption, LeftOut, LineRates
+from streams.event_parts import PARTICIPATION_MIN, Adoption, LeftOut, LineRates
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -251,7 +251,7 @@ class Ledger:
             return 1.0
         absent = (x for name, x in self._expected(event.fragment).items() if name not in present)
         missing = sum(min(each.tokens_per_second, 16 * held / len(present)) for each in absent)
-        return max(ATTENDANCE_MIN, held / (held + missing))
+        return max(PARTICIPATION_MIN, held / (held + missing))
 
     def _unlike(self, event: WindowClosed) -> tuple[int, ...]:
         ages, spans = {}, []

@@ -16,7 +16,8 @@ def check_recorded_run(
     """Checks every invariant; returns the counts and the first that broke.
 
     `with_bytes` False leaves out the blobs, which a synthetic run does not have. Raises Corrupt
-    for a tape or an opening that cannot be read, and Trouble when tape or store are unreachable.
+    for a tape or an opening that cannot be read, and TransientError when tape or store are
+    unreachable.
     """
     horizon = horizon_of(source.envelopes())
     with read_run(source) as (opening, store, envelopes):

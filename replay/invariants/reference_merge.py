@@ -239,8 +239,8 @@ def find_outlier(
     removed = sum(each.reason.startswith(("direction", "extreme norm")) for each in left_out)
     if gates.direction == "none" or removed + 1 > (len(deltas) + removed - 1) // 2:
         return ""
-    is_only_doubted = window.rules >= 4 and all(each.ndim < 2 for each in deltas[0].values())
-    if len(judged) < COHORT_MIN or is_only_doubted:
+    is_only_suspect = window.rules >= 4 and all(each.ndim < 2 for each in deltas[0].values())
+    if len(judged) < COHORT_MIN or is_only_suspect:
         return ""
     vectors, others = np.array(_vectors([deltas[at] for at in judged])), len(judged) - 1
     units = vectors / np.linalg.norm(vectors, axis=1, keepdims=True)

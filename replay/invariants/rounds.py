@@ -32,7 +32,7 @@ from streams.events import (
 )
 
 CLOCK_ERROR_SECONDS = 1e-6  # a wait is measured as a difference of two floats
-ATTENDANCE_ROUNDING = 0.5e-3 + 1e-9  # it is recorded with three decimals
+PARTICIPATION_ROUNDING = 0.5e-3 + 1e-9  # it is recorded with three decimals
 
 
 class RoundsInOrder(Invariant):
@@ -76,7 +76,7 @@ class ParticipationAsReported(Invariant):
                 self.require(is_right, f"the shares are {found}, not {due}", envelope.position)
             case FragmentMerged():
                 exact = ledger.rounds[event.round].attendance
-                is_right = abs(event.attendance - exact) <= ATTENDANCE_ROUNDING
+                is_right = abs(event.attendance - exact) <= PARTICIPATION_ROUNDING
                 fault = f"the attendance is {event.attendance}, not {exact:.3f}"
                 self.require(is_right, fault, envelope.position)
 

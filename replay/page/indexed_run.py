@@ -272,7 +272,7 @@ class Feed(Protocol):
     notice: str
 
     async def last(self) -> int:
-        """The newest position now. Raises Trouble when the feed has to be opened again."""
+        """The newest position now. Raises TransientError when the feed has to be opened again."""
         ...
 
     async def read(self, after: int, last: int) -> list[Envelope]:

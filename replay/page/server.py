@@ -28,7 +28,7 @@ from replay.page.bundle import render_page
 from replay.page.moments import Plain
 from replay.page.watcher import RunWatcher
 from replay.times import PAGE_READER_SECONDS
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
@@ -96,7 +96,7 @@ class PageRoutes:
         try:
             return await handler(request)
         except Failure as error:
-            status = 404 if isinstance(error, AskedWrongly) else 503
+            status = 404 if isinstance(error, UsageError) else 503
             return web.Response(status=status, text=sanitize(str(error)))
 
     async def page(self, _: web.Request) -> web.Response:
@@ -197,16 +197,16 @@ class Listener:
 
 
 def listen(host: str, port: int | None, with_token: bool) -> Listener:
-    """Without a port, takes the default one or else any. Raises AskedWrongly."""
+    """Without a port, takes the default one or else any. Raises UsageError."""
     if port is None:
-        with suppress(AskedWrongly):
+        with suppress(UsageError):
             return listen(host, PAGE_PORT, with_token)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         bound = socket.create_server((host, port or 0), family=family)
     except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
         why = str(getattr(error, "strerror", error)).partition(" (while")[0]
-        raise AskedWrongly(
+        raise UsageError(
             f"cannot listen on {host}:{port or 0}: {why}; choose another host or port"
         ) from None
     return Listener(bound, host, token_for(host, with_token))

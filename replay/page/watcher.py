@@ -16,7 +16,7 @@ from replay.page.moments import Plain, plain_moment, recorded_status
 from replay.progress import Notify, progress
 from replay.tape.source import TapeSource
 from replay.times import PAGE_PROBE_SECONDS, PAGE_READER_SECONDS
-from streams.errors import AskedWrongly, ChainBroken, Failure, Trouble
+from streams.errors import ChainBroken, Failure, TransientError, UsageError
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
@@ -65,7 +65,7 @@ class RunWatcher:
                     source = await asyncio.to_thread(self._find)
                 assert source is not None
                 await self._follow_source(source, at)
-            except (Trouble, AskedWrongly, OSError) as error:
+            except (TransientError, UsageError, OSError) as error:
                 if self.history is None:
                     raise
                 if self._trouble != (trouble := sanitize(str(error))):

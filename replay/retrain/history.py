@@ -20,7 +20,7 @@ from decodiloco.store.run.opening import Opening
 from replay.errors import Differs
 from replay.tape.synthetic_marker import SyntheticMarker
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import Adoption
 from streams.events import (
     CheckpointStored,
@@ -443,7 +443,7 @@ class _HistoryReader:
         newest = {stored.learner: (at, stored) for at, stored in self._inherited.items()}
         found = self._candidates(event, newest, 0)
         if event.moments.place == "disk" or not found:
-            raise AskedWrongly(
+            raise UsageError(
                 f"learner {event.learner} took its optimizer state from the parent's checkpoint on "
                 "its own disk, which retraining cannot read; `replay verify` checks the merges"
             )

@@ -121,7 +121,7 @@ class IncarnationResult:
 
 
 @dataclass(frozen=True, slots=True)
-class HeldOutLoss:
+class ValidationLoss:
     """The held-out loss (nats per token) of the merged model after `step` merges."""
 
     step: int
@@ -147,7 +147,7 @@ class RetrainResult:
     replaced_by_stored: int = 0
     checkpoints_deleted: int = 0  # of another digest than the recomputed ones
     checkpoints_on_disks: int = 0  # likewise
-    losses: list[HeldOutLoss] = field(default_factory=list)
+    losses: list[ValidationLoss] = field(default_factory=list)
     horizon: BlobHorizon = NO_HORIZON
     first_difference: RetrainDifference | None = None
     first_failure: RetrainDifference | None = None  # the first difference where a match is required

@@ -22,7 +22,7 @@ from decodiloco.fragments.trained_tensors import layout_difference, trained_tens
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
-from decodiloco.learner.machine.residuals import CodedResidual, residuals_to_arrays
+from decodiloco.learner.machine.residuals import EncodedResidual, residuals_to_arrays
 from decodiloco.learner.machine.state import RunClock
 from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
@@ -38,7 +38,7 @@ from decodiloco.training.text.shards import Cursor
 from decodiloco.training.trainer import open_batches, seed_random_states, train_one_step
 from replay.retrain.history import BatchSizes, IncarnationHistory, StepBoundary, TrainingHistory
 from streams.codec import unpack
-from streams.errors import AskedWrongly, Unreadable
+from streams.errors import Unreadable, UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import CheckpointStored, DeltaOffered
 
@@ -56,19 +56,19 @@ class RunContext:
     workload: Workload
     history: TrainingHistory
     take_version: TakeVersion
-    residuals: dict[int, CodedResidual] = field(default_factory=dict)
+    residuals: dict[int, EncodedResidual] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        """Raises AskedWrongly if the run does not train the workload's model."""
+        """Raises UsageError if the run does not train the workload's model."""
         run, built_in = self.opening.run, trained_tensors(self.workload.model())
         difference = layout_difference(built_in.layout(run), self.opening.layout)
         if difference is not None:
-            raise AskedWrongly(
+            raise UsageError(
                 f"run {run.name} trains a custom model ({difference}); only runs of the "
                 "built-in trainer can be retrained"
             )
 
-    def take_residual(self, position: int) -> CodedResidual:
+    def take_residual(self, position: int) -> EncodedResidual:
         """Consumes one use of an offer's residual, and frees it after the last use."""
         residual, uses = self.residuals[position], self.history.residual_uses
         uses[position] -= 1
@@ -233,13 +233,13 @@ def _resumed_loop(incarnation: IncarnationHistory, context: RunContext) -> Inner
     if joined.cursor:
         try:
             loop.resume(unpack(joined.cursor, CURSOR_BYTES_MAX))
-        except (AskedWrongly, Unreadable) as error:
+        except (UsageError, Unreadable) as error:
             raise _unsupported(incarnation, str(error)) from None
     return loop
 
 
-def _unsupported(incarnation: IncarnationHistory, reason: str) -> AskedWrongly:
-    return AskedWrongly(
+def _unsupported(incarnation: IncarnationHistory, reason: str) -> UsageError:
+    return UsageError(
         f"learner {incarnation.learner}, which joined at position {incarnation.incarnation}, did "
         f"not train as the built-in trainer does on this text: {reason}"
     )
@@ -256,7 +256,7 @@ class InnerLoop(Protocol):
         """Where the next batch begins."""
 
     def resume(self, cursor: Cursor) -> None:
-        """Raises AskedWrongly for a cursor of other data."""
+        """Raises UsageError for a cursor of other data."""
 
     def step(self, sequences: int, rate: float) -> None:
         """Trains on the first `sequences` of the next batch."""

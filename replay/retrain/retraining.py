@@ -38,9 +38,9 @@ from replay.retrain.history import (
 )
 from replay.retrain.merged_model import RetrainedModel
 from replay.retrain.result import (
-    HeldOutLoss,
     IncarnationResult,
     RetrainResult,
+    ValidationLoss,
     fingerprint_differences,
     fingerprint_fields,
     fingerprint_threads,
@@ -60,7 +60,7 @@ from replay.tape.horizon import horizon_of
 from replay.tape.source import TapeSource
 from streams.codec import unpack
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, Unreadable
+from streams.errors import Unreadable, UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import (
     CheckpointStored,
@@ -146,7 +146,7 @@ def retrain_tape(
     `records` must be the whole tape. `store` supplies the initial fragments; other blobs are read
     only after a difference. On a synthetic tape nothing is compared, and the result is the losses.
 
-    Raises AskedWrongly unless the built-in trainer trained the run on this text, and Differs if the
+    Raises UsageError unless the built-in trainer trained the run on this text, and Differs if the
     tape is inconsistent. Raises BlobMissing or BlobCorrupt if the initial fragments, or the deltas
     of learners outside the scope, cannot be read.
     """
@@ -179,14 +179,14 @@ def train_under_tape(
 
 
 def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
-    """Whether an evaluation confirms this text. Raises AskedWrongly if all used another text."""
+    """Whether an evaluation confirms this text. Raises UsageError if all used another text."""
     digests = [
         record.event.dataset_digest
         for record in records
         if isinstance(record.event, EvaluationReported)
     ]
     if digests and corpus.digest not in digests:
-        raise AskedWrongly(
+        raise UsageError(
             f"this is not the text of the run: its held-out part has digest "
             f"{corpus.digest.hex()[:16]}, but the run was evaluated on {digests[0].hex()[:16]}; "
             "pass the run's training text with --data"
@@ -195,7 +195,7 @@ def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
 
 
 def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainScope) -> bool:
-    """Whether a cursor confirms this text. Raises AskedWrongly if one names another text."""
+    """Whether a cursor confirms this text. Raises UsageError if one names another text."""
     text_id, is_confirmed = corpus.text_id(), False
     for record in records[: scope.until]:
         event = record.event
@@ -206,7 +206,7 @@ def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainSc
         except (Unreadable, TypeError, KeyError):
             continue  # a cursor of another trainer, or of the reader `bytes`
         if recorded != text_id:
-            raise AskedWrongly(
+            raise UsageError(
                 f"this is not the text of the run: it has digest {text_id}, but at position "
                 f"{record.position} learner {event.learner} trained on {recorded[:16]!r}; pass "
                 "that text with --data, or stop before that position with --until"
@@ -216,13 +216,13 @@ def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainSc
 
 
 def _check_one_rank(records: Sequence[Envelope], scope: RetrainScope) -> None:
-    """Raises AskedWrongly for an incarnation of several ranks within the scope."""
+    """Raises UsageError for an incarnation of several ranks within the scope."""
     for record in records[: scope.until]:
         event = record.event
         if isinstance(event, LearnerJoined) and scope.includes(event.learner):
             ranks = fingerprint_fields(event.fingerprint).get("ranks", "1")
             if ranks != "1":
-                raise AskedWrongly(
+                raise UsageError(
                     f"learner {event.learner}, which joined at position {record.position}, trained "
                     f"on {ranks} ranks; one process cannot repeat the order in which they summed "
                     "gradients. Choose other learners with --learner, or stop earlier with "
@@ -397,7 +397,7 @@ class _Retraining:
             return
         load_parameters(self._evaluated, self._opening.layout.join(self._model.tensors()))
         loss = self._workload.held_out_loss(self._evaluated)
-        losses.append(HeldOutLoss(step, self._tokens, loss))
+        losses.append(ValidationLoss(step, self._tokens, loss))
 
 
 def _set_threads(recorded: str) -> None:
@@ -408,7 +408,7 @@ def _set_threads(recorded: str) -> None:
 
 
 def check_reproducible(run: RunConfig) -> None:
-    """Raises AskedWrongly with the settings that `replay retrain` does not reproduce.
+    """Raises UsageError with the settings that `replay retrain` does not reproduce.
 
     Activation checkpointing changes no bit.
     """
@@ -419,7 +419,7 @@ def check_reproducible(run: RunConfig) -> None:
         "training.compile": run.training.compile,
     }
     if names := [name for name, value in used.items() if value]:
-        raise AskedWrongly(
+        raise UsageError(
             f"run {run.name} sets {', '.join(names)}, which retraining does not reproduce; "
             "`replay verify` checks its merges"
         )

@@ -103,7 +103,7 @@ def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
     """One row per merge, by step."""
     for record in filter(None, map(RoundFold().apply, envelopes)):
         assert record.merged is not None
-        merge, contributions = record.merged.event, record.with_fate("merged")
+        merge, contributions = record.merged.event, record.with_outcome("merged")
         fates = Counter(each.fate for each in record.offers)
         yield MergeRow(
             step=merge.step,

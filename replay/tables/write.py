@@ -20,7 +20,7 @@ from replay.tables.norms import ContributionNorm, read_norms
 from replay.tables.trace import trace_entries
 from replay.tape.output_file import output_file
 from replay.tape.source import SinglePass
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import FragmentMerged, RunOpened
 from streams.json_text import to_json
 from streams.sanitize import sanitize
@@ -75,14 +75,14 @@ def _offers_with_norms(tape: SinglePass) -> Iterator[rows.OfferRow]:
 
 
 def writer_for(path: Path) -> Callable[[Path, type, Rows], int]:
-    """Chooses by suffix. Raises AskedWrongly for another suffix, or if pyarrow is missing."""
+    """Chooses by suffix. Raises UsageError for another suffix, or if pyarrow is missing."""
     suffix = path.suffix.lower()
     if suffix == ".csv":
         return write_csv
     if suffix != ".parquet":
-        raise AskedWrongly(f"-o {path}: the name of a table must end in .csv or .parquet")
+        raise UsageError(f"-o {path}: the name of a table must end in .csv or .parquet")
     if find_spec("pyarrow") is None:
-        raise AskedWrongly('Parquet needs pyarrow; pip install "decodiloco[data]", or write a .csv')
+        raise UsageError('Parquet needs pyarrow; pip install "decodiloco[data]", or write a .csv')
     return write_parquet
 
 

@@ -12,7 +12,7 @@ from decodiloco.process.threads import NetworkThread
 from streams.address import redacted_address
 from streams.chain import Chain
 from streams.envelope import Envelope
-from streams.errors import ChainBroken, StreamMissing, Trouble
+from streams.errors import ChainBroken, StreamMissing, TransientError
 from streams.nats.connection import connect
 from streams.tape import BATCH_MAX, Tape
 
@@ -92,7 +92,7 @@ class LiveReader:
         """At least one record, in order, none after `last`."""
         records = self._loop.call(self._tape.read(after, min(limit, self.last - after)))
         if not records:
-            raise Trouble(
+            raise TransientError(
                 f"run {self._tape.run}: the server returned nothing after position {after}, though "
                 f"the tape ends at {self.last}; is the stream being deleted?"
             )

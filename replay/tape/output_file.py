@@ -9,14 +9,14 @@ from pathlib import Path
 from replay.errors import Unwritable
 from replay.tape.file import MAGIC
 from streams.atomic_file import replacing
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 @contextmanager
 def output_file(path: Path, what: str) -> Iterator[Path]:
     """Yields a temporary path, whose file replaces `path` if the block succeeds.
 
-    Creates the folder. Raises AskedWrongly if `path` is a tape file or a config, and Unwritable.
+    Creates the folder. Raises UsageError if `path` is a tape file or a config, and Unwritable.
     """
     try:
         if path.exists():
@@ -33,4 +33,4 @@ def _check_replaceable(path: Path, what: str) -> None:
         raise Unwritable(f"{what} {path}: not a regular file; name another one with -o")
     with path.open("rb") as file:
         if path.suffix == ".toml" or file.read(len(MAGIC)) == MAGIC:
-            raise AskedWrongly(f"{what} {path}: this is a tape or a config; name another with -o")
+            raise UsageError(f"{what} {path}: this is a tape or a config; name another with -o")

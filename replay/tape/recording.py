@@ -17,7 +17,7 @@ from replay.tape.file_writer import TapeFileWriter, open_writer
 from replay.tape.source import find_live_run
 from replay.times import QUIET_SECONDS
 from streams.envelope import Envelope
-from streams.errors import ChainBroken, Trouble
+from streams.errors import ChainBroken, TransientError
 from streams.events import RunClosed, RunOpened
 from streams.tape import BATCH_MAX, Tape, read_existing
 
@@ -206,7 +206,7 @@ async def _catch_up(tape: Tape, writer: TapeFileWriter, output: RecordOutput) ->
             while writer.chain.position < last:
                 batch = await tape.read(writer.chain.position)
                 await asyncio.to_thread(writer.append, batch)
-    except (Trouble, TimeoutError) as error:
+    except (TransientError, TimeoutError) as error:
         output.note(
             f"{writer.path}: stopping, but the server no longer answers ({error}); sealed at "
             f"position {writer.chain.position}"

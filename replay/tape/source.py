@@ -25,7 +25,7 @@ from replay.tape.reader import TapeReader
 from streams.access.invitation import read_invitation
 from streams.address import redacted_address, strip_credentials
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, BadName, Failure, ServerUnreachable, Trouble
+from streams.errors import BadName, Failure, ServerUnreachable, TransientError, UsageError
 from streams.events import RunOpened
 from streams.subjects import check_name
 
@@ -176,7 +176,7 @@ def find_live_run(
         beside = path.parent / STORE_NAME
     try:
         address = resolve_run(text, endpoint)
-    except AskedWrongly as error:
+    except UsageError as error:
         if beside is not None or isinstance(error, BadName):
             raise
         raise PlaceUnknown(str(error)) from None
@@ -228,7 +228,7 @@ def _from_store_archive(offline: TapeSource) -> TapeSource:
     source = replace(offline, archive=url, note=f"{offline.note}; reading its archive in {url}")
     try:
         is_there = not _is_missing_folder(url) and _has_archive(source)
-    except Trouble as error:
+    except TransientError as error:
         raise PlaceSilent(f"run {run}: {offline.note}; {error}") from None
     if not is_there:
         raise PlaceSilent(
@@ -268,7 +268,7 @@ def _why_not_live(address: RunAddress, tape: Path) -> str | None:
         reader.close()
     except ServerUnreachable:
         return f"no server answers at {redacted_address(url)}"
-    except Trouble as error:
+    except TransientError as error:
         return str(error)
     recorded = _first_in_file(tape)
     if recorded is not None and recorded.digest != reader.first.digest:

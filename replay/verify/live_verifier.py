@@ -41,7 +41,7 @@ from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_
 from replay.verify.event_checks import EventChecker
 from replay.verify.live_report import FollowResult, Lag, format_lag, make_alarm
 from streams.envelope import Envelope
-from streams.errors import Corrupt, ServerUnreachable, Trouble
+from streams.errors import Corrupt, ServerUnreachable, TransientError
 from streams.events import DeltaOffered, RunOpened, SnapshotStored, SyncerTookOver
 from streams.tape import BATCH_MAX, Tape
 
@@ -93,7 +93,7 @@ class LiveVerifier:
         self._pool = CheckPool(threads)
 
     async def run(self) -> FollowResult:
-        """Raises Trouble where the tape cannot be read at all, RulesUnknown for unknown rules."""
+        """Raises TransientError if the tape cannot be read, RulesUnknown for unknown rules."""
         reader = asyncio.create_task(self._read(), name="follow the tape")
         tasks = [
             reader,
@@ -206,7 +206,7 @@ class LiveVerifier:
         if not isinstance(error, BlobGone):
             return
         horizon = NO_HORIZON
-        with suppress(Trouble, Corrupt):
+        with suppress(TransientError, Corrupt):
             after = self.result.position
             while records := await self._tape.read(after):
                 for record in records:

@@ -37,7 +37,7 @@ from replay.verify.check_pool import CheckPool, Difference, check_horizon, diffe
 from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker, TokenAccount
 from streams.address import strip_credentials
-from streams.errors import AskedWrongly, Corrupt, Failure, Trouble
+from streams.errors import Corrupt, Failure, TransientError, UsageError
 from streams.events import FragmentMerged, RunOpened
 from streams.sanitize import sanitize
 
@@ -77,8 +77,8 @@ def verify_run(
 ) -> VerificationResult:
     """Verifies a run up to the first difference, recomputing `threads` merges at once.
 
-    Raises RulesUnknown for events written by unknown rules, and Trouble when the tape or the store
-    cannot be reached, or blobs were deleted before they were read. All other faults are the
+    Raises RulesUnknown for events written by unknown rules, and TransientError when the tape or the
+    store cannot be reached, or blobs were deleted before they were read. All other faults are the
     result's `first_difference`.
     """
     result = VerificationResult(source.run, source.description)
@@ -256,7 +256,7 @@ def check_parent(source: TapeSource, place: str | None) -> tuple[bool | None, st
     opening = _opening_of(source)
     if (parent := opening.parent) is None:
         if place is not None:
-            raise AskedWrongly(f"run {source.run} is no fork; omit --parent")
+            raise UsageError(f"run {source.run} is no fork; omit --parent")
         return None, ""
     link = f"fork of {parent.run} at merge {parent.step}, position {parent.position}"
     try:
@@ -266,7 +266,7 @@ def check_parent(source: TapeSource, place: str | None) -> tuple[bool | None, st
         compare_with_parent(opening, found)
     except Differs as error:
         return False, f"DIFFERS: {link}: {error}"
-    except Trouble as error:
+    except TransientError as error:
         if place is not None:
             raise
         return None, f"{link}: NOT CHECKED: {error}"

@@ -31,7 +31,7 @@ from replay.world.process import Process
 from replay.world.steering import SettingsFollowTheRound
 from replay.world.store import WorldDisk, blob_kind
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, ChainBroken, Failure, ServerUnreachable
+from streams.errors import ChainBroken, Failure, ServerUnreachable, UsageError
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -182,7 +182,7 @@ class WorldChecks:
     def _is_expected(self, process: Process, error: Failure) -> bool:
         if isinstance(error, errors.StoreDenied):  # at the start it means wrong credentials
             return not process.has_started
-        if type(error) is AskedWrongly:  # the run is not open
+        if type(error) is UsageError:  # the run is not open
             return process in self._started_early or self.is_log_lost
         is_refusal = self.is_log_lost and isinstance(error, LOST_LOG_EXITS)
         return is_refusal or isinstance(error, EXPECTED_EXITS)

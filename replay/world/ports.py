@@ -21,7 +21,7 @@ from streams.calls import CallHandler
 from streams.chain import truncated_error
 from streams.codec import encode_event
 from streams.envelope import Envelope, Source
-from streams.errors import Failure, ServerUnreachable, Trouble
+from streams.errors import Failure, ServerUnreachable, TransientError
 from streams.events import LearnerMessage, learner_of, sender_of
 from streams.heartbeats import QUEUED_HEARTBEATS_MAX, Heartbeat
 from streams.inbox import InboxMessage
@@ -95,7 +95,7 @@ class _WorldPort:
 
     def _check_space(self) -> None:
         if self._server.is_full:
-            raise Trouble("disk full: insufficient resources (error 10023)")
+            raise TransientError("disk full: insufficient resources (error 10023)")
 
 
 class WorldTape(_WorldPort):
@@ -109,7 +109,7 @@ class WorldTape(_WorldPort):
         branches = self._network.branches
         try:
             outcome = await self._connection.request(APPEND, partial(self._store, batch))
-        except Trouble as error:
+        except TransientError as error:
             branches["an append has no answer"] += 1
             if batch[0] in self._server.tape.items[batch[0].position - 1 :]:
                 branches["an append without an answer was stored"] += 1

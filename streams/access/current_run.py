@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 
 from streams.access.invitation import CURRENT_RUNS, Invitation
 from streams.access.key_file import gateway_secret, read_key
-from streams.errors import AskedWrongly, ServerUnreachable
+from streams.errors import ServerUnreachable, UsageError
 from streams.subjects import check_name
 
 RUN_PATH = "/.run"  # no bucket can have this name
@@ -29,7 +29,7 @@ def follow_fork(invitation: Invitation, path: str, seconds_max: float) -> Invita
     try:
         with urlopen(request, timeout=seconds_max, context=invitation.tls_context()) as answer:
             run = check_name(answer.read(ANSWER_BYTES_MAX).decode(), "run")
-    except (OSError, HTTPException, ValueError, AskedWrongly) as error:
+    except (OSError, HTTPException, ValueError, UsageError) as error:
         cause = error.reason if isinstance(error, URLError) else error
         if isinstance(error, HTTPError) or isinstance(cause, ssl.SSLCertVerificationError):
             return invitation

@@ -16,7 +16,7 @@ from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, Field
 
 from streams.access.permissions import Identity, Role
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 SUFFIX = ".invite"
 MARK = b"decodiloco-invitation-"
@@ -111,7 +111,7 @@ class Invitation(BaseModel):
 def read_invitation(path: Path | str) -> Invitation | None:
     """The invitation in a file; None if it is another kind of file, or cannot be read.
 
-    Raises AskedWrongly if it is damaged.
+    Raises UsageError if it is damaged.
     """
     try:
         if not Path(path).is_file():  # a pipe can be read only once
@@ -128,10 +128,10 @@ def read_invitation(path: Path | str) -> Invitation | None:
 
 
 def parse_invitation(payload: bytes, name: str) -> Invitation:
-    """Raises AskedWrongly, whose text has nothing of the payload."""
+    """Raises UsageError, whose text has nothing of the payload."""
     found = _TEXT.search(payload.translate(None, _IGNORED))
     if found is not None and found[1] != VERSION:
-        raise AskedWrongly(f"invitation {name} is from a newer decodiloco: upgrade it here")
+        raise UsageError(f"invitation {name} is from a newer decodiloco: upgrade it here")
     try:
         if found is None:
             raise ValueError("its beginning or its end is missing")
@@ -141,9 +141,9 @@ def parse_invitation(payload: bytes, name: str) -> Invitation:
             raise ValueError("wrong checksum")
         invitation = Invitation.model_validate_json(body)
         _ = invitation.identity, invitation.tls_context()
-    except (ValueError, TypeError, ssl.SSLError, AskedWrongly):
+    except (ValueError, TypeError, ssl.SSLError, UsageError):
         why = "it is not whole" if found is None else "its text was changed"
-        raise AskedWrongly(
+        raise UsageError(
             f"invitation {name} is damaged: {why}. Copy it again; `decodiloco invite` writes it "
             "anew, with the same keys"
         ) from None

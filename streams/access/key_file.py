@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from streams.access.invitation import Invitation, read_invitation
 from streams.access.permissions import Identity, Role
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 
 KEY_BYTES_MAX = 4096
 MODE = 0o600
@@ -54,7 +54,7 @@ def key_path(folder: Path, identity: Identity) -> Path:
 
 
 def make_key(folder: Path, identity: Identity, seed: str = "") -> Key:
-    """Writes a key file, by default with a new seed. Raises AskedWrongly if the file exists."""
+    """Writes a key file, by default with a new seed. Raises UsageError if the file exists."""
     path = key_path(folder, identity)
     seed = seed or nkeys.encode_seed(secrets.token_bytes(32), nkeys.PREFIX_BYTE_USER).decode()
     text = (
@@ -68,41 +68,41 @@ def make_key(folder: Path, identity: Identity, seed: str = "") -> Key:
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, MODE)
     except FileExistsError:
-        raise AskedWrongly(f"{path} already exists: keys are never overwritten") from None
+        raise UsageError(f"{path} already exists: keys are never overwritten") from None
     except OSError as error:
-        raise AskedWrongly(f"{path} cannot be written: {error.strerror}") from None
+        raise UsageError(f"{path} cannot be written: {error.strerror}") from None
     try:
         with os.fdopen(descriptor, "w") as file:
             file.write(text)
     except OSError as error:
         path.unlink()
-        raise Trouble(f"{path} cannot be written: {error.strerror}") from None
+        raise TransientError(f"{path} cannot be written: {error.strerror}") from None
     return Key(identity, str(path), _public(seed), seed)
 
 
 def read_key(path: str) -> Key:
-    """Reads a key file. Raises AskedWrongly if it is invalid or readable by other users."""
+    """Reads a key file. Raises UsageError if it is invalid or readable by other users."""
     if invitation := read_invitation(path):  # `join` warns of its mode, which a download sets
         return _key(invitation.identity, path, invitation.seed, invitation)
     try:
         if Path(path).stat().st_mode & OTHER_USERS_MODE:
-            raise AskedWrongly(f"key {path} is readable by other users: chmod 600 {path}")
+            raise UsageError(f"key {path} is readable by other users: chmod 600 {path}")
         with Path(path).open(encoding="utf-8") as file:
             text = file.read(KEY_BYTES_MAX)
     except OSError as error:
-        raise AskedWrongly(f"key {path}: {error.strerror}; check here.nats_key") from None
+        raise UsageError(f"key {path}: {error.strerror}; check here.nats_key") from None
     except UnicodeDecodeError:
         text = ""
     seed = _SEED.search(text)
     owner = dict(_IDENTITY_FIELDS.findall(text))
     if seed is None or not {"run", "role", "id"} <= owner.keys():
-        raise AskedWrongly(f"{path} is no key file: create one with `decodiloco keys --out DIR`")
+        raise UsageError(f"{path} is no key file: create one with `decodiloco keys --out DIR`")
     role: Role = owner["role"]  # Identity checks it
     regions = tuple(owner.get("regions", "").split())
     try:
         identity = Identity(owner["run"], role, owner["id"], regions)
-    except AskedWrongly:  # do not show the value: a seed may be on the wrong line
-        raise AskedWrongly(
+    except UsageError:  # do not show the value: a seed may be on the wrong line
+        raise UsageError(
             f"{path} is no key file: its run, role, id or regions are invalid"
         ) from None
     return _key(identity, path, seed[1])
@@ -112,7 +112,7 @@ def _key(identity: Identity, path: str, seed: str, invitation: Invitation | None
     try:
         return Key(identity, path, _public(seed), seed, invitation)
     except nkeys.NkeysError:
-        raise AskedWrongly(f"{path} holds a broken key: create a new one") from None
+        raise UsageError(f"{path} holds a broken key: create a new one") from None
 
 
 def _public(seed: str) -> str:

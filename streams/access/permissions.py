@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import (
     BuffersStored,
     CheckpointStored,
@@ -66,7 +66,7 @@ class Identity:
 
     def __post_init__(self) -> None:
         if self.role not in ROLES:
-            raise AskedWrongly(f"{self.role!r} is no role: use {', '.join(ROLES)}")
+            raise UsageError(f"{self.role!r} is no role: use {', '.join(ROLES)}")
         check_name(self.run, "run")
         check_name(self.id, self.role)
         for region in self.regions:
@@ -236,14 +236,14 @@ def consumers_of(identity: Identity) -> tuple[ConsumerSpec, ...]:
 
 
 def check_roster(identities: Sequence[Identity]) -> None:
-    """Raises AskedWrongly if two roles share a sender id, as each could impersonate the other."""
+    """Raises UsageError if two roles share a sender id, as each could impersonate the other."""
     senders: dict[str, Identity] = {}
     for identity in identities:
         if identity.role not in SENDING_ROLES:
             continue
         other = senders.setdefault(identity.id, identity)
         if other.role != identity.role:
-            raise AskedWrongly(
+            raise UsageError(
                 f"{identity} and {other} would send under one id: choose another id for one of them"
             )
 

@@ -25,7 +25,7 @@ PENDING_CALLS_MAX = 1000  # requests that wait for a handler; when full, the old
 async def connect(url: str, name: str) -> Connection:
     """Connects to a NATS server. `name` is shown to its operator.
 
-    The address may name key and CA files (`streams.address`). Raises AskedWrongly for an invalid
+    The address may name key and CA files (`streams.address`). Raises UsageError for an invalid
     address or file, ServerUnreachable after a few seconds at most, and PermissionDenied. The
     connection is restored automatically whenever it is lost.
     """
@@ -66,7 +66,7 @@ class Connection(AbstractAsyncContextManager["Connection"]):
         return self.link.is_healthy()
 
     async def close(self) -> None:
-        """Closes the connection; its followers raise Trouble."""
+        """Closes the connection; its followers raise TransientError."""
         await self.link.close()
 
     async def __aexit__(self, *_: object) -> None:

@@ -14,7 +14,7 @@ from streams.access.invitation import Invitation
 from streams.access.key_file import Key, read_key
 from streams.access.permissions import API
 from streams.address import NatsAddress, parse_address
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,13 +27,13 @@ class Endpoint:
 
     @classmethod
     def from_url(cls, url: str) -> Endpoint:
-        """Reads the files that the address names. Raises AskedWrongly."""
+        """Reads the files that the address names. Raises UsageError."""
         address = parse_address(url)
         key = read_key(address.key) if address.key else None
         try:
             tls = ssl.create_default_context(cafile=address.ca) if address.ca else None
         except (OSError, ssl.SSLError) as error:
-            raise AskedWrongly(
+            raise UsageError(
                 f"CA file {address.ca}: {describe_error(error)}; check here.nats_ca"
             ) from None
         if key is not None and key.invitation is not None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from nats.aio.msg import Msg
 
-from streams.errors import ServerUnreachable, Trouble
+from streams.errors import ServerUnreachable, TransientError
 from streams.nats.link import Link, Message, NoAnswer, SubscriptionQueue
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.times import (
@@ -55,7 +55,7 @@ async def follow_stream(
     `on_open` is awaited after each such creation, before any message is yielded: only there can a
     stream that was recreated or truncated be noticed. `region` names the JetStream domain of the
     stream if it is not the server's own. Raises ApiError (stream not found), PermissionDenied, and
-    Trouble once the link is closed.
+    TransientError once the link is closed.
     """
     cursor, pause_seconds = after, 0.0
     while True:
@@ -112,7 +112,7 @@ class EphemeralConsumer:
             await self._link.unsubscribe(self._queue)
             if not self._link.ended.is_set():
                 await self._link.publish(Message(self._delete_subject, b""))
-        except Trouble:
+        except TransientError:
             return
 
     async def _request_batch(self) -> None:

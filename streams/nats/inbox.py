@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from streams.codec import encode_event
 from streams.envelope import Source
-from streams.errors import ServerUnreachable, StreamUnfit, Trouble
+from streams.errors import ServerUnreachable, StreamUnfit, TransientError
 from streams.events import LearnerMessage, sender_of
 from streams.inbox import InboxMessage
 from streams.nats.ephemeral_consumer import follow_stream
@@ -47,7 +47,7 @@ class JetStreamInbox:
         """Sends a message until the server has stored it durably; returns its sequence.
 
         Retries for some seconds under the same message id, also across a server restart. Raises
-        Trouble if the message may not have arrived: the caller keeps it and sends it again.
+        TransientError if the message may not have arrived: the caller keeps it and sends it again.
         """
         subject = inbox_subject(self.run, self.region, sender_of(message), message)
         return await self._publish(subject, encode_event(message))
@@ -131,7 +131,7 @@ class JetStreamInbox:
     async def _explain_silence(self, link: Link | None) -> str:
         """A hint if the link has lasted through all attempts and the stream answers a read."""
         if link is not None and not link.ended.is_set():
-            with suppress(Trouble):
+            with suppress(TransientError):
                 call = f"STREAM.INFO.{self._stream}"
                 await link.api_request(call, seconds=API_RETRY_SECONDS, region=self.region)
                 return f". {HOST_FULL if link.endpoint.invitation else ONLY_READS}"

@@ -29,7 +29,7 @@ from nats.errors import UnexpectedEOF
 from nats.protocol import parser
 
 from streams.access.permissions import API, domain_api_prefix
-from streams.errors import KeyRefused, PermissionDenied, ServerUnreachable, Trouble
+from streams.errors import KeyRefused, PermissionDenied, ServerUnreachable, TransientError
 from streams.nats.endpoint import Endpoint, describe_error
 from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
 from streams.tape import INSUFFICIENT_RESOURCES, explain_full
@@ -72,9 +72,9 @@ def is_older(version: str, than: tuple[int, int]) -> bool:
 
 
 def check_version(address: str, version: str, needed: tuple[int, int], feature: str) -> None:
-    """Raises Trouble if the server is too old for a feature."""
+    """Raises TransientError if the server is too old for a feature."""
     if is_older(version, needed):
-        raise Trouble(
+        raise TransientError(
             f"nats-server {version} at {address} is too old for {feature}: "
             f"upgrade it to {VERSION_NEEDED[0]}.{VERSION_NEEDED[1]} or newer"
         )
@@ -92,7 +92,7 @@ class NoResponders(NoAnswer):
     """The server answers, but nothing subscribes to the subject: no such stream or consumer."""
 
 
-class ApiError(Trouble):
+class ApiError(TransientError):
     """The JetStream API refused a request, with its error code."""
 
     def __init__(self, subject: str, code: int, description: str) -> None:
@@ -119,7 +119,7 @@ class SubscriptionQueue:
         self.subject = subject
         self._messages: deque[Msg] = deque(maxlen=limit)
         self._changed = asyncio.Event()
-        self._end_error: Trouble | None = None
+        self._end_error: TransientError | None = None
         self.subscription: Subscription | None = None
         self.required_subjects = {
             subject.lower()
@@ -129,7 +129,7 @@ class SubscriptionQueue:
         self._messages.append(message)
         self._changed.set()
 
-    def end(self, error: Trouble) -> None:
+    def end(self, error: TransientError) -> None:
         self._end_error = self._end_error or error
         self._changed.set()
 
@@ -171,7 +171,8 @@ class Link:
         """Connects to the first server that accepts a link, in one attempt.
 
         A server that accepts the link and then hangs uses up the whole time, so let another be the
-        first next time. Raises ServerUnreachable, PermissionDenied, or Trouble if it is too old.
+        first next time. Raises ServerUnreachable, PermissionDenied, or TransientError if it is too
+        old.
         """
         shown, seconds = self.endpoint.address.redacted, CONNECT_SECONDS
         if shown.startswith("ws"):
@@ -219,12 +220,12 @@ class Link:
             raise asyncio.CancelledError
         try:
             self.require_version("a tape", VERSION_MIN)
-        except Trouble:
+        except TransientError:
             await self.close()
             raise
 
     def require_version(self, feature: str, needed: tuple[int, int] = VERSION_NEEDED) -> None:
-        """Raises Trouble if the server is too old for a feature."""
+        """Raises TransientError if the server is too old for a feature."""
         check_version(self.endpoint.address.redacted, self.client.server_version, needed, feature)
 
     async def publish(self, message: Message, reply: str = "") -> None:
@@ -235,7 +236,7 @@ class Link:
         try:
             await self.client.publish(message.subject, message.payload, reply, headers)
         except nats.errors.MaxPayloadError:
-            raise Trouble(
+            raise TransientError(
                 f"{len(message.payload)} bytes are more than the NATS server accepts in one "
                 "message: raise `max_payload` in its configuration"
             ) from None
@@ -416,7 +417,7 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
     except ValueError:
         answer = None
     if not isinstance(answer, dict):
-        raise Trouble(f"the answer to {subject} is no JSON: is this a JetStream server?")
+        raise TransientError(f"the answer to {subject} is no JSON: is this a JetStream server?")
     if "error" in answer:
         error = answer["error"]
         code, description = int(error.get("err_code", 0)), str(error.get("description", ""))

@@ -23,7 +23,7 @@ from streams.access.permissions import (
 )
 from streams.codec import ENVELOPE_BYTES_MAX, EVENT_BYTES_MAX, SCHEMA
 from streams.envelope import genesis_digest
-from streams.errors import AskedWrongly, ServerUnreachable, StreamUnfit
+from streams.errors import ServerUnreachable, StreamUnfit, UsageError
 from streams.nats.connection import Connection
 from streams.nats.inbox import inbox_id_of
 from streams.nats.link import STREAM_NOT_FOUND, ApiError, NoAnswer, NoResponders
@@ -58,7 +58,7 @@ async def provision(
     the setting and its required value.
     """
     if not regions:
-        raise AskedWrongly(f"run {run}: name at least one region")
+        raise UsageError(f"run {run}: name at least one region")
     await _ensure(connection, tape_settings(run, replicas))
     await provision_inboxes(connection, run, regions)
     await provision_mirrors(connection, run, regions)

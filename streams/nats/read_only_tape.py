@@ -146,7 +146,7 @@ async def follow(
     """Yields all records of the consumer from the first on, in order, none twice.
 
     The stream's first record must match the consumer's filters. Raises ApiError (no such consumer),
-    PermissionDenied, ChainBroken for an altered stream, and Trouble once the link is closed.
+    PermissionDenied, ChainBroken for an altered stream, and TransientError once the link is closed.
     """
     cursor, payload = 0, b""
     while True:

@@ -15,7 +15,7 @@ from streams.errors import (
     RunForked,
     ServerUnreachable,
     StreamMissing,
-    Trouble,
+    TransientError,
 )
 from streams.nats.endpoint import Endpoint
 from streams.nats.link import RELOAD_RETRIES, HandshakeCut, Link, NoAnswer
@@ -77,7 +77,7 @@ class ReconnectingLink:
         self._reconnect_task.add_done_callback(lambda _: self._ready.set())  # wakes `live_link`
 
     async def close(self) -> None:
-        """Closes the link; its followers raise Trouble."""
+        """Closes the link; its followers raise TransientError."""
         self._closed = True
         if self._reconnect_task is not None:
             self._reconnect_task.cancel()
@@ -101,7 +101,7 @@ class ReconnectingLink:
     async def live_link(self, seconds: float | None = API_SECONDS) -> Link:
         """Waits for a live link, at most `seconds`, then raises ServerUnreachable.
 
-        Raises Trouble once the link is closed.
+        Raises TransientError once the link is closed.
         """
         try:
             if not self._ready.is_set():  # spares most requests a timer
@@ -122,7 +122,7 @@ class ReconnectingLink:
         if not self._closed and self._reconnect_task is not None and self._reconnect_task.done():
             self._reconnect_task.result()  # raises InvitationRevoked, RunForked, or a bug
         if self._closed:
-            raise Trouble(f"the connection to {self.address} was closed")
+            raise TransientError(f"the connection to {self.address} was closed")
 
     def missing(self, message: str) -> StreamMissing:
         """The error for a stream or consumer that is not there. A guest can only wait for it."""
@@ -180,7 +180,7 @@ class ReconnectingLink:
                     break
                 except (InvitationRevoked, RunForked):
                     raise
-                except Trouble as error:
+                except TransientError as error:
                     if not isinstance(error, ServerUnreachable):
                         self._last_error = str(error)
                 await asyncio.sleep(next(pauses) * SystemRandom().uniform(0.5, 1.5))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from streams.errors import ServerUnreachable, Trouble
+from streams.errors import ServerUnreachable, TransientError
 from streams.nats.link import ApiError
 from streams.nats.reconnecting_link import ReconnectingLink
 from streams.subjects import inbox_stream, tape_stream
@@ -33,7 +33,7 @@ async def read_stream_sizes(
     link: ReconnectingLink,
     run: str,
     regions: Sequence[str],
-    on_unknown: Callable[[str, Trouble], None],
+    on_unknown: Callable[[str, TransientError], None],
 ) -> tuple[StreamSize, ...]:
     """The sizes of the tape and of each inbox, without those that cannot be read.
 

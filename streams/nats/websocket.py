@@ -17,7 +17,7 @@ from streams.errors import (
     PermissionDenied,
     RunForked,
     ServerUnreachable,
-    Trouble,
+    TransientError,
 )
 from streams.nats.endpoint import Endpoint, describe_error
 
@@ -33,7 +33,7 @@ class WebSocket(WebSocketTransport):
 
     def __init__(self, client: Client, endpoint: Endpoint) -> None:
         super().__init__()
-        self.refusal: Trouble | None = None
+        self.refusal: TransientError | None = None
         self._endpoint = endpoint
         self._session = self._client
         client._transport = self
@@ -69,7 +69,7 @@ class WebSocket(WebSocketTransport):
         """Closes the socket, whatever its state."""
         await self._session.close()
 
-    def _refusal_of(self, error: Exception, proxy: str) -> Trouble | None:
+    def _refusal_of(self, error: Exception, proxy: str) -> TransientError | None:
         key, server = self._endpoint.key, self._endpoint.address.redacted
         status = error.status if isinstance(error, aiohttp.ClientResponseError) else None
         is_untrusted = isinstance(error, aiohttp.ClientConnectorCertificateError)

@@ -16,7 +16,7 @@ from decodiloco.training.run_model import build_model
 from decodiloco.training.trainer import train_on_batch
 from replay import state_at
 from replay.cli.export import export
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.stepped_run import SteppedRun
 from tests.support.tiny_hf import config_of, number_tokenizer
 
@@ -44,7 +44,7 @@ def refusal_of(folder, lora=None):
     config = config_of(folder, {"context": 8, "lora": lora}, tokenizer=str(folder / "tokenizer"))
     try:
         config, opened = prepare_opening(config)
-    except AskedWrongly as error:
+    except UsageError as error:
         return str(error)
     source = logits_of(opened)
     (folder / "model").rename(folder / "moved")  # later steps need only the store

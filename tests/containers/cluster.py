@@ -14,7 +14,7 @@ from typing import Any
 
 import yaml
 
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.events import FragmentMerged, HardshipInjected, RunClosed
 from streams.nats.connection import Connection, connect
 from tests.containers.engine import Engine, Project
@@ -133,7 +133,7 @@ class ComposeCluster:
                             return
                         finally:
                             await connection.close()
-                    except Trouble:
+                    except TransientError:
                         await asyncio.sleep(0.5)
 
         asyncio.run(attempts())

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import pytest
 
 from decodiloco.store.backends.s3 import S3Store
-from streams.errors import Trouble
+from streams.errors import TransientError
 from tests.tidy.compose import variables
 
 BUCKET = "decodiloco"
@@ -67,7 +67,7 @@ def _wait_until_ready(endpoint: str) -> None:
         try:
             store.put("ready/now", [b"ready"])
             return store.close()
-        except Trouble:
+        except TransientError:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.2)

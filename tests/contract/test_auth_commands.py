@@ -10,7 +10,7 @@ import pytest
 import decodiloco
 from decodiloco.training.gpt import build_gpt
 from replay import open_tape
-from streams.errors import Trouble
+from streams.errors import TransientError
 from tests.contract.secured_run import MODEL, SecuredRun, secured_run
 
 
@@ -119,7 +119,7 @@ def test_replay_needs_a_viewer_key(cli, secured, tmp_path):
         run_url(secured, None, "u:s3cret@"),
         run_url(secured, "viewer").replace("/auth", "/other", 1),
     ):
-        with pytest.raises(Trouble) as refused:
+        with pytest.raises(TransientError) as refused:
             list(open_tape(live))
         assert refused.value.exit_code == 3 and "s3cret" not in str(refused.value)
 

@@ -144,7 +144,7 @@ def command(cli, finished, monkeypatch, tmp_path, caplog, closed_address):
     monkeypatch.chdir(tmp_path)
     for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("decodiloco.operate.line_probe.BATCHES_MAX", 2)
+    monkeypatch.setattr("decodiloco.operate.bandwidth_probe.BATCHES_MAX", 2)
     for module in ("replay.tables.live", "replay.verify.live_verifier"):
         monkeypatch.setattr(f"{module}.QUIET_SECONDS", 0.2)
 

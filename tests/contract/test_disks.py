@@ -7,7 +7,7 @@ import pytest
 
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.monitor.status.probes import DiskProbe, check_nats_disk
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.nats.connection import connect
 from streams.nats.provision import provision
 from streams.nats.server import NatsServer
@@ -42,6 +42,6 @@ def test_folders_and_monitoring_ports_are_measured_and_others_named(tmp_path, re
 
 @pytest.mark.parametrize("where", ["nats://host", "http://user:secret@host"])
 def test_other_addresses_are_refused_without_their_password(where):
-    with pytest.raises(AskedWrongly, match="monitoring port") as refusal:
+    with pytest.raises(UsageError, match="monitoring port") as refusal:
         check_nats_disk(where)
     assert "secret" not in str(refusal.value)

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from streams.errors import (
-    AskedWrongly,
     PermissionDenied,
     ServerUnreachable,
     StreamMissing,
     StreamUnfit,
-    Trouble,
+    TransientError,
+    UsageError,
 )
 from streams.nats.connection import connect
 from streams.nats.provision import inbox_settings, provision, tape_settings
@@ -138,7 +138,7 @@ async def test_a_missing_server_is_named_within_a_few_seconds(closed_address):
 
 @pytest.mark.parametrize("url", ["", "{}", "http://{}", "nats://", "nats://{}port", "nats://{}/x"])
 def test_an_invalid_address_is_a_usage_error(dead_address, url):
-    with pytest.raises(AskedWrongly, match="write nats://host:port"):
+    with pytest.raises(UsageError, match="write nats://host:port"):
         asyncio.run(connect(url.format(dead_address), "test"))
 
 
@@ -149,9 +149,9 @@ async def test_closing_a_connection_ends_its_followers(run, connection):
     assert await tape.last() == 0
     await connection.close()
     for task in (waiting, listening):
-        with pytest.raises(Trouble, match="was closed"):
+        with pytest.raises(TransientError, match="was closed"):
             await task
-    with pytest.raises(Trouble, match="was closed"):
+    with pytest.raises(TransientError, match="was closed"):
         await tape.last()
     assert not connection.is_healthy()
 
@@ -201,5 +201,5 @@ async def test_closing_a_connection_ends_its_followers_while_the_server_is_down(
         own_server.stop()
         await link.ended.wait()
         await connection.close()
-        with pytest.raises(Trouble, match="was closed"):
+        with pytest.raises(TransientError, match="was closed"):
             await waiting

@@ -11,7 +11,7 @@ from decodiloco.connect.archiver import archive
 from decodiloco.operate.restore import restore_run
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
-from streams.errors import AskedWrongly, PermissionDenied, StreamExists, StreamMissing
+from streams.errors import PermissionDenied, StreamExists, StreamMissing, UsageError
 from tests.contract.secured_run import MODEL, SecuredRun, secured_run
 
 
@@ -35,7 +35,7 @@ def test_restore_needs_the_keys_and_recreates_the_consumers(tmp_path):
         asyncio.run(archive_and_lose(secured))
         without_key = secured.config_of("operator", nats_key=None)
 
-        with pytest.raises(AskedWrongly, match="holds no keys yet"):
+        with pytest.raises(UsageError, match="holds no keys yet"):
             list(restore_run(without_key, tmp_path, tmp_path / "kesy"))
         with pytest.raises(PermissionDenied):
             list(restore_run(without_key, tmp_path))

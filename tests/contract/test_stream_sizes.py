@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.nats.provision import provision
 from streams.nats.stream_sizes import read_stream_sizes
 from streams.subjects import inbox_stream
@@ -13,7 +13,7 @@ from tests.support.builders import joined, opened, tape_of
 async def test_a_missing_stream_does_not_hide_the_others(run, nats_server):
     errors: list[str] = []
 
-    def on_error(stream: str, error: Trouble) -> None:
+    def on_error(stream: str, error: TransientError) -> None:
         errors.append(f"{stream}: {error}")
 
     async with connected(nats_server.url) as connection:

@@ -14,7 +14,7 @@ from decodiloco.operate.restore import give_up_lost_events
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope
-from streams.errors import AskedWrongly, ChainBroken
+from streams.errors import ChainBroken, UsageError
 from streams.events import EventsGivenUp, RoundOpened
 from streams.memory import MemoryTape
 from streams.tape import BATCH_MAX
@@ -133,7 +133,7 @@ async def test_giving_up_is_recorded_once_and_a_second_loss_is_noticed(run):
 
 
 async def test_nothing_is_given_up_for_a_whole_tape_or_a_copy_below_the_horizon(run):
-    with pytest.raises(AskedWrongly, match="nothing to give up"):
+    with pytest.raises(UsageError, match="nothing to give up"):
         await give_up_lost_events(config_for(run), await copy_of(run, len(run.tape)))
     for key in run.store.keys(f"{run.name}/"):
         if key.rpartition("/")[2].startswith(("1-", "2-", "3-", "4-")):

@@ -8,7 +8,7 @@ import pytest
 
 from streams.access.permissions import Identity
 from streams.address import add_key_files
-from streams.errors import AskedWrongly, ServerUnreachable
+from streams.errors import ServerUnreachable, UsageError
 from streams.nats.connection import connect
 from streams.nats.provision import provision, provision_consumers
 from streams.nats.server import NatsServer
@@ -51,7 +51,7 @@ async def test_an_untrusted_certificate_error_names_the_setting(secured, ca, no_
 @pytest.mark.parametrize("ca", ["nowhere.pem", "keys/accounts.conf"])
 async def test_an_invalid_ca_file_is_named(secured, ca):
     path = str(secured.keys.parent / ca)
-    with pytest.raises(AskedWrongly, match=rf"CA file {path}: .*here.nats_ca"):
+    with pytest.raises(UsageError, match=rf"CA file {path}: .*here.nats_ca"):
         await connect(add_key_files(secured.server.url, secured.key("learner-a"), path), "test")
 
 

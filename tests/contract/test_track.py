@@ -15,7 +15,7 @@ from decodiloco.monitor.track.points import PointFold
 from decodiloco.monitor.track.tracker import locked_cursor
 from decodiloco.store.backends.open_store import open_store
 from streams.chain import Chain
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.nats.server import NatsServer
 from tests.contract.ports import new_run, until, write_tape
 from tests.contract.secured_run import secured_run
@@ -199,7 +199,7 @@ def test_a_cursor_that_does_not_fit_the_tape_is_refused(tracked, cli, nats_serve
 def test_an_error_of_a_tracker_is_reported_without_passwords():
     with (
         closing(TrackerThread("tensorboard")) as thread,
-        pytest.raises(Trouble, match=r"tensorboard failed .ValueError.*https://host/api"),
+        pytest.raises(TransientError, match=r"tensorboard failed .ValueError.*https://host/api"),
     ):
         asyncio.run(thread.call(lambda: float("https://user:secret@host/api")))
 

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from streams.chain import Chain
 from streams.codec import decode_message
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.inbox import Inbox
 from streams.nats.connection import Connection
 from streams.tape import BATCH_MAX
@@ -39,7 +39,7 @@ class MessageSender:
         while True:
             try:
                 return await self.inbox.send(offered("a", said=number))
-            except Trouble:
+            except TransientError:
                 await asyncio.sleep(0.1)
 
 

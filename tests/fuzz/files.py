@@ -31,7 +31,7 @@ from streams.access.key_file import read_key
 from streams.address import parse_address
 from streams.codec import digest_of, encode_envelope, pack, unpack
 from streams.envelope import Envelope, genesis_digest
-from streams.errors import AskedWrongly, BadName, ChainBroken
+from streams.errors import BadName, ChainBroken, UsageError
 from streams.framing import encode_record, encode_seal
 from streams.json_text import to_json
 from streams.subjects import check_name
@@ -122,7 +122,7 @@ class KeyTarget:
     """A key file or a roster."""
 
     name = "keys"
-    allowed = (AskedWrongly, BadName)
+    allowed = (UsageError, BadName)
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="fuzz-")
@@ -204,7 +204,7 @@ class AddressTarget:
     """A RUN or TAPE argument. It must resolve, or raise an error that shows no password."""
 
     name = "addresses"
-    allowed = (AskedWrongly, PlaceUnknown)
+    allowed = (UsageError, PlaceUnknown)
     valid = (
         "nats://127.0.0.1:4222/demo?key=keys/viewer.nk&ca=keys/ca.pem",
         "tls://user:s3cret@nats.example:4222/demo",

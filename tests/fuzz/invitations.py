@@ -13,7 +13,7 @@ from decodiloco.gateway.access import AccessFolder
 from streams.access.invitation import CHECKSUM_BYTES, MARK, Invitation
 from streams.access.key_file import gateway_secret, make_key
 from streams.access.permissions import Identity
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.nats.endpoint import Endpoint
 from tests.fuzz.mutation import Mutator, as_json
 
@@ -42,7 +42,7 @@ class InvitationTarget:
     """An invitation whose text is mutated, or whose content is, under a correct checksum."""
 
     name = "invitations"
-    allowed = (AskedWrongly,)
+    allowed = (UsageError,)
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="fuzz-")
@@ -59,7 +59,7 @@ class InvitationTarget:
             path.write_bytes(MARK + b"1:" + base64.urlsafe_b64encode(payload) + b".")
         try:
             key = Endpoint.from_url(load_config(path).here.nats_endpoint).key
-        except AskedWrongly as error:
+        except UsageError as error:
             message = str(error)
             assert self._valid.seed not in message and self._valid.store_secret not in message
             raise

@@ -12,7 +12,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.training.text.documents import can_seek, read_documents, read_span
 from decodiloco.training.text.files import find_files
 from decodiloco.training.text.forms import RecordFormat
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.fuzz.mutation import Mutator, as_json
 
 
@@ -20,7 +20,7 @@ class TextTarget:
     """A text or JSON lines file, mutated before or after its compression."""
 
     name = "texts"
-    allowed = (AskedWrongly,)
+    allowed = (UsageError,)
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="fuzz-")

@@ -5,14 +5,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.protocol.token_accounts import TOKEN_FATES, FragmentAccount, TokenFate
+from decodiloco.protocol.token_accounts import TOKEN_OUTCOMES, FragmentAccount, TokenOutcome
 
 
 class NaiveToken:
     """A token of one fragment and its full history."""
 
     def __init__(self) -> None:
-        self.covered: list[tuple[int, TokenFate | None]] = []  # (offer, its fate), oldest first
+        self.covered: list[tuple[int, TokenOutcome | None]] = []  # (offer, its fate), oldest first
         self.gone = ""
 
     def fate(self) -> str:
@@ -55,7 +55,7 @@ class AccountPair:
                 self.settle("superseded", offer)
             self.open.append((self.position, begin, end))
 
-    def settle(self, fate: TokenFate, offer: int | None = None) -> None:
+    def settle(self, fate: TokenOutcome, offer: int | None = None) -> None:
         if not self.open:
             return
         chosen = next((o for o in self.open if o[0] == offer), self.open[0])
@@ -100,6 +100,6 @@ def test_an_account_matches_the_naive_model_and_stays_small(steps):
         trained = len(learner.tokens)
         totals = learner.account.totals()
         expected = [token.fate() for token in learner.tokens]
-        assert totals == {fate: expected.count(fate) for fate in TOKEN_FATES}
+        assert totals == {fate: expected.count(fate) for fate in TOKEN_OUTCOMES}
         assert trained - sum(totals.values()) == expected.count("open")
     assert len(learner.account.spans) <= 2 * len(steps) + 1

@@ -15,7 +15,7 @@ from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
-from decodiloco.protocol.state import LineReview, PendingOffers, RunState
+from decodiloco.protocol.state import BandwidthReview, PendingOffers, RunState
 from streams.errors import ChainBroken
 from tests.property.test_protocol_laws import random_history
 from tests.support.builders import closed
@@ -114,7 +114,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "closed": closed(),
         "changes": (SettingsChange(2, (("inner_steps", "8"),)),),
         "steered": (("outer.lr", "0.5"),),
-        "reviews": (LineReview("a", 9.0, "b", 7.0),),
+        "reviews": (BandwidthReview("a", 9.0, "b", 7.0),),
     }
     changed = replace(state, **{name: others.get(name, _another(getattr(state, name)))})
     assert changed != state

@@ -117,8 +117,8 @@ def join_plain_on_rank_0(config, rank):
 def test_a_rank_that_does_not_join_is_named_and_a_plain_model_goes_on_alone(run):
     (ddp, plain), _ = run_ranks(2, outputs_of, run.start(), join_on_rank_0, join_plain_on_rank_0)
 
-    assert ddp.startswith("AskedWrongly") and "rank 1 did not call `join` within 1 s" in ddp
-    assert "is this process alone" in plain and "AskedWrongly" not in plain
+    assert ddp.startswith("UsageError") and "rank 1 did not call `join` within 1 s" in ddp
+    assert "is this process alone" in plain and "UsageError" not in plain
 
 
 def stuck_in_a_collective(config, rank):

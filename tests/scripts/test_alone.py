@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import decodiloco
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.ranks import run_ranks
 from tests.trainers.footprint import footprint
 
@@ -108,11 +108,11 @@ def test_a_leave_ends_the_loop():
 
 
 def test_wrong_calls_are_refused_as_in_a_run():
-    with pytest.raises(AskedWrongly, match="no batch was taken"):
+    with pytest.raises(UsageError, match="no batch was taken"):
         join(steps=1, tokens_per_step=1).step(loss=1.0)
-    with pytest.raises(AskedWrongly, match="pass `data` and `epochs`"):
+    with pytest.raises(UsageError, match="pass `data` and `epochs`"):
         join(steps=1, tokens_per_step=1).epochs()
-    with pytest.raises(AskedWrongly, match="give `steps`, not `epochs`"):
+    with pytest.raises(UsageError, match="give `steps`, not `epochs`"):
         join(data=DataLoader(Stream()), epochs=1)
 
 

@@ -15,11 +15,11 @@ import decodiloco
 from decodiloco.launch.earlier_run import script_tables
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import share_gpus
-from decodiloco.session.data_order import Deal, DealtBatches, dealt_order
+from decodiloco.session.data_order import DataShard, ShardedBatches, sharded_order
 from decodiloco.session.length import measure_data, tokens_in
 from decodiloco.session.schedules import FollowedSchedule, scale_rates
 from decodiloco.session.step_numbers import next_step
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
 
 
@@ -29,7 +29,9 @@ def sgd():
 
 def coverage(taken, learners):
     total = sum(taken)
-    return len({x for slot, n in enumerate(taken) for x in dealt_order(slot, learners, total)[:n]})
+    return len(
+        {x for slot, n in enumerate(taken) for x in sharded_order(slot, learners, total)[:n]}
+    )
 
 
 @given(st.integers(1, 200), st.integers(0, 200), st.sampled_from([1, 2]))
@@ -44,24 +46,24 @@ def test_equal_learners_see_all_of_an_epoch_if_the_run_began_with_them():
 
 def test_dealt_batches_resume_at_their_cursor_and_follow_the_run_into_its_next_pass():
     loader, passes = DataLoader(range(40), 2, shuffle=True), [0]
-    deal = Deal(1, 2, lambda: passes[0])
-    batches = DealtBatches(loader, deal, None)
+    deal = DataShard(1, 2, lambda: passes[0])
+    batches = ShardedBatches(loader, deal, None)
     next(batches)
-    resumed = DealtBatches(loader, deal, batches.cursor)
+    resumed = ShardedBatches(loader, deal, batches.cursor)
 
     assert next(resumed).tolist() == next(batches).tolist()
     passes[0] = 2
-    assert next(resumed).tolist() == next(DealtBatches(loader, deal, None)).tolist()
+    assert next(resumed).tolist() == next(ShardedBatches(loader, deal, None)).tolist()
     assert resumed.cursor[:2] == (2, 1)
 
 
 @pytest.mark.parametrize("make_loader", [list, lambda rows: DataLoader(rows, 1)])
 def test_the_repeats_of_a_batch_go_to_one_learner_also_after_a_restart(make_loader):
     loader = make_loader([number for number in range(8) for _ in range(3)])
-    a, b = (DealtBatches(loader, Deal(slot, 2, int, repeats=3), None) for slot in range(2))
+    a, b = (ShardedBatches(loader, DataShard(slot, 2, int, repeats=3), None) for slot in range(2))
 
     taken = [*islice(a, 12), *islice(b, 6)]
-    taken += islice(DealtBatches(loader, Deal(1, 2, int, repeats=3), b.cursor), 6)
+    taken += islice(ShardedBatches(loader, DataShard(1, 2, int, repeats=3), b.cursor), 6)
 
     numbers = [int(each) for each in taken]
     assert numbers[::3] == numbers[1::3] == numbers[2::3]
@@ -69,11 +71,11 @@ def test_the_repeats_of_a_batch_go_to_one_learner_also_after_a_restart(make_load
 
 
 def test_a_stream_is_dealt_in_turn_and_a_further_learner_is_warned():
-    dealt = [[*islice(DealtBatches(range(8), Deal(n, 2, int), None), 4)] for n in range(2)]
+    dealt = [[*islice(ShardedBatches(range(8), DataShard(n, 2, int), None), 4)] for n in range(2)]
 
     assert dealt == [[0, 2, 4, 6], [1, 3, 5, 7]]
     with pytest.warns(RuntimeWarning, match="may repeat their batches"):
-        DealtBatches(range(8), Deal(2, 2, int), None)
+        ShardedBatches(range(8), DataShard(2, 2, int), None)
 
 
 def test_the_length_is_exact_for_equal_samples_and_close_for_padded_ones():
@@ -177,7 +179,7 @@ def test_a_scaled_rate_moves_the_weights_and_is_hidden_from_the_scheduler():
     ],
 )
 def test_a_wrong_join_says_what_to_give(length, message):
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         decodiloco.join(model=torch.nn.Linear(1, 1), optimizer=sgd(), **length)
 
 

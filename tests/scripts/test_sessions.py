@@ -17,7 +17,7 @@ import decodiloco
 import replay
 from decodiloco.config import load_config
 from decodiloco.learner.machine.commands import missing_pinned
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import EvaluationReported, LearnerLeft, RunClosed
 from tests.ranks.conftest import run, server
 from tests.scripts import tiny
@@ -118,7 +118,7 @@ def test_an_evaluation_that_fails_leaves_the_model_as_it_was():
 
         with pytest.warns(RuntimeWarning, match="the run records nothing"):
             session.evaluate(lambda: "good")
-        with pytest.raises(AskedWrongly, match="must not be trained"):
+        with pytest.raises(UsageError, match="must not be trained"):
             session.evaluate(session.step, 1, 1.0)
 
     torch.testing.assert_close(weights_of(loop.model), own, rtol=0, atol=0)
@@ -160,7 +160,7 @@ def test_accumulation_and_optimizers_that_take_turns_are_no_forgotten_step():
 
 
 @pytest.mark.parametrize(
-    ("error", "marked"), [(BdbQuit, ["debugged"]), (AskedWrongly, ["refused"]), (KeyError, [])]
+    ("error", "marked"), [(BdbQuit, ["debugged"]), (UsageError, ["refused"]), (KeyError, [])]
 )
 def test_a_script_is_not_restarted_when_its_user_quits_the_debugger(
     tmp_path, monkeypatch, error, marked

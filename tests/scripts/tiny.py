@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import decodiloco
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 SAMPLES, BATCH, EPOCHS, RATE = 800, 8, 3, 0.02
 STEPS = EPOCHS * SAMPLES // BATCH
@@ -74,7 +74,7 @@ def loop(model, optimizer):
     child.join()
     assert child.exitcode == -signal.SIGTERM, "a pool could not end its processes"
     if session.finished:
-        with pytest.raises(AskedWrongly, match="trains a second time"):
+        with pytest.raises(UsageError, match="trains a second time"):
             decodiloco.join(model=model, optimizer=optimizer)
 
 

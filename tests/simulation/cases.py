@@ -80,7 +80,7 @@ def takes(*branches):
 for _fault, _branch in (
     ("old-log", "a process ends of TapeBehind"),
     ("empty-log", "a process ends of TapeLost"),
-    ("late-open", "a process ends of AskedWrongly"),
+    ("late-open", "a process ends of UsageError"),
     ("store-denied", "a learner's transfer is tried again"),
     ("nats-disk-full", "an append has no answer"),
     ("early-blow-up", "a learner refreshes all to heal"),

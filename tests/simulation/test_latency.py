@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from decodiloco.config import RunConfig
-from decodiloco.protocol.lines import LineSettings
+from decodiloco.protocol.bandwidth import TrafficSettings
 from replay.world.case import LearnerConfig, WorldScenario
 from replay.world.store import WorldStoreClient
 from replay.world.world import World
@@ -33,7 +33,7 @@ def played(rules=4, far_seconds=ROUND_TRIP_SECONDS):
     ]
     assert all(lines), "a learner that cannot follow the merges makes only its first offers"
     reasons = [each.reason for each in events if isinstance(each, SettingsChanged)]
-    return LineSettings.of(world.checks.tape.state.settings), reasons, lines[-1]
+    return TrafficSettings.of(world.checks.tape.state.settings), reasons, lines[-1]
 
 
 def with_slow_puts(monkeypatch, wait):

@@ -12,7 +12,7 @@ from statistics import median_high
 import pytest
 
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.token_accounts import TOKEN_FATES
+from decodiloco.protocol.token_accounts import TOKEN_OUTCOMES
 from tests.simulation.rounds_driver import RoundsCase, RoundsSimulation
 from tests.support.cases import sampled
 
@@ -44,7 +44,7 @@ def counts(state: RunState) -> dict[str, tuple[int, int]]:
     table = {}
     for name, learner in state.learners.items():
         fates = [learner.token_fates(number) for number in range(len(state.fragments))]
-        settled = sum(sum(fate[kind] for kind in TOKEN_FATES) for fate in fates)
+        settled = sum(sum(fate[kind] for kind in TOKEN_OUTCOMES) for fate in fates)
         table[name] = (sum(fate["merged"] for fate in fates), settled)
     return table
 

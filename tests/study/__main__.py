@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from replay.progress import progress
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 from tests.study.campaign import run_campaign
 from tests.study.page import write_page
 from tests.study.plan import ALL_PARTS, planned_runs, select_cases
@@ -50,7 +50,7 @@ def study(
     """
     settings = Study() if steps is None else Study(steps=steps)
     if steps is not None and file == RESULTS:
-        raise AskedWrongly("--steps changes the study's settings: pass a separate --results FILE")
+        raise UsageError("--steps changes the study's settings: pass a separate --results FILE")
     runs = planned_runs(select_cases(parts or ()), seeds)
     with progress("training") as report_progress:
         for result in run_campaign(runs, settings, file, processes, report_progress):

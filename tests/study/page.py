@@ -8,7 +8,7 @@ from pathlib import Path
 
 from replay.errors import Unwritable
 from replay.goodput.experiments import RunLength, simulate_cell
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study.cases import CHIPS, LEARNERS
 from tests.study.clusters import study_scenario
 from tests.study.figures import figures_of
@@ -22,7 +22,7 @@ def write_page(page: Path, results: Path) -> list[Path]:
     """Updates an existing page's tables and writes the charts that it shows from `study/`."""
     try:
         if not page.is_file():
-            raise AskedWrongly(f"{page}: no such page; create it with <!-- study:NAME --> markers")
+            raise UsageError(f"{page}: no such page; create it with <!-- study:NAME --> markers")
         text = fill_tables(page.read_text(encoding="utf-8"), render_tables(results))
         page.write_text(text, encoding="utf-8")
         written = [page]
@@ -43,18 +43,18 @@ def render_tables(results: Path) -> Mapping[str, str]:
     """The Markdown of each table, by name."""
     environments = read_environments(results)
     if not environments:
-        raise AskedWrongly(f"{results}: no results; run the study first")
+        raise UsageError(f"{results}: no results; run the study first")
     return render_all(read_results(results), environments, simulated_goodput())
 
 
 def fill_tables(text: str, tables: Mapping[str, str], marker: str = "study") -> str:
-    """Replaces the text between markers. Raises AskedWrongly for an unknown table."""
+    """Replaces the text between markers. Raises UsageError for an unknown table."""
     marked = re.compile(rf"<!-- {marker}:([a-z]+) -->\n.*?<!-- /{marker}:\1 -->", re.DOTALL)
 
     def substitute(match: re.Match[str]) -> str:
         name = match[1]
         if name not in tables:
-            raise AskedWrongly(f"the page has a marker for an unknown table {name!r}")
+            raise UsageError(f"the page has a marker for an unknown table {name!r}")
         return f"<!-- {marker}:{name} -->\n{tables[name]}\n<!-- /{marker}:{name} -->"
 
     return marked.sub(substitute, text)

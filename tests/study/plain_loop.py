@@ -17,7 +17,7 @@ from decodiloco.config.rate_schedule import rate_share
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_defaults
 from decodiloco.exact import Floats
-from decodiloco.learner.machine.residuals import CodedResidual
+from decodiloco.learner.machine.residuals import EncodedResidual
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.merge import merge_tensor, outer_step
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encode, tensor_codec
@@ -112,7 +112,7 @@ class PlainLoop:
         self._version = {name: each.detach().numpy() for name, each in named if each.requires_grad}
         self._momentum = {name: np.zeros_like(array) for name, array in self._version.items()}
         self._patch_residual = copy.deepcopy(self._momentum)
-        self._delta_residuals: dict[tuple[int, str], CodedResidual] = {}
+        self._delta_residuals: dict[tuple[int, str], EncodedResidual] = {}
 
     def loss(self) -> float:
         """The held-out loss of the newest version."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study.cases import PARTS, StudyCase
 from tests.study.suite_cases import SUITE_PARTS, SuiteCase, seeds_of
 
@@ -19,10 +19,10 @@ NOISE_SEEDS = 2  # for the first table of the ablations, which tells the noise o
 
 
 def select_cases(parts: Sequence[str]) -> list[AnyCase]:
-    """The distinct cases of `parts` (default: all). Raises AskedWrongly for an unknown part."""
+    """The distinct cases of `parts` (default: all). Raises UsageError for an unknown part."""
     for part in parts:
         if part not in ALL_PARTS:
-            raise AskedWrongly(f"the study has no part {part!r}; it has {', '.join(ALL_PARTS)}")
+            raise UsageError(f"the study has no part {part!r}; it has {', '.join(ALL_PARTS)}")
     by_name = {case.name: case for part in (parts or ALL_PARTS) for case in ALL_PARTS[part]}
     return list(by_name.values())
 

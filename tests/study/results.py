@@ -11,7 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from decodiloco.errors import ConfigInvalid
 from replay.errors import Unwritable
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study.settings import Study
 
 
@@ -63,12 +63,12 @@ Line = TypeVar("Line")
 
 
 def read_results(path: Path, study: Study | None = None) -> list[Result]:
-    """The results in file order, if any. Raises AskedWrongly if their settings aren't `study`."""
+    """The results in file order, if any. Raises UsageError if their settings aren't `study`."""
     results = []
     for number, record in enumerate(_read_lines(path), 1):
         if "settings" in record:
             if study is not None and record["settings"] != study.digest:
-                raise AskedWrongly(
+                raise UsageError(
                     f"{path} has results for the settings {record['settings']}, not "
                     f"{study.digest}: choose another file with --results"
                 )

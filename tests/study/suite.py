@@ -20,7 +20,7 @@ from decodiloco.config.rate_schedule import rate_share
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import read_corpus
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study.suite_cases import KINDS
 
 DATA = Path(__file__).parents[2] / "runs/study-data"
@@ -101,7 +101,7 @@ def _loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
 def _files(folder: str, pattern: str, count: int) -> list[Path]:
     found = sorted((DATA / folder).glob(pattern))[:count]
     if len(found) < count:
-        raise AskedWrongly(
+        raise UsageError(
             f"{DATA / folder} needs {count} files {pattern}; docs/explanation/study.md#method says "
             "where they are published"
         )

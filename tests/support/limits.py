@@ -88,7 +88,7 @@ class Limit:
     step: int = 1
 
 
-class TooMuch(errors.AskedWrongly):
+class TooMuch(errors.UsageError):
     """Raised where the product returns a refusal instead of raising an error."""
 
 

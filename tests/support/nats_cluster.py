@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from streams.errors import PermissionDenied, Trouble
+from streams.errors import PermissionDenied, TransientError
 from streams.nats.connection import Connection, connect
 from streams.nats.link import ApiError
 from streams.nats.server import find_binary
@@ -93,7 +93,7 @@ class NatsCluster:
         while True:
             try:
                 return await self._probe()
-            except Trouble:
+            except TransientError:
                 assert time.monotonic() < deadline, self.log(0)[-2000:]
 
     async def _probe(self) -> None:
@@ -125,7 +125,7 @@ async def wait_until_replicated(connection: Connection, stream: str) -> None:
                     r["current"] and not r.get("offline") for r in replicas
                 ):
                     return
-            except Trouble:
+            except TransientError:
                 pass
             await asyncio.sleep(0.05)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from decodiloco.protocol.state import LineReview
+from decodiloco.protocol.state import BandwidthReview
 from streams.events import LearnerMessage
 from tests.support.builders import closed, closing, horizon_raised, left, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
@@ -36,7 +36,7 @@ def all_have_joined(driver: SyncerDriver) -> None:
 @register
 def a_line_is_slow(driver: SyncerDriver) -> None:
     all_have_joined(driver)
-    driver.state = replace(driver.state, reviews=(LineReview("a", 1.0, "a", 1.0),) * 2)
+    driver.state = replace(driver.state, reviews=(BandwidthReview("a", 1.0, "a", 1.0),) * 2)
 
 
 @register

@@ -15,7 +15,7 @@ from pathlib import Path
 import torch
 
 import replay
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import DeltaOffered
 from tests.support.progress import Progress
 
@@ -88,7 +88,7 @@ def main():
     torch.manual_seed(0)
     try:
         importlib.import_module(f"tests.trainers.{start.trainer}_set_ups").train(start)
-    except AskedWrongly as error:
+    except UsageError as error:
         write("refusal", text=str(error))
 
 

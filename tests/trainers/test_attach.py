@@ -7,7 +7,7 @@ import torch
 from torch.optim import SGD, AdamW
 
 from decodiloco.learner.step_hook import INCOMPLETE_STEPS_MAX, MicroBatches, SkippedSteps, StepHook
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import LearnerLeft
 from tests.devices.processes import run_on_devices, sim_log
 from tests.support.learner_cluster import MemoryCluster
@@ -41,7 +41,7 @@ def test_a_step_at_rate_zero_counts_only_if_it_has_a_batch():
     model, [optimizer], hook, reports = attached(AdamW)
     get_optimizer_state_dict(model, optimizer)
     assert optimizer.state and not reports
-    with pytest.raises(AskedWrongly, match="AdamW stepped without a batch"):
+    with pytest.raises(UsageError, match="AdamW stepped without a batch"):
         optimizer.step()
     optimizer.param_groups[0]["lr"] = 0.0
     hook.record(1, 1.0, b"", None)
@@ -86,7 +86,7 @@ def test_several_optimizers_are_one_step_even_after_one_was_skipped():
             optimizer.step()
             counts.append(len(reports))
     assert counts == [0, 1, 1, 1, 2, 2, 3]
-    with pytest.raises(AskedWrongly, match="only some of the optimizers stepped"):
+    with pytest.raises(UsageError, match="only some of the optimizers stepped"):
         for _ in range(INCOMPLETE_STEPS_MAX + 1):
             hook.record(1, 1.0, b"", None)
             a.step()
@@ -110,15 +110,15 @@ def test_the_report_follows_a_subclass_and_all_other_hooks():
 def test_an_attached_session_refuses_misuse_and_releases_the_optimizer_at_the_end():
     cluster, steps = MemoryCluster(end={"steps": 2}), 0
     with cluster.syncer(), (loop := cluster.join()).session as session:
-        with pytest.raises(AskedWrongly, match=r"attach\(optimizer\) first"):
+        with pytest.raises(UsageError, match=r"attach\(optimizer\) first"):
             session.record(8, 1.0)
-        with pytest.raises(AskedWrongly, match="object has no step hooks"):
+        with pytest.raises(UsageError, match="object has no step hooks"):
             session.attach(object())
         session.attach(loop.optimizer)
         loop.optimizer.register_step_post_hook(lambda *_: None)
-        with pytest.raises(AskedWrongly, match="call it once"):
+        with pytest.raises(UsageError, match="call it once"):
             session.attach(loop.optimizer)
-        with pytest.raises(AskedWrongly, match="the attached optimizer calls it"):
+        with pytest.raises(UsageError, match="the attached optimizer calls it"):
             session.step(8, 1.0)
         while not session.finished:
             session.record(8, 1.0)

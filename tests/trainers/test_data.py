@@ -12,7 +12,7 @@ from decodiloco.integrations.data import ResumableBatches
 from decodiloco.integrations.progress import Schedule, TrainerProgress
 from decodiloco.session.length import tokens_in
 from streams.codec import pack, unpack
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 
@@ -94,7 +94,7 @@ def test_another_batch_size_resumes_by_samples():
     ],
 )
 def test_what_cannot_resume_is_refused_at_the_first_batch(loader, cursor, use_state, message):
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         next(ResumableBatches(loader, 0, cursor, use_state))
 
 
@@ -102,14 +102,14 @@ def test_what_cannot_resume_is_refused_at_the_first_batch(loader, cursor, use_st
 def test_any_cursor_resumes_or_is_refused():
     values = (-1, 0, 3, 2**64 - 1, None, b"", b"x")
     for cursor in product(values, repeat=4):
-        with suppress(AskedWrongly):
+        with suppress(UsageError):
             next(ResumableBatches(Numbers(), 0, cursor, use_state=True))
-        with pytest.raises(AskedWrongly):
+        with pytest.raises(UsageError):
             TrainerProgress(Schedule([], []), [], ()).read(cursor)
 
 
 def test_tokens_are_counted_from_shapes():
     text, images = torch.empty(2, 5, dtype=torch.int64, device="meta"), torch.empty(2, 3, 4, 4)
     assert (tokens_in({"pixels": images, "input_ids": text}), tokens_in([images, text])) == (10, 2)
-    with pytest.raises(AskedWrongly, match="pass count_tokens"):
+    with pytest.raises(UsageError, match="pass count_tokens"):
         tokens_in(["text"])

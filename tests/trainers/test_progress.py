@@ -19,7 +19,7 @@ from decodiloco.integrations.progress import (
 )
 from decodiloco.session.data_order import STATE_BYTES_MAX
 from streams.codec import pack, unpack
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 from tests.devices.processes import run_on_devices, sim_log
 
@@ -77,7 +77,7 @@ def test_state_that_its_owner_cannot_load_is_refused_by_name():
     second.progress = TrainerProgress(
         Schedule([second.optimizer], [second.scheduler]), [broken], ()
     )
-    with pytest.raises(AskedWrongly, match=r"Small cannot come back.*raises KeyError"):
+    with pytest.raises(UsageError, match=r"Small cannot come back.*raises KeyError"):
         second.resumed(cursor)
 
 
@@ -92,7 +92,7 @@ def test_a_schedule_with_too_many_rates_is_stepped_again(kind):
 
 
 def test_a_plateau_schedule_with_too_many_rates_is_refused_before_the_first_step():
-    with pytest.raises(AskedWrongly, match=r"ReduceLROnPlateau cannot come back.*1024 bytes"):
+    with pytest.raises(UsageError, match=r"ReduceLROnPlateau cannot come back.*1024 bytes"):
         Start(ReduceLROnPlateau, groups=300, patience=0)
 
 
@@ -110,7 +110,7 @@ def test_state_that_is_lost_later_is_named_then_and_refused_at_the_restart(value
         first.step()
     cursor = first.step()
 
-    with pytest.raises(AskedWrongly, match=r"not_resumed.add\('Large'\)"):
+    with pytest.raises(UsageError, match=r"not_resumed.add\('Large'\)"):
         Start().resumed(cursor)
     second = Start(not_resumed={"Large"}).resumed(cursor)
     assert (second.rates(), second.small) == (first.rates(), {"count": 2})

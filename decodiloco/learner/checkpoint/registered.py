@@ -26,7 +26,7 @@ from decodiloco.fragments.part import is_dtensor, local_tensor, part_of
 from decodiloco.fragments.trained_tensors import reshard
 from decodiloco.learner.checkpoint.format import NESTING_MAX, SCALARS
 from decodiloco.store.keys import AVERAGE_PREFIX
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 BEST_NAME = re.compile(r"(?i)(?<!save_)best|lowest|min_?(val(?!ue)|loss)|loss_min|max_?acc")
 DEPTH_MAX = NESTING_MAX - 2
@@ -52,7 +52,7 @@ class RegisteredState:
         self._orders = [_weights(each) for each in (whole, [*model.parameters()], trained)]
         for name, each in entries.items():
             if self._read(each) is None and hasattr(each, "__slots__"):
-                raise AskedWrongly(f"join: state[{name!r}] cannot be read; give it a state_dict")
+                raise UsageError(f"join: state[{name!r}] cannot be read; give it a state_dict")
 
     def get_extra_state(self) -> Any:
         return [self._read(self.entries), self._read(self.plateaus), self.lowest_loss]

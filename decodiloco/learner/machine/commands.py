@@ -201,7 +201,7 @@ def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
 
 def _is_memory_limited(state: LearnerState) -> bool:
     """Under *carry* a fragment can have an anchor, a copy and a new version at the same time."""
-    return state.opening.run.adoption.carry and rules_of(state.rules).fits_the_lines
+    return state.opening.run.adoption.carry and rules_of(state.rules).fits_bandwidth
 
 
 def _copies_max(state: LearnerState) -> int:
@@ -251,7 +251,7 @@ def _offers(state: LearnerState) -> Iterator[OfferDelta]:
 def _is_too_stale(state: LearnerState, fragment: FragmentState, base_version: int) -> bool:
     run, stale = state.opening.run, fragment.newest - base_version
     is_beyond_usual = stale > run.merge.staleness_versions_max
-    if not (is_beyond_usual and rules_of(state.rules).fits_the_lines):
+    if not (is_beyond_usual and rules_of(state.rules).fits_bandwidth):
         return is_beyond_usual
     cycle_seconds = run.inner_steps * pacing_step_seconds(state)
     seconds = (state.step_seconds or 0.0) + (state.upload_seconds or 0.0) + fragment.fetch_seconds
@@ -310,7 +310,7 @@ def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
 
     `soon` are fragments whose rounds are about to open; they have round 0 if they are not due yet.
     """
-    if not rules_of(state.rules).fits_the_lines:
+    if not rules_of(state.rules).fits_bandwidth:
         found = [(index, unanswered_round(each)) for index, each in enumerate(state.fragments)]
         return [(index, number) for index, number in found if number or index in soon]
     under_way, count = fragments_under_way(state), len(state.fragments)
@@ -333,7 +333,7 @@ def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
 
 def uploads_free(state: LearnerState) -> int:
     """How many uploads may begin now."""
-    if not rules_of(state.rules).fits_the_lines:
+    if not rules_of(state.rules).fits_bandwidth:
         return len(state.fragments)
     return max(0, UPLOADS_AT_ONCE - len(state.making))
 
@@ -342,7 +342,7 @@ def uploads_within_step(state: LearnerState) -> int:
     """How many uploads may begin before the next boundary, generously: more copies are wasted."""
     step_seconds, upload_seconds = state.step_seconds or 0.0, state.upload_seconds or 0.0
     count = len(state.fragments)
-    if not rules_of(state.rules).fits_the_lines or step_seconds >= count * upload_seconds:
+    if not rules_of(state.rules).fits_bandwidth or step_seconds >= count * upload_seconds:
         return count
     return uploads_free(state) + UPLOADS_AT_ONCE * int(2 * step_seconds / upload_seconds)
 
@@ -367,7 +367,7 @@ def unanswered_round(fragment: FragmentState) -> int:
 def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
     """Whether the window waits for this learner. One that is not open yet counts as a pace long."""
     seconds = fragment.round.grace_seconds if fragment.round else state.pace_seconds
-    line, step = traffic.line_to_report(state), pacing_step_seconds(state)
+    line, step = traffic.bandwidth_to_report(state), pacing_step_seconds(state)
     is_awaited = state.closing or keeps_up(line, state.opening.layout, state.settings, step)
     return is_awaited and (state.upload_seconds or 0.0) <= seconds
 

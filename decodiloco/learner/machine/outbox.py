@@ -120,7 +120,7 @@ def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
         residuals=copy.residuals,
         manifest=draft.manifest,
         traffic=traffic.to_report(state),
-        line=traffic.line_to_report(state),
+        line=traffic.bandwidth_to_report(state),
         cooldown=state.cooldown,
         low_rate=_low_rate(state, draft.movement, copy.inner_steps),
         work=state.work if rules_of(state.rules).shares_by_speed else None,

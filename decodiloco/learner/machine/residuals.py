@@ -25,7 +25,7 @@ from streams.event_parts import KEPT_MAX, RESIDUALS_MAX
 from streams.events import DeltaOffered, FragmentMerged
 from streams.value import replace
 
-CodedResidual = Mapping[str, bytes | memoryview]  # the coded elements of each tensor
+EncodedResidual = Mapping[str, bytes | memoryview]  # the coded elements of each tensor
 
 RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoint
 
@@ -148,13 +148,13 @@ class ResidualStore:
     """Residuals of one incarnation, by the fragment and the learner step of their offers."""
 
     def __init__(self) -> None:
-        self._residuals: dict[tuple[int, int], CodedResidual] = {}
+        self._residuals: dict[tuple[int, int], EncodedResidual] = {}
 
-    def put(self, fragment: int, learner_step: int, residual: CodedResidual) -> None:
+    def put(self, fragment: int, learner_step: int, residual: EncodedResidual) -> None:
         """Stores the residual of an offer."""
         self._residuals[fragment, learner_step] = residual
 
-    def get(self, residuals: Sequence[Residual]) -> tuple[CodedResidual, ...]:
+    def get(self, residuals: Sequence[Residual]) -> tuple[EncodedResidual, ...]:
         """The encoded tensors of these residuals, in the same order."""
         return tuple(self._residuals[entry.fragment, entry.learner_step] for entry in residuals)
 
@@ -168,7 +168,7 @@ class ResidualStore:
 
 
 def residuals_to_arrays(
-    held: Mapping[int, CodedResidual],
+    held: Mapping[int, EncodedResidual],
 ) -> Iterator[tuple[str, npt.NDArray[np.uint8]]]:
     """Residuals, by the positions of their offers, as arrays of a checkpoint, one at a time."""
     for position, residual in held.items():
@@ -178,12 +178,12 @@ def residuals_to_arrays(
 
 def residuals_from_arrays(
     arrays: Mapping[str, npt.NDArray[Any]], wanted: Sequence[Residual], layout: Layout, codec: str
-) -> dict[int, CodedResidual]:
+) -> dict[int, EncodedResidual]:
     """The wanted residuals in a checkpoint's arrays, by position.
 
     Raises BlobCorrupt if one is missing or invalid; its text is recorded in `LearnerJoined`.
     """
-    found: dict[int, CodedResidual] = {}
+    found: dict[int, EncodedResidual] = {}
     for entry in wanted:
         residual = {}
         for tensor in layout.tensors_of(entry.fragment):

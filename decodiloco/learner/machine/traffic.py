@@ -45,9 +45,9 @@ def with_rate(rates: tuple[float, ...], size_bytes: int, line_seconds: float) ->
     return (*rates, size_bytes / line_seconds)[-RATES_KEPT:]
 
 
-def line_to_report(state: LearnerState) -> LineRates | None:
+def bandwidth_to_report(state: LearnerState) -> LineRates | None:
     """The medians of the last rates, and the latencies; None before the first rate."""
-    if not (state.up_rates and rules_of(state.rules).fits_the_lines):
+    if not (state.up_rates and rules_of(state.rules).fits_bandwidth):
         return None
     up, down = (
         math.ceil(min(RATE_MAX, median(rates))) if rates else 0

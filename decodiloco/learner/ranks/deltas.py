@@ -16,7 +16,7 @@ import numpy as np
 import torch
 
 from decodiloco.exact import Floats
-from decodiloco.learner.machine.residuals import CodedResidual, residual_codec
+from decodiloco.learner.machine.residuals import EncodedResidual, residual_codec
 from decodiloco.learner.ranks import requests
 from decodiloco.learner.ranks.requests import PeerHandles, RootHandles, send_request
 from decodiloco.learner.ranks.sharding import Sharding
@@ -42,7 +42,7 @@ Span = tuple[str, range]  # whole blocks of a tensor, by their positions
 Residual = dict[Span, Part]  # of one rank
 
 
-class _Coder:
+class _Encoder:
     """What all ranks do alike."""
 
     def __init__(self, wire: Wire, sharding: Sharding, tensors: LearnerTensors) -> None:
@@ -78,7 +78,7 @@ class _Coder:
 
 
 class SharedResidual(Mapping[str, memoryview]):
-    """A `CodedResidual` that lies on all ranks. Reading a tensor gathers it."""
+    """A `EncodedResidual` that lies on all ranks. Reading a tensor gathers it."""
 
     def __init__(
         self, own: Handle[Residual], names: Sequence[str], gather: Callable[[str], memoryview]
@@ -95,7 +95,7 @@ class SharedResidual(Mapping[str, memoryview]):
         return len(self._names)
 
 
-class RootDeltas(_Coder):
+class RootDeltas(_Encoder):
     """Rank 0's side, for any thread."""
 
     def __init__(
@@ -109,9 +109,9 @@ class RootDeltas(_Coder):
         fragment: int,
         copy: Handle[HostCopy],
         codec: str,
-        residuals: Sequence[CodedResidual] | None,
+        residuals: Sequence[EncodedResidual] | None,
         with_activity: bool,
-    ) -> tuple[PreparedBlob, CodedResidual | None]:
+    ) -> tuple[PreparedBlob, EncodedResidual | None]:
         """See `tensors.delta.encode_delta`."""
         lost: Handle[Residual] = self._handles.new({})
         codecs = self._codecs(fragment, codec)
@@ -119,7 +119,7 @@ class RootDeltas(_Coder):
             shared = [self._share_out(fragment, codec, each) for each in residuals or ()]
             numbers = None if residuals is None else [each.number for each in shared]
             held = None if residuals is None else [each.value for each in shared]
-            request = requests.CodeDelta(lost.number, copy.number, fragment, codec, numbers)
+            request = requests.EncodeDelta(lost.number, copy.number, fragment, codec, numbers)
             send_request(self._wire, self._wire.peers, request)
             coded = self._code_own(fragment, copy.value, codec, held)
             theirs = self._receive_coded(fragment, codecs)
@@ -174,7 +174,7 @@ class RootDeltas(_Coder):
         coded.growth = add_growth(growth)
         return coded
 
-    def _share_out(self, fragment: int, codec: str, residual: CodedResidual) -> Handle[Residual]:
+    def _share_out(self, fragment: int, codec: str, residual: EncodedResidual) -> Handle[Residual]:
         """A residual from a checkpoint is whole."""
         if isinstance(residual, SharedResidual):
             return residual.own
@@ -213,7 +213,7 @@ class RootDeltas(_Coder):
         return whole.data
 
 
-class PeerDeltas(_Coder):
+class PeerDeltas(_Encoder):
     """The side of another rank."""
 
     def __init__(
@@ -225,7 +225,7 @@ class PeerDeltas(_Coder):
     def serve(self, request: requests.DeltaRequest) -> None:
         wire, handles = self._wire, self._handles
         match request:
-            case requests.CodeDelta(number, copy, fragment, codec, residuals):
+            case requests.EncodeDelta(number, copy, fragment, codec, residuals):
                 held = None if residuals is None else [handles.get(each) for each in residuals]
                 coded = self._code_own(fragment, handles.get(copy), codec, held)
                 handles.put(number, {span: each.residual.data for span, each in coded.items()})

@@ -107,7 +107,7 @@ _FragmentRequest = Copy | RetainCopies | Adopt | ShowMerged | ShowOwn | Read | S
 StepRequest = Resume | _FragmentRequest | WriteStatistics | ResetOptimizers | Capture | Restore
 
 
-class CodeDelta(NamedTuple):
+class EncodeDelta(NamedTuple):
     """Then the peer sends what it has coded of a copy, and keeps its new residual as `number`."""
 
     number: int
@@ -141,7 +141,7 @@ class SendResidual(NamedTuple):
     name: str
 
 
-DeltaRequest = CodeDelta | SendDifference | TakeResidual | SendResidual
+DeltaRequest = EncodeDelta | SendDifference | TakeResidual | SendResidual
 
 
 class Release(NamedTuple):

@@ -22,7 +22,7 @@ from decodiloco.learner.checkpoint.format import NamedArrays
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.machine.residuals import CodedResidual
+from decodiloco.learner.machine.residuals import EncodedResidual
 from decodiloco.learner.ranks import requests
 from decodiloco.learner.ranks.deltas import PeerDeltas, RootDeltas
 from decodiloco.learner.ranks.requests import (
@@ -126,9 +126,9 @@ class RootTensors(LearnerTensors):
         fragment: int,
         copy: Handle[HostCopy],
         codec: str,
-        residuals: Sequence[CodedResidual] | None,
+        residuals: Sequence[EncodedResidual] | None,
         with_activity: bool = False,
-    ) -> tuple[PreparedBlob, CodedResidual | None]:
+    ) -> tuple[PreparedBlob, EncodedResidual | None]:
         return self._deltas.encode(fragment, copy, codec, residuals, with_activity)
 
     def ages_on_disks(

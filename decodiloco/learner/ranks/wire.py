@@ -44,7 +44,7 @@ from decodiloco.fragments.trained_tensors import reshard
 from decodiloco.process.host import Host
 from decodiloco.store.byte_buffer import allocate_bytes
 from streams.codec import pack, unpack
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 from streams.event_parts import PARTS_MAX
 
 # For the other ranks of a learner to build their model and call `join`; then: `join` fails.
@@ -331,11 +331,11 @@ def find_group(
         return None
     members = dist.group.WORLD if group is None else group
     if not isinstance(members, dist.ProcessGroup):
-        raise AskedWrongly(f"{call}: rank {dist.get_rank()} is not in the `group` that it passed")
+        raise UsageError(f"{call}: rank {dist.get_rank()} is not in the `group` that it passed")
     global_ranks = tuple(dist.get_process_group_ranks(members))
     kind, training_ranks = distribution_of(model)
     if outside := sorted(training_ranks.difference(global_ranks)):
-        raise AskedWrongly(f"{call}: `group` lacks {_describe(outside)}, where this model is too")
+        raise UsageError(f"{call}: `group` lacks {_describe(outside)}, where this model is too")
     if len(global_ranks) == 1:
         return None
     found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
@@ -353,7 +353,7 @@ def find_group(
         log.warning(f"{label} waits", reason=absence, seconds_max=RANKS_MEET_SECONDS_MAX)
         arrivals = _await_arrivals(found, host, began_seconds + RANKS_MEET_SECONDS_MAX)
     if absence := _absence(found, arrivals, call, RANKS_MEET_SECONDS_MAX):
-        raise AskedWrongly(f"{label}: {absence}")
+        raise UsageError(f"{label}: {absence}")
     _check_arrivals(found, arrivals)
     return replace(found, tokens=sum(each for *_, each in arrivals.values()))
 
@@ -409,7 +409,7 @@ def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str, float]
     root, (root_label, root_kind, _) = group.describe([0]), arrivals[0]
     for rank, (label, kind, _) in arrivals.items():
         if label != root_label:
-            raise AskedWrongly(
+            raise UsageError(
                 f"{root} is {root_label}, but {group.describe([rank])} is {label}; give all ranks "
                 "of a learner one id, and pass them as `group` if the job has several learners"
             )
@@ -419,7 +419,7 @@ def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str, float]
                 "wrap the model in the same way on every rank"
             )
     if len(arrivals) > RANKS_MAX:
-        raise AskedWrongly(
+        raise UsageError(
             f"{group.label} has {len(arrivals)} ranks, and the limit is {RANKS_MAX}; "
             "split it into several learners"
         )

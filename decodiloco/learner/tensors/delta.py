@@ -26,7 +26,7 @@ import torch
 
 from decodiloco.exact import BLOCK_ELEMENTS, TILE_ELEMENTS, Doubles, Floats, SquareSum, tree_sum
 from decodiloco.learner.machine.residuals import (
-    CodedResidual,
+    EncodedResidual,
     decode_residual,
     encode_residual,
     residual_codec,
@@ -88,10 +88,10 @@ class Coded:
 def encode_delta(
     copy: HostCopy,
     codec: str,
-    residuals: Sequence[CodedResidual] | None = None,
+    residuals: Sequence[EncodedResidual] | None = None,
     with_activity: bool = False,
     threads: int = 1,
-) -> tuple[PreparedBlob, CodedResidual | None]:
+) -> tuple[PreparedBlob, EncodedResidual | None]:
     """The delta in the run's codec; its header carries each tensor's sum of squares.
 
     Unless `residuals` is None, adds them to the delta and also returns the new residual.

@@ -23,7 +23,7 @@ from decodiloco.learner.checkpoint.format import NamedArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState, ModelState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.machine.residuals import CodedResidual
+from decodiloco.learner.machine.residuals import EncodedResidual
 from decodiloco.learner.tensors.anchors import Anchors, HostCopy
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.learner.tensors.masters import (
@@ -33,7 +33,7 @@ from decodiloco.learner.tensors.masters import (
     optimized_tensors,
     optimizer_keys,
 )
-from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Share, Shares, coding_threads
+from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Share, Shares, encoding_threads
 from decodiloco.learner.tensors.user_model import AdoptedParameters, ParameterGuard, UserModel
 from decodiloco.learner.tensors.version_part import (
     PartLayout,
@@ -69,7 +69,7 @@ class LearnerTensors:
     def __init__(self, opening: Opening, model: UserModel, shares: Shares | None = None) -> None:
         self.opening = opening
         rank, self.ranks = (0, 1) if shares is None else (shares.rank, shares.ranks)
-        self.threads = coding_threads(usable_cores(), self.ranks)
+        self.threads = encoding_threads(usable_cores(), self.ranks)
         self.parameters = model.parameters_in(opening)
         self.shapes = [
             {tensor.name: tensor.shape for tensor in opening.layout.tensors_of(fragment)}
@@ -204,9 +204,9 @@ class LearnerTensors:
         fragment: int,
         copy: Handle[HostCopy],
         codec: str,
-        residuals: Sequence[CodedResidual] | None,
+        residuals: Sequence[EncodedResidual] | None,
         with_activity: bool = False,
-    ) -> tuple[PreparedBlob, CodedResidual | None]:
+    ) -> tuple[PreparedBlob, EncodedResidual | None]:
         """A copy's delta in this codec, and its residual."""
         return encode_delta(copy.value, codec, residuals, with_activity, self.threads)
 

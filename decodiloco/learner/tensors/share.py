@@ -19,7 +19,7 @@ from decodiloco.exact import BLOCK_ELEMENTS, Floats
 from decodiloco.fragments.part import Part
 
 THREAD_ELEMENTS_MIN = 2**21  # less work is not worth a thread
-CODING_THREADS_MAX = 8  # of one transfer; more would wait for the disk or the memory
+ENCODING_THREADS_MAX = 8  # of one transfer; more would wait for the disk or the memory
 SLAB_ELEMENTS = 2**20  # so many float32 values of other ranks pass through rank 0 at a time
 
 
@@ -119,9 +119,9 @@ class Shares(Protocol):
     def spread(self, held: Mapping[str, torch.Tensor]) -> None: ...
 
 
-def coding_threads(cores: int, ranks: int) -> int:
+def encoding_threads(cores: int, ranks: int) -> int:
     """Of each rank. Ranks on several hosts count as if on one, since their shares are small."""
-    return min(CODING_THREADS_MAX, max(1, cores // ranks))
+    return min(ENCODING_THREADS_MAX, max(1, cores // ranks))
 
 
 def split_range(positions: range, size: int) -> list[range]:

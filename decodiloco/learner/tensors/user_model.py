@@ -40,7 +40,7 @@ from decodiloco.fragments.untrained import (
 from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import RegisteredState, address
 from decodiloco.store.run.opening import Opening
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 FROZEN_STEPS_MIN = 20  # shorter pauses are normal where two optimizers take turns
 
@@ -157,11 +157,11 @@ def _warn(message: str) -> None:
 
 
 def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ...]:
-    """One optimizer or several, as a tuple. Raises AskedWrongly for anything else."""
+    """One optimizer or several, as a tuple. Raises UsageError for anything else."""
     optimizers = tuple(given) if isinstance(given, Iterable) else (given,)
     if not optimizers or not all(hasattr(each, "param_groups") for each in optimizers):
         kinds = ", ".join(type(each).__name__ for each in optimizers) or "none"
-        raise AskedWrongly(f"join: pass a torch optimizer or a list of them, got {kinds}")
+        raise UsageError(f"join: pass a torch optimizer or a list of them, got {kinds}")
     return optimizers
 
 

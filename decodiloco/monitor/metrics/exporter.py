@@ -33,7 +33,7 @@ from decodiloco.monitor.metrics.values import (
 from decodiloco.monitor.status.probes import DiskProbe
 from decodiloco.monitor.status.reader import HeartbeatMonitor
 from decodiloco.process.logs import get_logger
-from streams.errors import AskedWrongly, ServerUnreachable, Trouble
+from streams.errors import ServerUnreachable, TransientError, UsageError
 from streams.nats.link import ApiError
 from streams.nats.stream_sizes import StreamSize, read_stream_sizes
 
@@ -80,7 +80,7 @@ class MetricsPage(Collector):
 async def serve_metrics(address: RunAddress, listen: str, nats_disks: Sequence[str] = ()) -> None:
     """Serve the metrics of a run on `listen` (HOST:PORT) until cancelled.
 
-    Raises AskedWrongly if the address cannot be used, and any error that ends the tape.
+    Raises UsageError if the address cannot be used, and any error that ends the tape.
     """
     host, port = parse_listen_address(listen)
     async with connect_run(address, "exporter") as connection:
@@ -110,7 +110,7 @@ def parse_listen_address(text: str) -> tuple[str, int]:
     """Host and port from HOST:PORT or [HOST]:PORT. With port 0 the system chooses one."""
     host, colon, port = text.rpartition(":")
     if not colon or not host or not port.isdecimal() or int(port) > 65535:
-        raise AskedWrongly(f"--listen {text!r}: write it as HOST:PORT, such as 0.0.0.0:9464")
+        raise UsageError(f"--listen {text!r}: write it as HOST:PORT, such as 0.0.0.0:9464")
     return host.strip("[]"), int(port)
 
 
@@ -121,7 +121,7 @@ def _http_server(page: MetricsPage, host: str, port: int) -> Iterator[str]:
     try:
         server, thread = start_http_server(port, host, registry)
     except OSError as error:
-        raise AskedWrongly(
+        raise UsageError(
             f"--listen {host}:{port}: {error.strerror or error}; choose another address or port"
         ) from None
     try:
@@ -175,5 +175,5 @@ def _log_missing_disk(disk: str, why: str) -> None:
     get_logger("exporter").warning("cannot measure a disk", disk=disk, error=why)
 
 
-def _log_missing_size(stream: str, error: Trouble) -> None:
+def _log_missing_size(stream: str, error: TransientError) -> None:
     get_logger("exporter").warning("cannot read a stream's size", stream=stream, error=str(error))

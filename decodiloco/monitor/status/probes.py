@@ -31,7 +31,7 @@ from decodiloco.process.threads import DaemonExecutor, wait_until_done
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, hide_credentials, progress_of
 from streams.address import strip_credentials
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 
 ANSWER_BYTES_MAX = 1024 * 1024
 
@@ -66,7 +66,7 @@ class DiskProbe:
         for (_, where), call in calls.items():
             try:
                 found.append(call.result(0))
-            except (Trouble, TimeoutError) as error:
+            except (TransientError, TimeoutError) as error:
                 on_unknown(where, str(error) or f"no answer in {seconds_max:g} s")
         return found
 
@@ -75,16 +75,19 @@ class DiskProbe:
 
 
 def check_nats_disk(where: str) -> None:
-    """Raises AskedWrongly unless this can be a folder or a monitoring port."""
+    """Raises UsageError unless this can be a folder or a monitoring port."""
     if "://" in where and (not where.startswith(("http://", "https://")) or "@" in where):
-        raise AskedWrongly(
+        raise UsageError(
             f"--nats-disk {strip_credentials(where)}: give the server's data folder, or its "
             "monitoring port as http://HOST:8222"
         )
 
 
 def measure_disk(holds: str, where: str) -> DiskSpace:
-    """The file system of a folder, or the storage limit at a monitoring port. Raises Trouble."""
+    """The file system of a folder, or the storage limit at a monitoring port.
+
+    Raises TransientError.
+    """
     try:
         if "://" not in where:
             usage = shutil.disk_usage(where)
@@ -95,9 +98,11 @@ def measure_disk(holds: str, where: str) -> DiskSpace:
         used, limit = int(info["storage"]), int(info["config"]["max_storage"])
         return DiskSpace(holds, where, used, max(0, limit - used))
     except OSError as error:
-        raise Trouble(str(error)) from None
+        raise TransientError(str(error)) from None
     except (HTTPException, ValueError, LookupError, TypeError, OverflowError):
-        raise Trouble("it is not the monitoring port of a NATS server with JetStream") from None
+        raise TransientError(
+            "it is not the monitoring port of a NATS server with JetStream"
+        ) from None
 
 
 class TimedStore:

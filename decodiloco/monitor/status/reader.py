@@ -51,7 +51,7 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.retention import KeptStates
 from streams.address import strip_credentials
 from streams.envelope import Envelope
-from streams.errors import Failure, StreamMissing, Trouble
+from streams.errors import Failure, StreamMissing, TransientError
 from streams.events import RunOpened
 from streams.heartbeats import Heartbeat, Heartbeats
 from streams.nats.connection import Connection
@@ -158,7 +158,7 @@ class StatusReader:
                     async with asyncio.timeout(STATUS_CHECK_SECONDS):
                         apply(await anext(envelopes))
                 except TimeoutError:
-                    raise Trouble(
+                    raise TransientError(
                         f"{self.connection.address} stopped sending the tape; check the server"
                     ) from None
 
@@ -211,7 +211,7 @@ class StatusReader:
         identity, address = self.connection.identity, self._address
         if identity is None or identity.role in ("operator", "viewer"):
             regions = self._view.state.config.regions if self._view else ()
-            with suppress(Trouble, TimeoutError):
+            with suppress(TransientError, TimeoutError):
                 async with asyncio.timeout(self._wait_seconds):
                     link = self.connection.link
                     return await read_stream_sizes(link, address.run, regions, lambda *_: None)

@@ -42,7 +42,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly, Failure, ServerUnreachable, Trouble
+from streams.errors import Failure, ServerUnreachable, TransientError, UsageError
 from streams.events import RunOpened
 from streams.nats.connection import Connection
 from streams.sanitize import sanitize
@@ -102,7 +102,9 @@ class TrackFollower:
             try:
                 cursor = stack.enter_context(locked_cursor(folder))
             except OSError as error:
-                raise Trouble(f"folder {folder}: {error.strerror}; choose another --dir") from None
+                raise TransientError(
+                    f"folder {folder}: {error.strerror}; choose another --dir"
+                ) from None
             await self._check_cursor(cursor, folder)
             settings = flat_settings(opening.run.model_dump(mode="json"))
             run = TrackedRun(name, options.project, folder, first.time_seconds, settings)
@@ -170,24 +172,24 @@ class TrackFollower:
 class TrackerThread:
     """Loads a tracker, and runs its blocking calls in order on one thread.
 
-    Raises AskedWrongly if the tracker's package is not installed.
+    Raises UsageError if the tracker's package is not installed.
     """
 
     def __init__(self, name: str) -> None:
         if find_spec(name) is None:
-            raise AskedWrongly(f'--to {name} needs that package; pip install "decodiloco[{name}]"')
+            raise UsageError(f'--to {name} needs that package; pip install "decodiloco[{name}]"')
         self.name = name
         self._executor = ThreadPoolExecutor(1, name)
 
     async def call(self, work: Callable[[], T]) -> T:
-        """Raises Trouble for any error: each package has its own exception classes."""
+        """Raises TransientError for any error: each package has its own exception classes."""
         try:
             return await asyncio.wrap_future(self._executor.submit(work))
         except Failure:
             raise
         except Exception as error:
             text = redacted_text(str(error))
-            raise Trouble(
+            raise TransientError(
                 f"{self.name} failed ({type(error).__name__}: {sanitize(text[:500])}); "
                 "when that is fixed, the same command continues"
             ) from error

@@ -24,7 +24,7 @@ from decodiloco.config.resolving import flatten
 from decodiloco.monitor.track.points import TrackedPoint
 from streams.address import strip_credentials
 from streams.atomic_file import write_atomically
-from streams.errors import AskedWrongly, Corrupt
+from streams.errors import Corrupt, UsageError
 from streams.event_parts import Count
 from streams.sanitize import describe_first_error
 
@@ -83,13 +83,13 @@ class TrackCursor(BaseModel, frozen=True):
 
 @contextmanager
 def locked_cursor(folder: Path) -> Iterator[TrackCursor]:
-    """Creates and locks the folder, and yields its cursor. Raises AskedWrongly if it is in use."""
+    """Creates and locks the folder, and yields its cursor. Raises UsageError if it is in use."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise AskedWrongly(f"{folder}: another `decodiloco track` uses it; stop it") from None
+            raise UsageError(f"{folder}: another `decodiloco track` uses it; stop it") from None
         yield _read_cursor(folder / CURSOR_NAME)
 
 
@@ -161,7 +161,7 @@ class WandbTracker:
 
         mode = wandb.setup().settings.mode
         if mode not in ("online", "offline"):
-            raise AskedWrongly(f"W&B is in mode {mode}; set WANDB_MODE to online or offline")
+            raise UsageError(f"W&B is in mode {mode}; set WANDB_MODE to online or offline")
         if mode == "offline":
             for older in run.folder.glob(f"wandb/offline-run-*-{run.name}"):
                 shutil.rmtree(older)

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.backends.cloud import CloudStore
 from decodiloco.store.blobs import BlobStore, hide_credentials
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import RunOpened
 from streams.sanitize import sanitize
 
@@ -80,10 +80,10 @@ def url_to_record(url: str, endpoint: str | None) -> str:
 
 
 def recorded_store(opened: RunOpened, endpoint: str | None) -> str:
-    """The URL of the tape's store. Raises AskedWrongly rather than try its bucket's name at AWS."""
+    """The URL of the tape's store. Raises UsageError rather than try its bucket's name at AWS."""
     url = opened.store.removesuffix(ENDPOINT_MARK)
     if url != opened.store and not _has_endpoint(endpoint):
-        raise AskedWrongly(
+        raise UsageError(
             f"run {opened.run} keeps its blobs in {sanitize(url)} on an S3 server that the tape "
             "does not name; name it with --store-endpoint URL, or give the run's run.toml"
         )

@@ -20,7 +20,7 @@ from decodiloco.training.text.documents import Document
 from decodiloco.training.text.forms import UNREAD, RecordFormat
 from decodiloco.training.text.records import NotText, decoded, is_blank
 from decodiloco.training.text.templates import MARK, Rendered, is_shown
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize
 
 DEPTH_MAX = 32
@@ -81,7 +81,7 @@ class FieldAudit:
         self._effective: set[Hashable] = set()  # groups that need no further test
 
     def add(self, documents: Iterable[Document]) -> None:
-        """Raises AskedWrongly for a chat that cannot be rendered."""
+        """Raises UsageError for a chat that cannot be rendered."""
         for document in documents:
             if document.source is not None:
                 self.records += 1
@@ -120,7 +120,7 @@ class FieldAudit:
             changed = replace(document, text=text, is_chat=is_chat)
             if text == document.text or self._outcome(changed) == outcome:
                 return leaves
-        except (NotText, AskedWrongly):
+        except (NotText, UsageError):
             pass
         if half := len(groups) // 2:
             halves = (groups[:half], groups[half:])

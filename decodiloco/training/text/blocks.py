@@ -44,7 +44,7 @@ from decodiloco.training.text.files import TextFile, split_choice, wait_out, wit
 from decodiloco.training.text.plan import PLAN_FILE, TextPlan, find_text, parse_plan
 from decodiloco.training.text.sample import warn_of_losses
 from decodiloco.training.text.shards import window_order
-from streams.errors import AskedWrongly, Failure
+from streams.errors import Failure, UsageError
 from streams.sanitize import sanitize
 
 SLOTS_AHEAD = 8  # learners whose first shards `fill_cache` tokenizes first
@@ -143,11 +143,11 @@ class TokenBlocks:
         for file in self._plan.files:
             where = f"training.data {data!r}: {sanitize(file.name)}"
             if file.name not in found:
-                raise AskedWrongly(f"{where} is missing; restore it, or open a new run")
+                raise UsageError(f"{where} is missing; restore it, or open a new run")
             if (size := found[file.name].stored_bytes) != file.stored_bytes:
                 change = f"{where} has {size:,} bytes, and had {file.stored_bytes:,} at the opening"
                 if not self._config.here.accept_changed_text:
-                    raise AskedWrongly(
+                    raise UsageError(
                         f"{change}; restore it, open a new run, or set here.accept_changed_text = "
                         "true, which may leak held-out text"
                     )

@@ -37,7 +37,7 @@ from decodiloco.training.text.templates import (
     is_shown,
     split_reasoning,
 )
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize
 
 TEMPLATE_ADVICE = (
@@ -123,11 +123,11 @@ class ChatEncoder(TextEncoder):
         return [each for rendered in self.render(document) for each in self._tokens(*rendered)]
 
     def render(self, document: Document) -> list[Rendered]:
-        """The texts of a record. Raises AskedWrongly if the template rejects it."""
+        """The texts of a record. Raises UsageError if the template rejects it."""
         if document.text not in self._rendered:
             where = f"training text {sanitize(document.file)}"
             if not document.is_chat:
-                raise AskedWrongly(
+                raise UsageError(
                     f"{where} has plain text, but the run trains on chats; leave one of the two "
                     "out of training.data"
                 )

@@ -20,7 +20,7 @@ from decodiloco.training.text.documents import TABLE_NAME, Document, read_docume
 from decodiloco.training.text.files import TextFile, find_files
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.shards import Tokens
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 
 STDLIB = "stdlib"
 TEXT_BYTES_MAX = 4 * 2**30  # the text is held in memory, one byte a token
@@ -51,8 +51,8 @@ def read_corpus(training: TrainingConfig, context: int) -> Corpus:
     """Reads and splits the text that `training.data` names.
 
     If the split (see `held_out`) leaves either part shorter than a window, the end of each text is
-    held out instead. Raises AskedWrongly if nothing matches, a file is not text or there is too
-    little or too much of it, and Trouble if it cannot be read.
+    held out instead. Raises UsageError if nothing matches, a file is not text or there is too
+    little or too much of it, and TransientError if it cannot be read.
     """
     if training.data == STDLIB:  # by file, so that versions of Python hold out the same modules
         kept, held = _split_files(list(_stdlib()), training, context)
@@ -79,11 +79,11 @@ def read_corpus(training: TrainingConfig, context: int) -> Corpus:
 
 
 def check_data_exists(data: str) -> None:
-    """Raises AskedWrongly if `training.data` matches no file under either reader."""
+    """Raises UsageError if `training.data` matches no file under either reader."""
     if data != STDLIB:
         try:
             find_files(data, like_shell=False)
-        except AskedWrongly:
+        except UsageError:
             find_files(data)
 
 
@@ -108,7 +108,7 @@ def _documents(files: Sequence[TextFile], training: TrainingConfig) -> Iterator[
     total_bytes = 0
     for document in read_documents(files, RecordFormat(training.text_field)):
         if document.is_chat:
-            raise AskedWrongly(
+            raise UsageError(
                 f"training text {document.file!r} has chats, which the byte decoder cannot "
                 "train on; set model.from to a model with a chat template"
             )
@@ -123,7 +123,9 @@ def _stored_texts(files: Sequence[TextFile]) -> list[tuple[str, bytes]]:
         try:
             texts.append((file.name, file.filesystem.cat_file(file.path)))
         except Exception as error:  # each fsspec backend has its own error classes
-            raise Trouble(f"training text {file.path}: {type(error).__name__}: {error}") from None
+            raise TransientError(
+                f"training text {file.path}: {type(error).__name__}: {error}"
+            ) from None
     if binary := [name for name, text in texts if b"\0" in text]:
         get_logger("trainer").warning(
             "this run has training.reader = bytes and trains on binary or compressed files as "
@@ -136,7 +138,7 @@ def _stored_texts(files: Sequence[TextFile]) -> list[tuple[str, bytes]]:
 
 def _check_size(training: TrainingConfig, total_bytes: int) -> None:
     if total_bytes > TEXT_BYTES_MAX:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {training.data!r} has at least {total_bytes:,} bytes; at most "
             f"{TEXT_BYTES_MAX:,} are held in memory: narrow the glob"
         )
@@ -148,13 +150,13 @@ def _check_enough(training: TrainingConfig, context: int, kept: int, held: int) 
     needed = shards * training.batch_sequences * size
     if kept < needed:
         each = f" for each of {shards} shards" if shards > 1 else ""
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {training.data!r} has {kept:,} bytes to train on, but one batch{each} "
             f"({training.batch_sequences} sequences of {size}) takes {needed:,}; add more text, "
             f"or set training.{'shards' if each else 'batch_sequences'} lower"
         )
     if held < size:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {training.data!r} leaves {held:,} bytes for evaluation, of {size} "
             "needed; add more text, or set training.held_out_share higher"
         )
@@ -166,7 +168,9 @@ def _stdlib() -> Iterator[tuple[str, bytes]]:
         try:
             yield path, (root / path).read_bytes()
         except OSError as error:
-            raise Trouble(f"training text {root / path}: {error.strerror or error}") from None
+            raise TransientError(
+                f"training text {root / path}: {error.strerror or error}"
+            ) from None
 
 
 def _sources_below(root: Path) -> Iterator[str]:

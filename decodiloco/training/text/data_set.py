@@ -31,7 +31,7 @@ from decodiloco.training.text.files import (
 )
 from decodiloco.training.text.hf_source import import_hf, summary_of
 from decodiloco.training.text.plan import StoredPlan, find_text
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize
 
 CARD = "README.md"
@@ -73,7 +73,7 @@ class DataSet:
 def find_data_set(data: str) -> DataSet:
     """The files of `training.data`, those of the hub at its current commit.
 
-    Raises AskedWrongly if there are none or no default among them, and SourceAway.
+    Raises UsageError if there are none or no default among them, and SourceAway.
     """
     root, choice = split_choice(data)
     name, _, split = choice.partition("/")
@@ -141,7 +141,7 @@ def _select_split(root: str, subset: Subset, split: str, found: Mapping[str, Tex
     held = next((each for each in SPLITS["validation"].split("|") if each in splits), trained)
     missing = [name for name in (*splits[trained], *splits[held]) if name not in files]
     if missing or not splits[trained]:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {root!r} lacks {sanitize(min(missing, default='the files'))} of its "
             f"card's {sanitize(subset.name)}/{trained}; get the data set again, or name a glob"
         )
@@ -179,7 +179,7 @@ def select_files(data: str, found: Mapping[str, TextFile]) -> DataSet:
         else:
             chosen.left_out[name] = "test split" if split else "not in the train split"
     if is_folder and not chosen.train:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {data!r} has no train split, only files such as {min(files)!r}; to "
             "train on some of them, name them by a glob"
         )
@@ -273,7 +273,7 @@ def read_subset(root: str, source: str, revision: str | None, name: str) -> Subs
                 raise
             problem = f"has no subset {name!r}" if name else "has no default subset"
             raise choice_error(root, problem, names) from None
-    except AskedWrongly:
+    except UsageError:
         raise
     except Exception as error:  # `datasets` reports a bad card with many classes
         unread = (datasets.exceptions.DataFilesNotFoundError, datasets.data_files.EmptyDatasetError)
@@ -286,7 +286,7 @@ def read_subset(root: str, source: str, revision: str | None, name: str) -> Subs
         lacks_files = isinstance(error, unread) or "Unable to find '" in str(error)
         if not lacks_files and (isinstance(error, OSError) or "http" in type(error).__module__):
             raise source_error(where, error) from None
-        raise AskedWrongly(
+        raise UsageError(
             f"{where}: its card cannot be followed ({summary_of(error)}); name its files by a glob"
         ) from None
     base = f"hf://datasets/{source}@{revision}/" if revision else f"{source}/"
@@ -298,19 +298,19 @@ def read_subset(root: str, source: str, revision: str | None, name: str) -> Subs
     )
 
 
-def choice_error(root: str, problem: str, choices: Iterable[str]) -> AskedWrongly:
+def choice_error(root: str, problem: str, choices: Iterable[str]) -> UsageError:
     """Lists the addresses to choose from."""
     first, *others = (sanitize(f"#{each}") for each in choices)
     more = f" and {len(others) - ADDRESSES_SHOWN:,} more" * (len(others) > ADDRESSES_SHOWN)
     rest = f", or with {', '.join(others[:ADDRESSES_SHOWN])}{more}" * bool(others)
-    return AskedWrongly(f"training.data {root!r} {problem}; write {root}{first}{rest}")
+    return UsageError(f"training.data {root!r} {problem}; write {root}{first}{rest}")
 
 
 def _below(base: str, path: Any, where: str) -> str:
     """A card must not make the host publish its own files, or those of another server."""
     name = re.sub(r"(^|/)(\./)+", r"\1", str(path).removeprefix(base))
     if not str(path).startswith(base) or ".." in name.split("/"):
-        raise AskedWrongly(
+        raise UsageError(
             f"{where}: its card names {sanitize(str(path))}, which is not in the data set; name "
             "its files by a glob"
         )

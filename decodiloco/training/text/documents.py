@@ -34,7 +34,7 @@ from decodiloco.training.text.records import (
     array_items,
     decoded,
 )
-from streams.errors import AskedWrongly, Failure, Trouble
+from streams.errors import Failure, TransientError, UsageError
 from streams.sanitize import sanitize
 
 PIECE_CHARACTERS = 2**20
@@ -98,7 +98,8 @@ def read_documents(
     """Yields the documents of the files in order.
 
     Compression, Parquet and encoding are recognized by content, JSON by name. Raises
-    AskedWrongly for a file that is damaged or not text, and Trouble for one that cannot be read.
+    UsageError for a file that is damaged or not text, and TransientError for one that cannot be
+    read.
     """
     for file in files:
         with _opened(file) as stream:
@@ -178,16 +179,16 @@ def _opened(file: TextFile, **options: int) -> Iterator[IO[bytes]]:
         with stream:
             yield stream
     except NotText as error:
-        raise AskedWrongly(f"{where}: {error}, or leave it out of training.data") from None
+        raise UsageError(f"{where}: {error}, or leave it out of training.data") from None
     except Failure:
         raise
     except Exception as error:  # each fsspec backend and each codec has its own error classes
         reason = sanitize(str(error))
         if _is_damage(error):
-            raise AskedWrongly(
+            raise UsageError(
                 f"{where}: damaged or cut short ({reason}); get the file again"
             ) from None
-        raise Trouble(f"{where}: {type(error).__name__}: {reason}") from None
+        raise TransientError(f"{where}: {type(error).__name__}: {reason}") from None
 
 
 def _is_damage(error: Exception) -> bool:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from decodiloco.training.text.documents import Document
 from decodiloco.training.text.hf_source import import_hf
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize
 
 TOKENIZER_FILE = "data/tokenizer.json"
@@ -60,7 +60,7 @@ class TextEncoder:
     def encode_block(self, documents: Sequence[Document], share: float, held_out: bool) -> TokenIds:
         """The tokens of the held-out text of the documents, or of all other text."""
         if chat := next((each for each in documents if each.is_chat), None):
-            raise AskedWrongly(
+            raise UsageError(
                 f"training text {sanitize(chat.file)} has chats, but the run trains on plain "
                 "text; leave one of the two out of training.data"
             )

@@ -32,7 +32,7 @@ from decodiloco.connect.backends import cache_folder
 from decodiloco.process.logs import get_logger
 from decodiloco.training.text.hf_source import summary_of
 from streams.atomic_file import write_atomically
-from streams.errors import AskedWrongly, Failure, Trouble
+from streams.errors import Failure, TransientError, UsageError
 from streams.sanitize import sanitize
 
 SOURCE_RETRY_SECONDS = 5.0  # for a server with training text to recover; then: another attempt
@@ -51,7 +51,7 @@ _RANGE = re.compile(r"(\d+)-(\d+)")
 _T = TypeVar("_T")
 
 
-class SourceAway(Trouble):
+class SourceAway(TransientError):
     """A server with training text fails in a way that may pass."""
 
 
@@ -71,8 +71,8 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
     """The files that match a glob, sorted by path.
 
     With `like_shell`, local links are followed, a file with several names counts once, and
-    wildcards skip hidden names; otherwise fsspec's rules apply. Raises AskedWrongly for no match,
-    too many, or a broken link, and Trouble if the files cannot be listed.
+    wildcards skip hidden names; otherwise fsspec's rules apply. Raises UsageError for no match,
+    too many, or a broken link, and TransientError if the files cannot be listed.
     """
     try:
         filesystem, glob = fsspec.core.url_to_fs(pattern)
@@ -88,21 +88,21 @@ def find_files(pattern: str, like_shell: bool = True) -> list[TextFile]:
     except FileNotFoundError:
         sizes = {}
     except (ValueError, ImportError) as error:
-        raise AskedWrongly(f"training.data {pattern!r}: {error}") from None
+        raise UsageError(f"training.data {pattern!r}: {error}") from None
     except Exception as error:  # each fsspec backend has its own error classes
         raise source_error(f"training.data {pattern!r}", error) from None
     if not sizes and pattern.startswith("hf://"):
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {pattern!r} matches no file; write hf://datasets/OWNER/NAME, check "
             "name and revision, and for a private or gated data set run `hf auth login`"
         )
     if not sizes:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {pattern!r} matches no file; "
             "name text files by a glob such as 'texts/**/*.txt', or use 'stdlib'"
         )
     if len(sizes) > FILES_MAX:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {pattern!r} matches more than {FILES_MAX:,} files; narrow the glob"
         )
     fixed, is_remote = fixed_part(glob), not isinstance(filesystem, LocalFileSystem)
@@ -150,9 +150,9 @@ def source_error(where: str, error: Exception) -> Failure:
     statuses = {getattr(getattr(each, "response", None), "status_code", 0) for each in causes}
     if statuses & {401, 403, 404} or isinstance(error, FileNotFoundError | PermissionError):
         login = "; a private or gated data set needs `hf auth login`" * ("datasets/" in where)
-        return AskedWrongly(f"{where}: {summary_of(error)}; check its name and your rights{login}")
+        return UsageError(f"{where}: {summary_of(error)}; check its name and your rights{login}")
     if "OfflineMode" in type(error).__name__ + str(error):
-        return AskedWrongly(f"{where} is on the hub; unset HF_HUB_OFFLINE, or name a folder")
+        return UsageError(f"{where} is on the hub; unset HF_HUB_OFFLINE, or name a folder")
     return SourceAway(f"{where}: {summary_of(error)}; check the network and the server")
 
 
@@ -172,7 +172,7 @@ def _expand(path: Path, parts: tuple[str, ...], seen: set[tuple[Path, int]]) -> 
     """The files below `path` that match the rest of a glob. `seen` ends cycles of links."""
     if not path.exists():
         if path.is_symlink():
-            raise AskedWrongly(
+            raise UsageError(
                 f"training text {path}: a link to {path.readlink()}, which does not exist; "
                 "repair or remove the link"
             )

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.store.run.model_files import FOLDER, NAME_PATTERN
-from streams.errors import AskedWrongly, Failure, Trouble
+from streams.errors import Failure, TransientError, UsageError
 from streams.sanitize import sanitize
 
 WEIGHT_FILES = "model*.safetensors"
@@ -35,7 +35,7 @@ def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
     if (folder := Path(source).expanduser()).is_dir():
         return folder
     if source.startswith((".", "/", "~")) or folder.exists():
-        raise AskedWrongly(f"{setting} {source!r} is not a folder; name one with a config.json")
+        raise UsageError(f"{setting} {source!r} is not a folder; name one with a config.json")
     name, _, revision = source.partition("@")
     download = import_hf("huggingface_hub").snapshot_download
     wanted = [*SMALL_FILES, *(WEIGHT_FILES, f"adapter_{WEIGHT_FILES}") * with_weights]
@@ -50,11 +50,11 @@ def fetch_folder(setting: str, source: str, with_weights: bool) -> Path:
         responses = (getattr(each, "response", None) for each in (error, error.__cause__))
         is_refused = any(getattr(each, "status_code", 0) in (401, 403, 404) for each in responses)
         if is_refused or isinstance(error, import_hf("huggingface_hub.errors").HFValidationError):
-            raise AskedWrongly(
+            raise UsageError(
                 f"{setting} {source!r} is neither a folder nor available on the hub "
                 f"({summary_of(error)}); check the name; a gated model needs `hf auth login`"
             ) from None
-        raise Trouble(
+        raise TransientError(
             f"{setting} {source!r} cannot be downloaded ({summary_of(error)}); try again, or name "
             "a folder"
         ) from None
@@ -70,7 +70,7 @@ def read_files(folder: Path, patterns: Iterable[str]) -> dict[str, bytes]:
     }
     for name, path in names.items():
         if not re.fullmatch(NAME_PATTERN, FOLDER + name):
-            raise AskedWrongly(f"rename {path}: use letters, digits, spaces and `._+-` only")
+            raise UsageError(f"rename {path}: use letters, digits, spaces and `._+-` only")
     with refusing(f"the files in {folder} cannot be read", "check their permissions"):
         return {name: path.read_bytes() for name, path in names.items()}
 
@@ -83,9 +83,9 @@ def read_tokenizer(folder: Path, source: str) -> tuple[Any, dict[str, bytes]]:
         tokenizer = loader.from_pretrained(folder, trust_remote_code=False, local_files_only=True)
         vocabulary = read_files(folder, ("tokenizer.json", *tokenizer.vocab_files_names.values()))
         if not vocabulary or not hasattr(tokenizer, "backend_tokenizer"):
-            raise AskedWrongly(f"{source!r} has no usable tokenizer; {advice}")
+            raise UsageError(f"{source!r} has no usable tokenizer; {advice}")
         if tokenizer.eos_token_id is None:
-            raise AskedWrongly(
+            raise UsageError(
                 f"the tokenizer of {source!r} has no eos_token to separate documents; set one in "
                 "its tokenizer_config.json"
             )
@@ -95,7 +95,7 @@ def read_tokenizer(folder: Path, source: str) -> tuple[Any, dict[str, bytes]]:
 def training_tokenizer(tokenizer: Any, rows: int) -> bytes:
     """The tokenizer as JSON, without added tokens beyond the `rows` of the model's embedding."""
     if max(tokenizer.vocab_size, tokenizer.eos_token_id + 1) > rows:
-        raise AskedWrongly(
+        raise UsageError(
             f"the tokenizer has {len(tokenizer):,} tokens, the model only {rows:,}; set "
             "training.tokenizer to the model's own"
         )
@@ -115,28 +115,28 @@ def config_for_tokenizer(config: bytes, tokenizer: Any) -> bytes:
 
 
 def check_installed() -> None:
-    """Raises AskedWrongly without the extra. Imports nothing."""
+    """Raises UsageError without the extra. Imports nothing."""
     if find_spec("transformers") is None:
-        raise AskedWrongly('run.model.from needs transformers; pip install "decodiloco[hf]"')
+        raise UsageError('run.model.from needs transformers; pip install "decodiloco[hf]"')
 
 
 def import_hf(package: str) -> Any:
     """Imports a package on first use: transformers takes seconds."""
     check_installed()
     if find_spec(name := package.partition(".")[0]) is None:
-        raise AskedWrongly(f'the package {name} is missing; pip install "decodiloco[hf]"')
+        raise UsageError(f'the package {name} is missing; pip install "decodiloco[hf]"')
     return import_module(package)
 
 
 @contextmanager
 def refusing(what: str, advice: str) -> Iterator[None]:
-    """Raises AskedWrongly for any error: these packages report bad files with many classes."""
+    """Raises UsageError for any error: these packages report bad files with many classes."""
     try:
         yield
     except Failure:
         raise
     except Exception as error:
-        raise AskedWrongly(f"{what} ({summary_of(error)}); {advice}") from None
+        raise UsageError(f"{what} ({summary_of(error)}); {advice}") from None
 
 
 def summary_of(error: Exception) -> str:

@@ -33,7 +33,7 @@ from decodiloco.training.text.documents import (
 from decodiloco.training.text.encoding import TextEncoder
 from decodiloco.training.text.files import TextFile, find_files, split_choice
 from decodiloco.training.text.forms import RecordFormat
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 PLAN_FILE = "data/plan.json"
 SPAN_BYTES = 2**17
@@ -207,10 +207,10 @@ def find_text(data: str) -> dict[str, TextFile]:
     pattern = f"{sysconfig.get_path('stdlib')}/*.py" if data == STDLIB else split_choice(data)[0]
     try:
         files = find_files(pattern)
-    except AskedWrongly as error:
+    except UsageError as error:
         try:
             files = find_files(f"{pattern.rstrip('/')}/**" if pattern else pattern)
-        except AskedWrongly:
+        except UsageError:
             raise error from None
     return {file.name.encode(errors="backslashreplace").decode(): file for file in files}
 

@@ -51,7 +51,7 @@ from decodiloco.training.text.hf_source import (
 from decodiloco.training.text.plan import PLAN_FILE, StoredPlan, TextPlan, plan_text
 from decodiloco.training.text.records import ANY_FIELD
 from decodiloco.training.text.shards import window_order
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.sanitize import sanitize
 
 HELD_OUT_FILE = "data/held-out.u32"
@@ -152,7 +152,7 @@ def choose_text(
     training = config.run.training
     field = training.text_field if "text_field" in training.model_fields_set else ANY_FIELD
     if field and training.columns.user:
-        raise AskedWrongly("set training.text_field or training.columns.user, not both")
+        raise UsageError("set training.text_field or training.columns.user, not both")
     plan = plan_text(files.train, RecordFormat(field, training.columns), config.run.learners_min)
     backend, end_token = training_tokenizer(tokenizer, rows), tokenizer.eos_token_id
     blocks = islice(_shuffled_blocks(plan, files.train), COUNTED_BLOCKS)
@@ -197,7 +197,7 @@ def _chat_format(run: RunConfig, tokenizer: Any, example: Document) -> ChatForma
     usual, for_tools = (each and _TODAY.sub(today, each) for each in _templates(run, tokenizer))
     if not usual and not json.loads(example.text)["is_pair"]:
         source = run.training.chat_template or run.training.tokenizer or run.model.source
-        raise AskedWrongly(
+        raise UsageError(
             f"training text {example.file!r} has chats, but {source!r} has no chat template; "
             f"{TEMPLATE_ADVICE}; or name a field of plain text in training.text_field"
         )
@@ -221,14 +221,14 @@ def _templates(run: RunConfig, tokenizer: Any) -> tuple[str | None, str | None]:
         tokenizer, _ = read_tokenizer(fetch_folder(setting, source, False), source)
     named = tokenizer.chat_template
     if source and not named:
-        raise AskedWrongly(f"{setting} {source!r} has no chat template; {TEMPLATE_ADVICE}")
+        raise UsageError(f"{setting} {source!r} has no chat template; {TEMPLATE_ADVICE}")
     return (
         (named.get("default"), named.get("tool_use")) if isinstance(named, dict) else (named, None)
     )
 
 
 def text_files_to_store(text: ChosenText) -> dict[str, bytes]:
-    """The model files that describe the text. Raises AskedWrongly if there is too little."""
+    """The model files that describe the text. Raises UsageError if there is too little."""
     plan, encoder, log = text.plan(), text.encoder(), get_logger("trainer")
     audit = FieldAudit(text.stored.form, encoder.render)
     is_counted = bool(text.stored.chat) or plan.shards <= 1
@@ -261,14 +261,14 @@ def check_omissions(text: ChosenText, encoder: TextEncoder) -> None:
     """An answer that is trained without what it refers to teaches the model to make things up."""
     if encoder.omitted and not text.run.training.accept_omissions:
         lost = ", ".join(f"{what} in {count:,}" for what, count in encoder.omitted.items())
-        raise AskedWrongly(
+        raise UsageError(
             f"the chat template leaves out {lost} of {encoder.counts['records']:,} chats; to train "
             f"them so, set training.accept_omissions = true, or else {TEMPLATE_ADVICE}"
         )
 
 
 def check_amount(text: ChosenText, counts: Counter[str]) -> None:
-    """Raises AskedWrongly if the counted blocks are too little. A batch may repeat a chat."""
+    """Raises UsageError if the counted blocks are too little. A batch may repeat a chat."""
     training, context = text.run.training, text.run.model.context
     if counts["tokens"] >= (1 if text.stored.chat else training.batch_sequences * (context + 1)):
         return
@@ -285,7 +285,7 @@ def check_amount(text: ChosenText, counts: Counter[str]) -> None:
         advice = "all chats are held out; add different ones"
     elif text.plan().shards > 1:
         return
-    raise AskedWrongly(
+    raise UsageError(
         f"training.data {training.data!r} has {counts['tokens']:,} tokens to train on, less than "
         f"one batch ({training.batch_sequences} sequences of {context + 1}); {advice}"
     )
@@ -313,7 +313,7 @@ def held_out_tokens(text: ChosenText) -> TokenIds:
         other = (
             "remove the validation split" if validation else "set training.held_out_share higher"
         )
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {training.data!r} leaves {len(tokens):,} tokens for evaluation, of "
             f"{context + 1} needed; add more text, or {other}"
         )

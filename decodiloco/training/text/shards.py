@@ -12,7 +12,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 Tokens = NDArray[np.uint8]
 Cursor = dict[str, int | str]
@@ -43,15 +43,15 @@ def window_order(shard: int, number: int, windows: int) -> NDArray[np.int64]:
 
 
 def check_batch_split(sequences: int, ranks: int) -> None:
-    """Raises AskedWrongly unless each rank gets a sequence of the learner's batch."""
+    """Raises UsageError unless each rank gets a sequence of the learner's batch."""
     if sequences < ranks:
-        raise AskedWrongly(
+        raise UsageError(
             f"{ranks} ranks cannot share a batch of {sequences} sequences; use fewer ranks, or "
             f"open the run with training.batch_sequences of {ranks} or more"
         )
 
 
-class TextChanged(AskedWrongly):
+class TextChanged(UsageError):
     """The training text is not the one that was trained on before a restart."""
 
     def __init__(self, before: str, now: str) -> None:
@@ -91,7 +91,7 @@ class Batches:
         return {**cursor, "text": self._text_id} if self._text_id else cursor
 
     def resume(self, cursor: Any) -> None:
-        """Continues at `cursor`. Raises AskedWrongly if it is malformed or out of range.
+        """Continues at `cursor`. Raises UsageError if it is malformed or out of range.
 
         Raises TextChanged for a cursor of another text; `skip_pass` goes on from such a cursor.
         """
@@ -100,9 +100,9 @@ class Batches:
                 if rest.get("text", self._text_id) != self._text_id:
                     raise TextChanged(str(rest["text"]), self._text_id)
             case _:
-                raise AskedWrongly(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
+                raise UsageError(f"{str(cursor)[:80]!r} is not a cursor of the built-in trainer")
         if not (0 <= number <= 2**53 and 0 <= batch < self.batches_per_pass):
-            raise AskedWrongly(
+            raise UsageError(
                 f"a cursor at pass {number}, batch {batch}, but a pass of this shard has "
                 f"{self.batches_per_pass} batches; is this the text that the run was trained on?"
             )

@@ -30,7 +30,7 @@ from decodiloco.training.text.sample import (
     stop_warning,
 )
 from decodiloco.training.text.shards import window_order
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 BYTE_FILES_CHECKED, BYTE_RECORDS_CHECKED = 100, 1000  # for unused fields; records of each file
 MEASURED_BYTES_MIN = 2**20  # of a shard; the reader of a compressed file is up to 64 KiB ahead
@@ -62,7 +62,7 @@ class Survey:
 
 
 def survey_data(config: Config, read_all: bool = False) -> Survey:
-    """Reads the data as an opening would. Raises AskedWrongly for what it cannot train on."""
+    """Reads the data as an opening would. Raises UsageError for what it cannot train on."""
     if not config.run.model.source:
         return _survey_bytes(config)
     found = find_data_set(config.run.training.data)
@@ -74,7 +74,7 @@ def survey_data(config: Config, read_all: bool = False) -> Survey:
     audit, counts = FieldAudit(text.stored.form, encoder.render), encoder.counts
     scale = _count(text, encoder, audit, read_all)
     if not counts["records"]:
-        raise AskedWrongly(
+        raise UsageError(
             f"training.data {config.run.training.data!r} has no record to train on; add more text"
         )
     check_omissions(text, encoder)

@@ -41,7 +41,7 @@ from decodiloco.process.threads import ChangeNotifier
 from decodiloco.store.keys import delta_key
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.event_parts import Moments
 from streams.events import DeltaOffered, LearnerMessage, RoundOpened
 from streams.heartbeats import Heartbeat
@@ -182,7 +182,7 @@ class LoadLearner:
 
     async def _send(self, message: LearnerMessage) -> None:
         """Ignores timeouts, since the caller resends."""
-        with suppress(Trouble):
+        with suppress(TransientError):
             await self._inbox.send(message)
 
     def _apply(self, event: LocalEvent) -> None:

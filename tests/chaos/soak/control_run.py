@@ -20,7 +20,7 @@ from replay.state.rebuild import StateAt, state_at
 from replay.tape.recording import RecordOutput, record_tape
 from replay.tape.source import find_source
 from streams.envelope import Envelope
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.events import RoundOpened
 from streams.nats.connection import connect
 from streams.nats.server import NatsServer
@@ -65,11 +65,14 @@ async def control_run(folder: Path) -> AsyncIterator[SoakWatcher]:
 
 
 def position_at(tokens: int, tape: Iterable[Envelope]) -> int:
-    """The position of the first round with this many tokens trained. Raises Trouble if none."""
+    """The position of the first round with this many tokens trained.
+
+    Raises TransientError if none.
+    """
     for envelope in tape:
         if isinstance(envelope.event, RoundOpened) and envelope.event.tokens >= tokens:
             return envelope.position
-    raise Trouble(f"the control run never trained {tokens:,} tokens; see its logs")
+    raise TransientError(f"the control run never trained {tokens:,} tokens; see its logs")
 
 
 def loss_of(config: Config, state: StateAt) -> float:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.events import HardshipInjected
 from tests.chaos.soak.cluster import SoakCluster
 from tests.chaos.soak.faults import FaultInjector
@@ -88,7 +88,7 @@ class Nemesis:
             try:
                 await self._inbox.send(message)
                 return
-            except Trouble:
+            except TransientError:
                 if time.monotonic() > deadline:
                     raise
 

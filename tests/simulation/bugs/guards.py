@@ -9,7 +9,7 @@ from decodiloco.merge import limits
 from decodiloco.merge.limits import WindowNorms
 from decodiloco.protocol import commands, offer_gates, rounds
 from decodiloco.syncer import leader_term, service
-from streams.errors import Trouble
+from streams.errors import TransientError
 from tests.simulation.bugs.registry import after, around, bug, constant
 
 STANDS, EXITS, STRIKES = "acknowledged stands", "expected exits", "quarantined for strikes"
@@ -51,7 +51,7 @@ def full_disk_is_final():
 
     def fail(why):
         if "disk full" in why:
-            raise Trouble(why)
+            raise TransientError(why)
 
     yield around(
         leader_term, "append_confirmed", lambda append, *args: append(*args[:3], fail, *args[4:])

@@ -119,7 +119,7 @@ def every_norm_is_extreme():
 @bug("participation as reported", faults=(), rules_min=4)
 def absence_counts_twice():
     """A window that lacks a learner has too low an attendance, and so too short an outer step."""
-    yield after(rounds, "attendance_of", lambda share: max(0.1, share * share))
+    yield after(rounds, "participation_of", lambda share: max(0.1, share * share))
 
 
 @bug("participation as reported", faults=(), rules_min=5)

@@ -27,7 +27,7 @@ from replay.world.case import draw_scenario
 from replay.world.world import World
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.line_runs import even_layout
 
 GB = 10**9
@@ -168,7 +168,7 @@ def test_a_live_run_records_what_follows_from_a_budget(rules):
     assert values.pop("retention.budget_mb", None) == ("200" if rules == 4 else None)
     assert list(values) == ["retention.keep_merges", "retention.states_mb"]
     assert 180 * MB < peak_of(replace(state.opening, run=with_values(state.config, values))) <= 2e8
-    with pytest.raises(AskedWrongly, match="is too small"):
+    with pytest.raises(UsageError, match="is too small"):
         checked_message(state, {"retention.budget_mb": 9}, "op", "why")
 
 

@@ -5,12 +5,12 @@ import copy
 import pytest
 
 from replay.errors import Differs, InvariantBroken, TapeCorrupt
-from streams.errors import AskedWrongly, ChainBroken, Failure
+from streams.errors import ChainBroken, Failure, UsageError
 
 FAILURES = (
     ChainBroken(7, "it forks"),
     InvariantBroken("tokens add up", "a lost some", 9),
-    AskedWrongly("--listen 9464: write it as HOST:PORT"),
+    UsageError("--listen 9464: write it as HOST:PORT"),
 )
 
 

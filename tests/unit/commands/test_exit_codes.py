@@ -7,7 +7,7 @@ import typer
 
 import decodiloco.cli
 import replay.cli
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 @pytest.mark.parametrize("program", [decodiloco.cli, replay.cli])
@@ -15,8 +15,8 @@ from streams.errors import AskedWrongly
     ("error", "options", "code", "has_traceback"),
     [
         (ZeroDivisionError("a bug"), [], 3, True),
-        (AskedWrongly("no such run"), [], 2, False),
-        (AskedWrongly("no such run"), ["--debug"], 2, True),
+        (UsageError("no such run"), [], 2, False),
+        (UsageError("no such run"), ["--debug"], 2, True),
     ],
 )
 def test_an_error_sets_the_exit_code(

@@ -20,7 +20,7 @@ from decodiloco.launch.demo import DemoOptions, demo_config
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 from tests.support.forked import decodiloco
 
 FILE = Path("run.toml")
@@ -45,9 +45,9 @@ def test_init_never_overwrites():
     schema = Path("run.schema.json")
     for path in (FILE, schema):
         path.write_text("mine")
-    with pytest.raises(AskedWrongly, match="exists already"):
+    with pytest.raises(UsageError, match="exists already"):
         output_of("init")
-    with pytest.raises(Trouble, match="name another folder"):
+    with pytest.raises(TransientError, match="name another folder"):
         output_of("init", "run.toml")
     assert FILE.read_text() == "mine"
     FILE.unlink()
@@ -58,7 +58,7 @@ def test_commands_without_a_usable_config_name_the_next_step():
     with pytest.raises(ConfigInvalid, match=r"runs/NAME/run\.toml"):
         load_config(FILE)
     FILE.unlink()
-    with pytest.raises(AskedWrongly, match="decodiloco init"):
+    with pytest.raises(UsageError, match="decodiloco init"):
         output_of("up")
 
 

@@ -6,11 +6,16 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config import RunConfig
+from decodiloco.operate.bandwidth_probe import (
+    BANDWIDTH_PROBE_SECONDS_MAX,
+    STREAMS,
+    MeasuredBandwidth,
+    steady_rate,
+)
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
-from decodiloco.operate.line_probe import LINE_PROBE_SECONDS_MAX, STREAMS, MeasuredLine, steady_rate
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, outline_of
-from decodiloco.protocol.lines import VERSIONS_MIN, LineSettings, model_bytes
+from decodiloco.protocol.bandwidth import VERSIONS_MIN, TrafficSettings, model_bytes
 from decodiloco.training.gpt import build_gpt
 from replay.goodput.synthetic_cluster import SyntheticCluster, SyntheticLine
 from replay.goodput.synthetic_tape import synthetic_records
@@ -48,8 +53,8 @@ def records_of(opening, up, down, merge_seconds=0.1):
 
 
 def outlook(opening, up, down, step_seconds=None, steps=None, **told):
-    outline = RunOutline(opening.run, opening.layout, LineSettings.of(opening.run), "", **told)
-    line = MeasuredLine(*rates_of(opening, up, down), 0.0, 0.0)
+    outline = RunOutline(opening.run, opening.layout, TrafficSettings.of(opening.run), "", **told)
+    line = MeasuredBandwidth(*rates_of(opening, up, down), 0.0, 0.0)
     return outlook_of(outline, line, 0.0, step_seconds, steps)
 
 
@@ -73,13 +78,13 @@ def test_the_forecast_is_within_ten_points_of_a_run(up, down, is_free, merge_sec
     speeds = LearnerSpeeds(1.0, *rates_of(opening, up, down), 0.06, merge_seconds)
     steps = FREE_STEPS if is_free else STEPS
 
-    found = forecast(opening.run, opening.layout, LineSettings.of(opening.run), speeds, steps)
+    found = forecast(opening.run, opening.layout, TrafficSettings.of(opening.run), speeds, steps)
 
     state = final_state(opening, records_of(opening, up, down, merge_seconds))
     learner = state.learners["l01"]
     merged = sum(learner.token_fates(fragment)["merged"] for fragment in range(6))
     assert found.merged_share == pytest.approx(merged / (6 * learner.tokens_trained), abs=0.1)
-    assert found.settled == LineSettings.of(state.settings)
+    assert found.settled == TrafficSettings.of(state.settings)
 
 
 def test_a_line_down_that_the_limits_cannot_mend_is_fatal():
@@ -118,7 +123,7 @@ def test_the_tape_goes_before_the_option_and_the_option_before_the_config():
     found = [
         outlook(opening, 1, 1),
         outlook(opening, 1, 1, 0.5, 77),
-        outlook_of(told, MeasuredLine(1.0, 1.0, 0.0, 0.0), 0.0, 0.5, None),
+        outlook_of(told, MeasuredBandwidth(1.0, 1.0, 0.0, 0.0), 0.0, 0.5, None),
     ]
     assert [(each.speeds.step_seconds, each.steps) for each in found] == [
         (1.0, STEPS),
@@ -161,7 +166,7 @@ def test_the_burst_of_a_token_bucket_neither_counts_nor_prolongs_the_measurement
         return seconds
 
     assert steady_rate(batch_seconds, size_bytes) == pytest.approx(rate, rel=0.1)
-    assert spent < 1.5 * LINE_PROBE_SECONDS_MAX
+    assert spent < 1.5 * BANDWIDTH_PROBE_SECONDS_MAX
 
 
 @pytest.mark.parametrize("size_bytes", [2_000, 19_000, 1_700_000])
@@ -175,7 +180,7 @@ def test_the_round_trip_is_not_taken_for_a_low_rate(rate, latency_seconds, size_
         return spent[-1]
 
     assert 0.9 * rate <= steady_rate(batch_seconds, size_bytes, latency_seconds) <= 1.001 * rate
-    assert sum(spent) < 1.5 * LINE_PROBE_SECONDS_MAX
+    assert sum(spent) < 1.5 * BANDWIDTH_PROBE_SECONDS_MAX
 
 
 @pytest.mark.parametrize(
@@ -190,7 +195,7 @@ def test_the_forecast_answers_latency_with_h_and_bytes_with_the_codec(
     up, put_seconds, settled, advice
 ):
     opening = opening_of(is_free=True, end={})
-    line = MeasuredLine(*rates_of(opening, up, 0.05), put_seconds, 0.15)
+    line = MeasuredBandwidth(*rates_of(opening, up, 0.05), put_seconds, 0.15)
 
     plain = outlook_of(outlook(opening, 1, 1).outline, line, 0.0, None, None).as_json()
 
@@ -201,7 +206,9 @@ def test_the_forecast_answers_latency_with_h_and_bytes_with_the_codec(
 @pytest.mark.parametrize(("end", "steps"), [(str(60 * STEP_TOKENS), 30), ("none", None)])
 def test_the_steps_follow_an_end_that_was_set_later(end, steps):
     outline = outline_of(opening_of(), [sealed(settings_changed(5, end__tokens=end), 9)], True)
-    assert outlook_of(outline, MeasuredLine(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
+    assert (
+        outlook_of(outline, MeasuredBandwidth(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
+    )
 
 
 def test_the_table_of_the_how_to_follows_the_rule():

@@ -33,7 +33,7 @@ from replay.errors import Differs
 from replay.state.blob_checks import check_tensors
 from replay.tape.source import find_source
 from replay.verify.verification import compare_with_parent
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import CheckpointStored, DeltaOffered, FragmentMerged, LearnerLeft
 from streams.memory import MemoryTape
 from tests.golden.make_tapes import FOLDER
@@ -164,7 +164,7 @@ def test_a_fork_takes_a_setting_as_a_live_run_does(key):
     def outcome(change, text):
         try:
             return with_chosen_limits(change(parse_assignments([f"{key}={text}"])))
-        except AskedWrongly as error:  # the ways out differ
+        except UsageError as error:  # the ways out differ
             return str(error).removeprefix(f"run {state.run}: ").partition(";")[0]
 
     for text in texts.split():
@@ -220,7 +220,7 @@ def test_a_link_to_another_state_differs(parent, tmp_path, field):
     ],
 )
 def test_a_wrong_request_is_refused_before_anything_is_written(parent, tmp_path, options, expected):
-    with pytest.raises(AskedWrongly, match=expected):
+    with pytest.raises(UsageError, match=expected):
         fork(parent, *options)
     assert not (tmp_path / "next").exists()
 
@@ -228,10 +228,10 @@ def test_a_wrong_request_is_refused_before_anything_is_written(parent, tmp_path,
 def test_a_fork_replaces_no_run(parent, tmp_path):
     assert "decodiloco up" in invoke(app, "fork", parent, "--name", "next", *NO_END)
 
-    with pytest.raises(AskedWrongly, match="holds a run"):
+    with pytest.raises(UsageError, match="holds a run"):
         fork(parent)
     (tmp_path / "next/run.toml").unlink()
-    with pytest.raises(AskedWrongly, match="has a run next already"):
+    with pytest.raises(UsageError, match="has a run next already"):
         fork(parent)
 
 
@@ -249,5 +249,5 @@ def test_no_new_run_is_opened_in_place_of_a_fork_that_the_store_lacks(parent, tm
     cluster, config = MemoryCluster(), load_config(tmp_path / "next/run.toml")
     backends = replace(cluster.backends, tape=MemoryTape("next"), store=MemoryStore("other"))
 
-    with pytest.raises(AskedWrongly, match="is a fork of golden, but"):
+    with pytest.raises(UsageError, match="is a fork of golden, but"):
         open_run(config, nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), backends)

@@ -22,7 +22,7 @@ from decodiloco.operate.keys import (
     store_policies,
 )
 from streams.access.key_file import read_key
-from streams.errors import AskedWrongly, BadName, PermissionDenied
+from streams.errors import BadName, PermissionDenied, UsageError
 
 FIRST = ["operator.nk", "syncer-s1.nk", "syncer-s2.nk", "evaluator.nk", "viewer.nk"]
 
@@ -68,7 +68,7 @@ def test_a_merger_key_is_valid_only_for_its_role(tmp_path):
         check_key(config_of(**here), "merger", id_)
         with pytest.raises(PermissionDenied, match="syncer s1 of run r1 may not use the key"):
             check_key(config_of(**here), "syncer", "s1")
-    with pytest.raises(AskedWrongly, match="only a learner has a region"):
+    with pytest.raises(UsageError, match="only a learner has a region"):
         make_keys(config_of(), keys, [KeyRequest("merger", "m3@home")])
 
 
@@ -85,10 +85,10 @@ def test_a_second_call_keeps_existing_keys(tmp_path):
 @pytest.mark.parametrize(
     ("text", "error", "why"),
     [
-        ("a", AskedWrongly, "never overwritten"),
-        ("new", AskedWrongly, "never overwritten"),
-        ("evaluator", AskedWrongly, "under one id"),
-        ("d@west", AskedWrongly, "no region 'west'; it has home, east"),
+        ("a", UsageError, "never overwritten"),
+        ("new", UsageError, "never overwritten"),
+        ("evaluator", UsageError, "under one id"),
+        ("d@west", UsageError, "no region 'west'; it has home, east"),
         ("../d", BadName, "use 1 to 48"),
         ("*", BadName, "use 1 to 48"),
         ("", BadName, "use 1 to 48"),
@@ -100,18 +100,18 @@ def test_a_refused_request_writes_nothing(tmp_path, text, error, why):
     before = files_in(tmp_path)
     with pytest.raises(error, match=why):
         make_keys(config_of(), tmp_path, learners("good", text))
-    with pytest.raises(AskedWrongly, match="only a learner has a region"):
+    with pytest.raises(UsageError, match="only a learner has a region"):
         make_keys(config_of(), tmp_path, [KeyRequest("syncer", "s3@home")])
     assert files_in(tmp_path) == before
 
 
 def test_a_foreign_or_corrupt_roster_is_refused(tmp_path):
     make_keys(config_of(), tmp_path, ())
-    with pytest.raises(AskedWrongly, match="the keys of run r1, not of other"):
+    with pytest.raises(UsageError, match="the keys of run r1, not of other"):
         read_roster(tmp_path, "other")
     for broken in ("{", "[]", '{"run": "r1", "keys": [{}]}', '{"run": "r1", "keys": 3}'):
         (tmp_path / ROSTER_FILE).write_text(broken)
-        with pytest.raises(AskedWrongly, match="is not a valid roster of keys"):
+        with pytest.raises(UsageError, match="is not a valid roster of keys"):
             read_roster(tmp_path, "r1")
 
 
@@ -129,17 +129,17 @@ def test_an_invalid_or_group_readable_key_is_refused(tmp_path):
     }
     for fault, why in faults.items():
         path.write_text(fault)
-        with pytest.raises(AskedWrongly, match=why) as caught:
+        with pytest.raises(UsageError, match=why) as caught:
             check_backends(config_of(nats_key=str(path)))
         assert seed[:20] not in str(caught.value)
     path.write_bytes(b"\xff\xfe")
-    with pytest.raises(AskedWrongly, match="is no key"):
+    with pytest.raises(UsageError, match="is no key"):
         read_key(str(path))
     path.write_text(text)
     path.chmod(0o640)
-    with pytest.raises(AskedWrongly, match="chmod 600"):
+    with pytest.raises(UsageError, match="chmod 600"):
         check_backends(config_of(nats_key=str(path)))
-    with pytest.raises(AskedWrongly, match="No such file"):
+    with pytest.raises(UsageError, match="No such file"):
         read_key(str(tmp_path / "nowhere.nk"))
 
 
@@ -158,12 +158,12 @@ def test_a_key_in_the_address_is_checked_like_a_configured_one(tmp_path):
 
 
 def test_an_empty_or_unusable_key_folder_is_reported(tmp_path):
-    with pytest.raises(AskedWrongly, match="holds no keys yet: make them"):
+    with pytest.raises(UsageError, match="holds no keys yet: make them"):
         store_policies(config_of(store="s3://bucket"), tmp_path)
-    with pytest.raises(AskedWrongly, match="holds no keys yet: make them"):
+    with pytest.raises(UsageError, match="holds no keys yet: make them"):
         asyncio.run(apply_keys(config_of(), tmp_path))
     (tmp_path / "link").symlink_to(tmp_path / "nowhere")
-    with pytest.raises(AskedWrongly, match="choose another one with --out"):
+    with pytest.raises(UsageError, match="choose another one with --out"):
         make_keys(config_of(), tmp_path / "link", ())
     assert not (tmp_path / "nowhere").exists()
 

@@ -11,7 +11,7 @@ from decodiloco.launch.summary import summarize, summary_lines
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.state import Timings
-from decodiloco.protocol.token_accounts import TOKEN_FATES, FragmentAccount
+from decodiloco.protocol.token_accounts import TOKEN_OUTCOMES, FragmentAccount
 from replay.page.history import RunHistory, decode_view, encode_view
 from replay.page.moments import plain_moment, recorded_status
 from streams.event_parts import ChangedSetting, LineRates
@@ -28,7 +28,7 @@ FAST = LineRates(up=10**9, down=10**9)
 def account(merged, **others):
     """In cycles; the merged ones are the first."""
     cycles = {"merged": merged, **others}
-    counts = tuple(round(CYCLE_TOKENS * cycles.get(fate, 0)) for fate in TOKEN_FATES)
+    counts = tuple(round(CYCLE_TOKENS * cycles.get(fate, 0)) for fate in TOKEN_OUTCOMES)
     return FragmentAccount(round(8 * merged), sum(counts), counts)
 
 

@@ -20,7 +20,7 @@ from decodiloco.monitor.metrics.values import (
     metric_values,
 )
 from decodiloco.protocol.state import Learner
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.heartbeats import Heartbeat
 from streams.nats.stream_sizes import StreamSize
 from tests.support.builders import (
@@ -278,7 +278,7 @@ def test_no_two_families_have_one_name():
 
 @pytest.mark.parametrize("text", ["9464", "host", ":9464", "host:", "host:99999", "host:-1"])
 def test_an_invalid_listen_address_is_refused(text):
-    with pytest.raises(AskedWrongly, match="HOST:PORT"):
+    with pytest.raises(UsageError, match="HOST:PORT"):
         parse_listen_address(text)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from decodiloco.operate.retain import RetentionPlan, StoredRun, pins_after, plan_retention
 from decodiloco.store.run.retention import KeptStates, PositionedBlobEvent, has_deletable_blobs
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.builders import checkpointed, horizon_raised, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
 
@@ -97,5 +97,5 @@ def test_a_pin_is_refused_with_its_reason(pin, unpin, message):
     driver.write(horizon_raised(at, second))
 
     assert pins_after(stored(driver), [99, 2], []) == [2, 99]
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         pins_after(stored(driver), pin, unpin)

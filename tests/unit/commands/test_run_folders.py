@@ -11,7 +11,7 @@ from decodiloco.errors import TapeLost
 from decodiloco.launch.earlier_run import is_replaceable
 from decodiloco.launch.folder import existing_config, existing_summary, write_config
 from decodiloco.store.backends.memory import MemoryStore
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.memory import MemoryTape
 
 TAPE = "nats/store/jetstream/$G/streams/tape/meta.inf"
@@ -84,5 +84,5 @@ def test_a_store_without_its_tape_is_not_offered_for_deletion(monkeypatch):
 def test_a_damaged_summary_is_refused_with_the_way_out(tmp_path, content):
     (tmp_path / "summary.json").write_bytes(content)
 
-    with pytest.raises(AskedWrongly, match=r"summary\.json cannot be read: .*; delete it"):
+    with pytest.raises(UsageError, match=r"summary\.json cannot be read: .*; delete it"):
         existing_summary(tmp_path)

@@ -7,11 +7,11 @@ import pytest
 
 from decodiloco.cli.program import app
 from decodiloco.config import RunConfig
+from decodiloco.operate.bandwidth_probe import MeasuredBandwidth
 from decodiloco.operate.doctor import outlook_of
-from decodiloco.operate.line_probe import MeasuredLine
 from decodiloco.operate.run_outline import estimate_outline
 from decodiloco.operate.sizing import FragmentCosts, Hosts, sample_tensors, sizing_of
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.invoke import invoke, invoke_json
 
 RUN = RunConfig(name="trial")
@@ -61,7 +61,7 @@ def test_the_slowest_part_sets_the_cycle(hosts, write_rate, bound, seconds, shar
 
 
 def test_the_forecast_of_a_line_counts_coding_and_merging():
-    outline, line = estimate_outline(RUN, "7e9"), MeasuredLine(1e9, 1e9, 0.0, 0.0)
+    outline, line = estimate_outline(RUN, "7e9"), MeasuredBandwidth(1e9, 1e9, 0.0, 0.0)
 
     outlook = outlook_of(outline, line, 0.0, 2.0, None, sizing_of(outline, HOSTS, COSTS))
 
@@ -81,7 +81,7 @@ def test_the_sample_of_a_large_model_is_bounded_and_has_its_columns(tmp_path):
 
 @pytest.mark.parametrize("model", ["0", "12", "1e99", "1e999"])
 def test_an_absurd_count_is_refused(model):
-    with pytest.raises(AskedWrongly, match="give 1e3 to 1e13"):
+    with pytest.raises(UsageError, match="give 1e3 to 1e13"):
         estimate_outline(RUN, model)
 
 

@@ -13,7 +13,7 @@ from decodiloco.config.changes import with_chosen_limits
 from decodiloco.errors import ConfigInvalid
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
-from decodiloco.protocol.lines import line_load
+from decodiloco.protocol.bandwidth import network_load
 from decodiloco.protocol.pace import pacing_step_seconds
 from decodiloco.training.gpt import build_gpt
 from replay.cli import app
@@ -164,7 +164,7 @@ def test_a_line_has_the_same_load_on_a_tape_whatever_the_size_of_its_model(tmp_p
     records = list(source.envelopes())
     with closing(source.open_store(opened := opening_event(records[0], source))) as store:
         state = final_state(read_opening(store, opened), records)
-    load = line_load(state, state.learners["l01"], pacing_step_seconds(state))
+    load = network_load(state, state.learners["l01"], pacing_step_seconds(state))
     assert (load.up, load.down) == pytest.approx((0.5, 0.25), rel=0.1)
     assert state.learners["l00"].line is None
 

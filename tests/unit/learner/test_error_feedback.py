@@ -7,7 +7,7 @@ from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchCheckpointJob
 from decodiloco.learner.machine.residuals import (
-    CodedResidual,
+    EncodedResidual,
     decode_residual,
     residuals_from_arrays,
     residuals_to_arrays,
@@ -32,7 +32,7 @@ def norm(array: np.ndarray) -> float:
 @pytest.mark.parametrize("codec", CODECS)
 def test_with_feedback_the_total_error_stays_near_that_of_one_coding(codec):
     trained, coded, without_feedback = np.zeros((3, SIZE))
-    residuals: list[CodedResidual] = []
+    residuals: list[EncodedResidual] = []
     once = 0.0
     for seed in range(30):
         delta: Arrays = {"a": numbers(SIZE, seed) + np.float32(0.02)}
@@ -69,7 +69,7 @@ def run_steps(steps: int, codec: str = "int4") -> tuple[SteppedRun, LearnerCore]
     return run, core
 
 
-def restored(run: SteppedRun, core: LearnerCore) -> dict[int, CodedResidual]:
+def restored(run: SteppedRun, core: LearnerCore) -> dict[int, EncodedResidual]:
     """The residuals that a restarted learner finds in its own checkpoint."""
     stored = core.state.checkpoints["a"]
     return core.read_residuals(

@@ -10,7 +10,7 @@ from torch import nn
 
 import decodiloco
 from decodiloco.errors import ConfigDiffers, Disagreement, LayoutDiffers, LifeEnded, Quarantined
-from streams.errors import AskedWrongly, StreamExists
+from streams.errors import StreamExists, UsageError
 from streams.event_parts import ChangedSetting
 from streams.events import CheckpointWritten, LearnerJoined, LearnerLeft, RunClosed, SettingsChanged
 from streams.memory import MemoryTape
@@ -30,7 +30,7 @@ def test_a_session_trains_to_the_end_and_holds_the_final_model(carry):
     assert session.clock.step >= 6 and session.clock.closing
     end, left = cluster.events_of(RunClosed, LearnerLeft)
     assert (left.reason, left.digest) == ("finished", end.digest)
-    with pytest.raises(AskedWrongly, match="has ended"):
+    with pytest.raises(UsageError, match="has ended"):
         session.step(tokens=8, loss=1.0)
 
 
@@ -136,17 +136,17 @@ def test_another_model_is_refused_with_the_tensor_that_differs():
 
 
 def test_a_run_that_is_not_open_cannot_be_joined():
-    with pytest.raises(AskedWrongly, match="is not open"):
+    with pytest.raises(UsageError, match="is not open"):
         MemoryCluster().join(tape=MemoryTape("trial"))
 
 
 def test_a_step_with_invalid_arguments_is_refused_and_not_counted(cluster):
     with cluster.join().session as session:
-        with pytest.raises(AskedWrongly, match="at most 1024"):
+        with pytest.raises(UsageError, match="at most 1024"):
             session.step(tokens=8, loss=1.0, cursor=bytes(2000))
-        with pytest.raises(AskedWrongly, match="not a msgpack value"):
+        with pytest.raises(UsageError, match="not a msgpack value"):
             session.step(tokens=8, loss=1.0, cursor=object())
-        with pytest.raises(AskedWrongly, match="tokens must be >= 0, got -3"):
+        with pytest.raises(UsageError, match="tokens must be >= 0, got -3"):
             session.step(tokens=-3, loss=1.0)
         session.step(tokens=8, loss=1.0)
         session.leave()

@@ -8,7 +8,7 @@ import torch
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import fragments_to_copy
 from decodiloco.learner.machine.state import OfferDelta
-from decodiloco.learner.machine.traffic import line_to_report
+from decodiloco.learner.machine.traffic import bandwidth_to_report
 from streams.event_parts import LineRates
 from tests.support import builders
 from tests.support.stepped_run import SteppedRun, plain_run, small_model, train
@@ -80,14 +80,14 @@ def test_a_late_offer_is_replaced_only_in_time_or_when_its_round_lacks_the_quoru
 
 def test_a_learner_reports_the_median_rates_of_its_last_transfers():
     learner = learner_of()
-    assert line_to_report(learner.state) is None
+    assert bandwidth_to_report(learner.state) is None
     learner.open(1)
     learner.step(0)
     copy = learner.pending(OfferDelta)[0].copy
     for seconds in (2.0, 2.0, 900.0):
         learner.apply(local.OfferStored(1, copy, DELTA, seconds, seconds))
         learner.apply(local.Downloaded(patch_bytes=1000, line_seconds=seconds))
-    assert line_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
+    assert bandwidth_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
 
 
 @pytest.mark.parametrize(

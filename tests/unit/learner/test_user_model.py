@@ -13,7 +13,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.user_model import ParameterGuard, UserModel, as_optimizers
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import LearnerLeft
 from tests.support.copies import host_tensors
 from tests.support.learner_cluster import MemoryCluster
@@ -202,7 +202,7 @@ def test_zero_3_and_megatron_are_refused_by_the_marks_that_they_leave():
 
 @pytest.mark.parametrize("given", [None, [], "adamw"])
 def test_what_is_no_optimizer_is_refused(given):
-    with pytest.raises(AskedWrongly, match="pass a torch optimizer"):
+    with pytest.raises(UsageError, match="pass a torch optimizer"):
         as_optimizers(given)
 
 

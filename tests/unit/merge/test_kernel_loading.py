@@ -10,7 +10,7 @@ from decodiloco.exact import DotSum
 from decodiloco.merge import compiled, merge_pass, merge_tensor, outer_step
 from decodiloco.merge.self_test import EXPECTED_DIGEST, self_test
 from decodiloco.process import kernel_loading
-from streams.errors import Trouble
+from streams.errors import TransientError
 from tests.support.merge_orders import FragmentBench, digests, filled, tensor
 
 TENSORS = (
@@ -63,14 +63,14 @@ def test_a_background_failure_is_raised_by_the_next_check():
     kernel_loading.load_in_background(fail)
     kernel_loading._loading["decodiloco.merge.compiled"].exception(timeout=60)
 
-    with pytest.raises(Trouble, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
+    with pytest.raises(TransientError, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
         kernel_loading.are_ready()
 
 
 def test_a_foreground_failure_has_the_same_message(monkeypatch):
     monkeypatch.setattr("importlib.import_module", fail)
 
-    with pytest.raises(Trouble, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
+    with pytest.raises(TransientError, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
         kernel_loading.are_ready()
 
 

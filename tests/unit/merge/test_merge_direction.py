@@ -13,8 +13,8 @@ from decodiloco.merge.direction import (
     DirectionSums,
     add_tensors,
     compute_agreements,
-    find_doubted,
     find_outlier,
+    find_suspects,
     is_exclusion_allowed,
     unit_scales,
 )
@@ -131,10 +131,10 @@ def test_an_outlier_is_found_only_against_a_clear_majority(deltas, momentum, exp
 
 def test_a_random_delta_is_doubted_and_left_out_only_if_distrusted():
     deltas = [*HONEST[:3], RANDOM]
-    assert find_doubted(agreements_of(deltas), 4, ELEMENTS) == (3,)
+    assert find_suspects(agreements_of(deltas), 4, ELEMENTS) == (3,)
     assert outlier_of(deltas) is None
     assert find_outlier(agreements_of(deltas), [FLIP, FLIP, FLIP, DOUBT_SHARE], ELEMENTS) == 3
-    assert find_doubted(agreements_of(HONEST), 4, ELEMENTS) == ()
+    assert find_suspects(agreements_of(HONEST), 4, ELEMENTS) == ()
 
 
 def test_a_zero_delta_is_not_compared():

@@ -22,7 +22,7 @@ from replay.verify.live_verifier import (
 )
 from streams.codec import make_envelope
 from streams.envelope import Envelope
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.events import FragmentMerged, HorizonRaised, SnapshotStored, SyncerTookOver
 from streams.memory import MemoryTape
 from tests.support.forged_tapes import (
@@ -258,7 +258,7 @@ def test_an_open_run_is_followed_until_stopped(run):
 def test_an_error_of_the_tape_subscription_is_raised(run):
     class FailingTape(MemoryTape):
         async def follow(self, after, learner=None):
-            raise Trouble("the stream is gone")
+            raise TransientError("the stream is gone")
             yield
 
     async def work() -> None:
@@ -267,5 +267,5 @@ def test_an_error_of_the_tape_subscription_is_raised(run):
         shadow = ShadowSyncer(run.store, run.opening)
         await LiveVerifier(tape, shadow, 1, FollowOutput(lambda text: None)).run()
 
-    with pytest.raises(Trouble, match="the stream is gone"):
+    with pytest.raises(TransientError, match="the stream is gone"):
         asyncio.run(work())

@@ -30,7 +30,7 @@ from replay.retrain.result import (
 from replay.retrain.retraining import RetrainScope, retrain_tape
 from streams.codec import pack
 from streams.envelope import Envelope
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import (
     DeltaOffered,
     DeltaRefused,
@@ -291,7 +291,7 @@ def test_another_text_is_refused(run):
     )  # fmt: skip
     tape = [*run.tape, replace(run.tape[-1], position=len(run.tape) + 1, event=report)]
 
-    with pytest.raises(AskedWrongly, match="this is not the text of the run"):
+    with pytest.raises(UsageError, match="this is not the text of the run"):
         retrain(run, tape)
 
 
@@ -299,7 +299,7 @@ def test_another_training_part_is_refused_without_any_evaluation(run):
     other = replace(CORPUS, training=CORPUS.training + 1)
 
     assert retrain(run, until=40).is_text_checked
-    with pytest.raises(AskedWrongly, match=r"not the text of the run: .* learner a trained on"):
+    with pytest.raises(UsageError, match=r"not the text of the run: .* learner a trained on"):
         retrain_tape(run.tape, run.opening, run.store, other)
 
 
@@ -308,7 +308,7 @@ def test_an_incarnation_of_several_ranks_is_refused_by_name_and_others_are_retra
     change = with_fields(fingerprint=f"{first.fingerprint}, ranks 4")
     tape = changed(run.tape, LearnerJoined, change, 0)
 
-    with pytest.raises(AskedWrongly, match=r"learner a, which joined at position \d+, .* 4 ranks"):
+    with pytest.raises(UsageError, match=r"learner a, which joined at position \d+, .* 4 ranks"):
         retrain(run, tape)
     assert retrain(run, tape, learners=["b"]).ok
 
@@ -318,14 +318,14 @@ def test_a_text_that_is_too_short_is_refused_where_cursors_do_not_name_it():
     run = sample_trained_run(training=training)
     short = Corpus(np.zeros(9 * 8, np.uint8), CORPUS.held_out, CORPUS.digest)
 
-    with pytest.raises(AskedWrongly, match="is this the text that the run was trained on"):
+    with pytest.raises(UsageError, match="is this the text that the run was trained on"):
         retrain_tape(run.tape, run.opening, run.store, short)
 
 
 def test_a_run_with_a_custom_model_is_refused():
     own = SteppedRun(plain_run(), nn.Linear(3, 4))
 
-    with pytest.raises(AskedWrongly, match="trains a custom model"):
+    with pytest.raises(UsageError, match="trains a custom model"):
         retrain_tape(own.tape, own.opening, own.store, CORPUS)
 
 

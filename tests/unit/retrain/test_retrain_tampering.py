@@ -6,7 +6,7 @@ import pytest
 
 from replay.errors import Differs
 from replay.retrain.result import report_lines, verdict
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from streams.events import (
     CheckpointStored,
     DeltaOffered,
@@ -87,7 +87,7 @@ def test_any_other_differing_checkpoint_is_a_failure(killed):
 
 
 def test_a_cursor_of_another_trainer_is_refused(run):
-    with pytest.raises(AskedWrongly, match="did not train as the built-in trainer does"):
+    with pytest.raises(UsageError, match="did not train as the built-in trainer does"):
         retrain(run, changed(run.tape, LearnerJoined, with_fields(cursor=b"\xff\xff"), 2))
 
 

@@ -8,7 +8,7 @@ import pytest
 from nats.aio.client import Client
 from nats.aio.msg import Msg
 
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.nats.link import ApiError, NoAnswer, parse_api_reply
 
 INFO = "$JS.API.STREAM.INFO.IN_demo_home"
@@ -42,7 +42,7 @@ def test_other_errors_raise_api_error_with_their_code(subject, code):
 
 def test_a_reply_must_be_a_json_object():
     assert parse_api_reply(INFO, reply(state={"last_seq": 3})) == {"state": {"last_seq": 3}}
-    with pytest.raises(Trouble, match="no JSON"):
+    with pytest.raises(TransientError, match="no JSON"):
         parse_api_reply(INFO, Msg(_client=Client(), data=b"[]"))
 
 

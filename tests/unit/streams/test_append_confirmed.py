@@ -9,7 +9,7 @@ import pytest
 
 from streams.codec import make_envelope
 from streams.envelope import Envelope
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.events import Event
 from streams.memory import MemoryTape
 from streams.tape import Appended, AppendOutcome, AppendRefused, AppendUnknown, append_confirmed
@@ -43,7 +43,7 @@ class UnreachableTape(MemoryTape):
         return AppendUnknown("no answer")
 
     async def read(self, after: int, limit: int = 1) -> list[Envelope]:
-        raise Trouble("nobody there")
+        raise TransientError("nobody there")
 
 
 def fork(event: Event) -> Envelope:
@@ -73,7 +73,9 @@ def test_another_writers_record_at_the_position_refuses_the_append(losses):
 
 
 def test_an_unconfirmed_append_times_out_and_names_the_position():
-    with pytest.raises(Trouble, match="run trial: an append at position 1 is still unconfirmed"):
+    with pytest.raises(
+        TransientError, match="run trial: an append at position 1 is still unconfirmed"
+    ):
         asyncio.run(append_confirmed(UnreachableTape(RUN), TAPE, patience_seconds=0.1))
 
 

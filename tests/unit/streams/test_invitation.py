@@ -5,7 +5,7 @@ import pytest
 from decodiloco.config import load_config
 from decodiloco.gateway.address import ListenAddress
 from streams.access.invitation import read_invitation
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.fuzz.invitations import sample_invitation
 
 SAVED = {
@@ -44,7 +44,7 @@ def test_a_damaged_invitation_is_named(invitation, tmp_path, change, message):
     path = tmp_path / "home.invite"
     path.write_text(change(invitation.text()))
 
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         load_config(path)
 
 
@@ -79,5 +79,5 @@ def test_listen_names_the_outside_and_bind_the_inside(listen, bind, parts):
     "listen", ["", "0.0.0.0", "::", "8443", ":8443", "https://host", "host:0", "host:65536", "a b"]
 )
 def test_an_address_that_nobody_could_reach_is_refused(listen):
-    with pytest.raises(AskedWrongly, match="--listen"):
+    with pytest.raises(UsageError, match="--listen"):
         ListenAddress.parse(listen)

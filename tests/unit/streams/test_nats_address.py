@@ -13,7 +13,7 @@ from streams.address import (
     redacted_address,
     strip_credentials,
 )
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 
 def test_an_address_may_name_key_and_ca_files():
@@ -56,7 +56,7 @@ def test_files_are_added_where_the_address_names_none():
     ],
 )
 def test_an_invalid_address_is_rejected_without_its_password(url):
-    with pytest.raises(AskedWrongly) as caught:
+    with pytest.raises(UsageError) as caught:
         parse_address(url)
     assert "pw" not in str(caught.value) and "p@w" not in str(caught.value)
 
@@ -79,7 +79,7 @@ def test_a_runs_address_means_the_same_to_every_command(address, url):
     )
     if url is None:
         for parse in parsers:
-            with pytest.raises(AskedWrongly, match="write a live run as") as caught:
+            with pytest.raises(UsageError, match="write a live run as") as caught:
                 parse()
             assert "p/w" not in str(caught.value)
         return
@@ -97,7 +97,7 @@ def test_a_runs_address_means_the_same_to_every_command(address, url):
 )  # fmt: skip
 def test_every_command_rejects_an_unsupported_address(address):
     for parse in (find_source, find_live_run, run_connection.resolve_run):
-        with pytest.raises(AskedWrongly, match=r"write a live run as nats://host:port/run"):
+        with pytest.raises(UsageError, match=r"write a live run as nats://host:port/run"):
             parse(address)
 
 

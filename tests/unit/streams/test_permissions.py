@@ -22,7 +22,7 @@ from streams.access.permissions import (
     rights_of,
     services_of,
 )
-from streams.errors import AskedWrongly, BadName
+from streams.errors import BadName, UsageError
 
 
 def member(role: Role, id_: str, *regions: str) -> Identity:
@@ -173,7 +173,7 @@ def test_no_two_identities_share_a_name_an_account_or_a_subject():
 def test_two_senders_with_the_same_id_are_rejected():
     check_roster([member(role, "a") for role in ("learner", "viewer", "syncer", "merger")])
     for role in ("evaluator", "operator"):
-        with pytest.raises(AskedWrongly, match="learner a of run r1 would send under one id"):
+        with pytest.raises(UsageError, match="learner a of run r1 would send under one id"):
             check_roster([member("learner", "a"), member(role, "a")])
 
 
@@ -185,7 +185,7 @@ def test_an_identity_validates_its_names(name):
         member("learner", "a", name)
     with pytest.raises(BadName):
         Identity(name, "learner", "a", ())
-    with pytest.raises(AskedWrongly, match="no role"):
+    with pytest.raises(UsageError, match="no role"):
         Identity("r1", "king", "a", ())
 
 

@@ -2,13 +2,15 @@
 
 import pytest
 
-from streams.errors import Trouble
+from streams.errors import TransientError
 from streams.nats.link import VERSION_NEEDED, check_version, is_older
 
 
 @pytest.mark.parametrize("version", ["2.9.10", "v2.12.8"])
 def test_an_old_server_is_refused_with_the_version_to_install(version):
-    with pytest.raises(Trouble, match=f"{version} at hub is too old for keys: upgrade it to 2.14"):
+    with pytest.raises(
+        TransientError, match=f"{version} at hub is too old for keys: upgrade it to 2.14"
+    ):
         check_version("hub", version, VERSION_NEEDED, "keys")
 
 

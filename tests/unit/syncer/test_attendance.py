@@ -3,7 +3,7 @@
 import pytest
 
 from decodiloco.protocol.commands import merge_order
-from decodiloco.protocol.shares import EXPECTED_VERSIONS_MAX, attendance_of
+from decodiloco.protocol.shares import EXPECTED_VERSIONS_MAX, participation_of
 from streams.value import replace
 from tests.support.syncer_driver import with_learners
 
@@ -46,4 +46,4 @@ def test_learners_that_hang_do_not_shorten_the_step_for_ever():
     number = window_of_a(run)
     later = tuple(replace(each, version=EXPECTED_VERSIONS_MAX) for each in run.state.fragments)
     state = replace(run.state, fragments=later)
-    assert attendance_of(state, state.rounds[number].fragment, ["a"]) == 1.0
+    assert participation_of(state, state.rounds[number].fragment, ["a"]) == 1.0

@@ -15,7 +15,7 @@ from decodiloco.protocol.commands import CloseRun, RaiseHorizon, StoreSnapshot
 from decodiloco.protocol.state import RetentionState, SnapshotReference
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.command_runner import CommandRunner
-from streams.errors import Trouble
+from streams.errors import TransientError
 from tests.support.builders import manifest
 from tests.support.process_cluster import until
 from tests.support.scripted_run import async_test, config_of, memory_backends, open_scripted_run
@@ -64,7 +64,7 @@ async def test_a_command_that_becomes_pending_again_runs_again():
 @async_test
 async def test_a_snapshot_needs_no_compiled_kernels(monkeypatch):
     def missing() -> bool:
-        raise Trouble("the kernels could not be loaded")
+        raise TransientError("the kernels could not be loaded")
 
     async with running("no-kernels") as (runner, state, finished):
         monkeypatch.setattr(kernel_loading, "are_ready", missing)

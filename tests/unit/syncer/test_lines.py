@@ -11,16 +11,16 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import settings_at, with_change, with_chosen_limits
 from decodiloco.config.recipe import with_recipe
 from decodiloco.health.merged_share import merged_shares
-from decodiloco.protocol.commands import ChangeSettings, CloseWindow, merge_order
-from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
-from decodiloco.protocol.lines import (
+from decodiloco.protocol.bandwidth import (
     VERSIONS_MIN,
     Direction,
     Line,
-    LineSettings,
+    TrafficSettings,
     fit_line,
     model_bytes,
 )
+from decodiloco.protocol.commands import ChangeSettings, CloseWindow, merge_order
+from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.pace import pace_of
 from replay.errors import Differs
@@ -96,7 +96,7 @@ def test_carry_is_the_default_unless_alpha_is_set(adoption, carry):
 )
 def test_fewer_bits_come_before_a_larger_h(up, down, run_steps, expected):
     fitted = fit_line(OPENING.run, OPENING.layout, line_with(up, down), run_steps)
-    assert fitted == LineSettings(*expected)
+    assert fitted == TrafficSettings(*expected)
 
 
 @pytest.mark.parametrize(
@@ -113,14 +113,14 @@ def test_fewer_bits_come_before_a_larger_h(up, down, run_steps, expected):
 def test_only_bytes_that_fill_the_line_lower_its_codec(load, latency, expected):
     rates = LineRates(up=round(Q4_BYTES / load), down=0, up_latency_seconds=latency)
     line = Line.of(rates, OPENING.run, OPENING.layout, 1.0)
-    assert fit_line(OPENING.run, OPENING.layout, line) == LineSettings(*expected)
+    assert fit_line(OPENING.run, OPENING.layout, line) == TrafficSettings(*expected)
 
 
 def test_a_change_holds_from_its_round_and_older_ones_are_forgotten():
     changes = with_change((), settings_changed(5, inner_steps="48"), oldest_round=3)
     changes = with_change(changes, settings_changed(9, codecs__delta="q2"), oldest_round=8)
-    found = [LineSettings.of(settings_at(OPENING.run, changes, at)) for at in (4, 8, 9)]
-    assert found == [LineSettings(*each, "q4") for each in ((24, "q4"), (48, "q4"), (48, "q2"))]
+    found = [TrafficSettings.of(settings_at(OPENING.run, changes, at)) for at in (4, 8, 9)]
+    assert found == [TrafficSettings(*each, "q4") for each in ((24, "q4"), (48, "q4"), (48, "q2"))]
     changes = with_change(changes, settings_changed(20, inner_steps="24"), oldest_round=19)
     assert [change.round for change in changes] == [9, 20]
 
@@ -378,7 +378,7 @@ def test_a_run_follows_a_line_that_falls_to_a_tenth_and_recovers():
         check_decision(checker.state, record)
         checker.check(record)
     assert {"codecs.delta": "q2", "inner_steps": "90"} in changes and len(changes) <= 4
-    assert LineSettings.of(checker.state.settings) == LineSettings(24, "q4", "q4")
+    assert TrafficSettings.of(checker.state.settings) == TrafficSettings(24, "q4", "q4")
     assert least_share(opening, records) > 0.98
 
 

@@ -28,7 +28,7 @@ from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs
 from decodiloco.process.host import Host
 from decodiloco.syncer.command_runner import MergerClient
 from streams.calls import CallHandler
-from streams.errors import PermissionDenied, Trouble
+from streams.errors import PermissionDenied, TransientError
 from streams.heartbeats import Heartbeat
 from tests.support.merge_orders import RUN, FlakyStore, FragmentBench, filled
 from tests.support.process_cluster import until
@@ -161,7 +161,9 @@ async def test_concurrent_merges_go_to_different_mergers(driver, order):
     assert set(driver.called[:3]) == {"m1", "m2", "m3"}
 
 
-@pytest.mark.parametrize("error", [PermissionDenied("may not publish"), Trouble("too large")])
+@pytest.mark.parametrize(
+    "error", [PermissionDenied("may not publish"), TransientError("too large")]
+)
 @async_test
 async def test_if_the_call_fails_the_syncer_merges_locally(driver, order, error):
     def fail(_: bytes) -> bytes:

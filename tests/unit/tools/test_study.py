@@ -11,7 +11,7 @@ import pytest
 
 from decodiloco.errors import ConfigInvalid
 from replay.progress import ignore_progress
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study import paper
 from tests.study.campaign import current_environment, run_campaign
 from tests.study.cases import BASE, PARTS, SAME_TIME_PERCENT, StudyCase
@@ -45,7 +45,7 @@ def test_every_case_is_named_by_what_differs_and_is_run_once():
 
 
 def test_an_unknown_part_is_refused_with_the_list_of_parts():
-    with pytest.raises(AskedWrongly, match=r"no part 'speed'; it has learners, rules"):
+    with pytest.raises(UsageError, match=r"no part 'speed'; it has learners, rules"):
         select_cases(["rules", "speed"])
 
 
@@ -155,7 +155,7 @@ def test_results_of_other_settings_are_refused(file):
     add_environment(file, current_environment(TINY))
     add_result(file, result(BASE, 0, 2.0))
     assert len(file.read_text().splitlines()) == 2
-    with pytest.raises(AskedWrongly, match="choose another file with --results"):
+    with pytest.raises(UsageError, match="choose another file with --results"):
         read_results(file, Study())
 
 

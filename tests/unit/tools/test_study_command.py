@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study.__main__ import RESULTS, app
 from tests.study.campaign import current_environment
 from tests.study.results import add_environment, add_result
@@ -35,11 +35,11 @@ def test_missing_cases_are_run_and_the_page_is_updated(tmp_path):
 
 
 def test_custom_steps_require_a_separate_results_file():
-    with pytest.raises(AskedWrongly, match="separate --results FILE"):
+    with pytest.raises(UsageError, match="separate --results FILE"):
         study("--steps", "20")
     assert RESULTS.name == "results.jsonl"
 
 
 def test_an_unknown_part_is_refused(tmp_path):
-    with pytest.raises(AskedWrongly, match="no part 'speed'"):
+    with pytest.raises(UsageError, match="no part 'speed'"):
         study("--part", "speed", "--results", str(tmp_path / "mine.jsonl"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.study.__main__ import PAGES
 from tests.study.campaign import current_environment
 from tests.study.cases import PARTS
@@ -76,7 +76,7 @@ def test_a_part_without_results_gets_a_placeholder():
 
 def test_a_marker_for_an_unknown_table_is_refused():
     text = "<!-- study:speed -->\n<!-- /study:speed -->"
-    with pytest.raises(AskedWrongly, match="'speed'"):
+    with pytest.raises(UsageError, match="'speed'"):
         fill_tables(text, {"rules": "x"})
 
 
@@ -99,9 +99,9 @@ def test_only_the_text_between_markers_is_replaced(tmp_path):
 
 
 def test_a_missing_page_or_results_file_is_refused(tmp_path):
-    with pytest.raises(AskedWrongly, match="no such page"):
+    with pytest.raises(UsageError, match="no such page"):
         write_page(tmp_path / "none.md", tmp_path / "none.jsonl")
-    with pytest.raises(AskedWrongly, match="no results; run the study"):
+    with pytest.raises(UsageError, match="no results; run the study"):
         render_tables(tmp_path / "none.jsonl")
 
 

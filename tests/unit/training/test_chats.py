@@ -30,7 +30,7 @@ from decodiloco.training.text.records import chat_of
 from decodiloco.training.text.sample import fitted_defaults
 from decodiloco.training.text.survey import survey_data
 from decodiloco.training.trainer import apply_options, train_on_batch
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.ranks import run_ranks
 from tests.support.tiny_chats import (
     chat_run,
@@ -176,7 +176,7 @@ def test_an_answer_of_weight_0_is_not_trained(name):
     ],
 )
 def test_a_chat_that_cannot_be_rendered_is_named(text, record, cause):
-    with pytest.raises(AskedWrongly, match=f"a.jsonl: the chat that begins with .*{cause}"):
+    with pytest.raises(UsageError, match=f"a.jsonl: the chat that begins with .*{cause}"):
         encoder_of(text).sequences(document(record))
 
 
@@ -366,7 +366,7 @@ def test_the_advice_for_a_base_model_works_and_the_date_is_fixed(tmp_path, sourc
     dated = "{{ strftime_now('%Y') if strftime_now is defined }}" + PLAIN
     (tmp_path / "own.jinja").write_text(dated)
     chat_tokenizer(dated).save_pretrained(tmp_path / "instruct")
-    with pytest.raises(AskedWrongly, match=r"no chat template; set training\.chat_template"):
+    with pytest.raises(UsageError, match=r"no chat template; set training\.chat_template"):
         prepare_opening(chat_run(tmp_path, None, numbered_chats(100)))
 
     config, _ = prepare_opening(chat_run(tmp_path, None, chat_template=str(tmp_path / source)))
@@ -392,7 +392,7 @@ def test_the_advice_for_a_base_model_works_and_the_date_is_fixed(tmp_path, sourc
 )
 @pytest.mark.parametrize("check", [prepare_opening, survey_data])
 def test_opening_and_survey_refuse_with_a_way_out(tmp_path, check, records, settings, cause):
-    with pytest.raises(AskedWrongly, match=cause):
+    with pytest.raises(UsageError, match=cause):
         check(chat_run(tmp_path, PLAIN, records, **settings))
 
 

@@ -9,7 +9,7 @@ from blake3 import blake3
 from decodiloco.config import TrainingConfig
 from decodiloco.training.text.corpus import is_held_out, read_corpus
 from decodiloco.training.text.shards import Batches, shard_windows
-from streams.errors import AskedWrongly, Trouble
+from streams.errors import TransientError, UsageError
 
 CONTEXT = 8
 
@@ -75,12 +75,12 @@ def test_one_file_alone_holds_out_its_end(tmp_path):
 def test_a_glob_that_matches_no_file_is_refused(tmp_path, pattern):
     (tmp_path / "empty").mkdir()
 
-    with pytest.raises(AskedWrongly, match="matches no file"):
+    with pytest.raises(UsageError, match="matches no file"):
         read_corpus(training(f"{tmp_path}/{pattern}"), CONTEXT)
 
 
 def test_an_unknown_protocol_is_refused():
-    with pytest.raises(AskedWrongly, match="nowhere"):
+    with pytest.raises(UsageError, match="nowhere"):
         read_corpus(training("nowhere://texts/*.txt"), CONTEXT)
 
 
@@ -88,21 +88,21 @@ def test_an_unreachable_server_is_trouble():
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))  # not listening, so connections are refused
         url = f"http://127.0.0.1:{reserved.getsockname()[1]}/*.txt"
-        with pytest.raises(Trouble, match=r"training\.data"):
+        with pytest.raises(TransientError, match=r"training\.data"):
             read_corpus(training(url), CONTEXT)
 
 
 def test_text_that_cannot_fill_a_batch_of_each_shard_is_refused_with_the_numbers(tmp_path):
     (tmp_path / "book.txt").write_bytes(b"x" * 100)
 
-    with pytest.raises(AskedWrongly, match=r"has 90 bytes .* takes 108"):
+    with pytest.raises(UsageError, match=r"has 90 bytes .* takes 108"):
         read_corpus(training(f"{tmp_path}/book.txt", shards=6), CONTEXT)
 
 
 def test_text_that_leaves_nothing_to_evaluate_on_is_refused(tmp_path):
     (tmp_path / "book.txt").write_bytes(b"x" * 100)
 
-    with pytest.raises(AskedWrongly, match="held_out_share"):
+    with pytest.raises(UsageError, match="held_out_share"):
         read_corpus(training(f"{tmp_path}/book.txt", held_out_share=0.05), CONTEXT)
 
 
@@ -116,5 +116,5 @@ def test_a_cursor_of_another_trainer_or_text_is_refused(tmp_path, cursor):
     corpus = read_corpus(training(f"{tmp_path}/t/**/*.txt"), CONTEXT)
     batches = Batches(shard_windows(corpus.training, CONTEXT, 0, 2), 0, 2)
 
-    with pytest.raises(AskedWrongly, match="cursor"):
+    with pytest.raises(UsageError, match="cursor"):
         batches.resume(cursor)

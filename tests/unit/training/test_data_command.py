@@ -17,15 +17,15 @@ from decodiloco.config.resolving import with_defaults
 from decodiloco.errors import ConfigInvalid
 from decodiloco.launch.config import local_config
 from decodiloco.launch.logs import warnings_in
-from decodiloco.operate.checks import MeasuredLine
+from decodiloco.operate.checks import MeasuredBandwidth
 from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.run_outline import RunOutline
-from decodiloco.protocol.lines import LineSettings
+from decodiloco.protocol.bandwidth import TrafficSettings
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.model_files import store_model_files
 from decodiloco.training.text.blocks import TokenBlocks
 from decodiloco.training.text.survey import survey_data
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.hub import hub_with
 from tests.support.invoke import invoke
 from tests.support.line_runs import even_layout
@@ -126,7 +126,7 @@ def test_large_data_is_estimated(tmp_path, compress):
 
 @pytest.mark.long
 def test_data_without_a_record_is_refused(tmp_path):
-    with pytest.raises(AskedWrongly, match="no record to train on"):
+    with pytest.raises(UsageError, match="no record to train on"):
         survey_data(chat_run(tmp_path, PLAIN, []))
 
 
@@ -174,7 +174,7 @@ def test_the_advice_of_init_can_be_followed(
     chat_run(tmp_path, own_template, records)
     path = tmp_path / "in/run.toml"
     with pytest.raises(
-        AskedWrongly, match=f"{advice}.* complete it with: cd .*in && decodiloco init"
+        UsageError, match=f"{advice}.* complete it with: cd .*in && decodiloco init"
     ):
         init(path.parent, str(tmp_path / "model"), str(tmp_path / "data"), lora=True)
     monkeypatch.chdir(path.parent)
@@ -204,10 +204,10 @@ def test_init_counts_again_unless_the_user_has_set_the_end(tmp_path):
     assert after["end"]["tokens"] > 30 * before["end"]["tokens"]
     assert (before["inner_steps"], after["inner_steps"]) == (2, 6)
     assert "end.tokens      3.0 times that" in invoke(app, "data", path)
-    with pytest.raises(AskedWrongly, match="exists already"):
+    with pytest.raises(UsageError, match="exists already"):
         init(tmp_path, *options)
     path.write_text(path.read_text().replace("\ntokens = ", "\ntokens = 1"))
-    with pytest.raises(AskedWrongly, match="exists already"):
+    with pytest.raises(UsageError, match="exists already"):
         init(tmp_path)
 
 
@@ -215,12 +215,12 @@ def test_init_counts_again_unless_the_user_has_set_the_end(tmp_path):
 def test_init_takes_other_options_until_it_has_succeeded(tmp_path):
     chat_run(tmp_path, PLAIN, numbered_chats(20))
     write_records(tmp_path / 'an "odd".jsonl', [{"body": "a"}])
-    with pytest.raises(AskedWrongly, match="has no field"):
+    with pytest.raises(UsageError, match="has no field"):
         init(tmp_path, str(tmp_path / "model"), str(tmp_path / 'an "odd".jsonl'))
     path = tmp_path / "run.toml"
     text = path.read_text().replace("data = ", "  data=")
     path.write_text(text + "[run.model.lora]\n")
-    with pytest.raises(AskedWrongly, match=r"set model\.lora\.load_in_4bit there yourself"):
+    with pytest.raises(UsageError, match=r"set model\.lora\.load_in_4bit there yourself"):
         init(tmp_path, str(tmp_path / "model"), "a", lora=True, load_in_4bit=True)
     path.write_text(text + "# [run.model.lora]\n")
 
@@ -250,9 +250,11 @@ def test_up_shows_the_warnings_of_the_opening():
 def test_doctor_counts_steps_only_from_trained_tokens(tmp_path, step_tokens, steps):
     run = with_defaults(config_of(tmp_path).run, {"end.tokens": 780})
     run = run.model_copy(update={"learners_min": 1, "quorum": 1})
-    outline = RunOutline(run, even_layout(99, 4), LineSettings.of(run), "", None, step_tokens)
+    outline = RunOutline(run, even_layout(99, 4), TrafficSettings.of(run), "", None, step_tokens)
 
-    assert outlook_of(outline, MeasuredLine(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
+    assert (
+        outlook_of(outline, MeasuredBandwidth(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
+    )
 
 
 def test_the_byte_decoder_has_a_survey_too(tmp_path):

@@ -17,7 +17,7 @@ import pytest
 from decodiloco.training.text.documents import PIECE_CHARACTERS, Document, read_documents
 from decodiloco.training.text.files import find_files
 from decodiloco.training.text.forms import RecordFormat
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 
 TEXT = "Grüße, 世界 🌍\r\nsecond\u2028line\n" * 20
 CODECS = {
@@ -49,7 +49,7 @@ def test_compressed_members_are_read_whatever_the_name_and_a_cut_is_refused(tmp_
     payload = CODECS[codec](TEXT.encode()) * 2
 
     assert read(tmp_path / "a.txt", payload) == [Document("a.txt", TEXT * 2)]
-    with pytest.raises(AskedWrongly, match=r"a\.txt: damaged or cut short"):
+    with pytest.raises(UsageError, match=r"a\.txt: damaged or cut short"):
         read(tmp_path / "a.txt", payload[:-9])
 
 
@@ -89,14 +89,14 @@ REFUSED = {
 @pytest.mark.parametrize("name", REFUSED)
 def test_what_is_not_text_is_refused_with_file_and_cause(tmp_path, name):
     payload, cause = REFUSED[name]
-    with pytest.raises(AskedWrongly, match=f"{name}: .*{cause}"):
+    with pytest.raises(UsageError, match=f"{name}: .*{cause}"):
         read(tmp_path / name, payload)
 
 
 def test_a_missing_extra_is_named(tmp_path, monkeypatch):
     payload = parquet(text=["a"])
     monkeypatch.setitem(sys.modules, "pyarrow.parquet", None)
-    with pytest.raises(AskedWrongly, match=r"decodiloco\[data\]"):
+    with pytest.raises(UsageError, match=r"decodiloco\[data\]"):
         read(tmp_path / "a.parquet", payload)
 
 
@@ -129,5 +129,5 @@ def test_links_are_followed_once_and_hidden_files_are_skipped(tmp_path, glob):
 
 def test_a_broken_link_is_refused(tmp_path):
     (tmp_path / "a.txt").symlink_to("unmounted/a.txt")
-    with pytest.raises(AskedWrongly, match=r"a\.txt: a link to unmounted"):
+    with pytest.raises(UsageError, match=r"a\.txt: a link to unmounted"):
         find_files(f"{tmp_path}/*.txt")

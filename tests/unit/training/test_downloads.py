@@ -27,7 +27,7 @@ from decodiloco.training.text.files import (
 )
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.plan import PlannedFile, TextPlan, plan_text
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.hub import parquet_of
 from tests.support.tiny_hf import json_lines, numbered_texts
 
@@ -141,7 +141,7 @@ def packed(form):
 @pytest.mark.parametrize("form", ["parquet", "gz", "zst"])
 @pytest.mark.parametrize(
     ("error", "raised"),
-    [(OSError("reset"), SourceAway), (EOFError(), SourceAway), (PermissionError(), AskedWrongly)],
+    [(OSError("reset"), SourceAway), (EOFError(), SourceAway), (PermissionError(), UsageError)],
 )
 def test_an_outage_is_not_taken_for_a_damaged_file(form, error, raised):
     file = remote(packed(form), f"a.{form}")

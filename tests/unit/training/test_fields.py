@@ -13,7 +13,7 @@ from decodiloco.config import parse_config
 from decodiloco.errors import ConfigInvalid
 from decodiloco.training.text.audit import LOSSES, NAMES_MAX, FieldAudit
 from decodiloco.training.text.encoding import UNTRAINED, TextEncoder
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.fuzz.mutation import Mutator, as_json
 from tests.support.tiny_chats import (
     AGENT,
@@ -110,7 +110,7 @@ def test_what_a_record_means_is_followed(tmp_path, record, expected):
 )
 def test_what_cannot_be_followed_is_refused_until_it_is_called_unused(tmp_path, record, field):
     with pytest.raises(
-        AskedWrongly, match=f'line 1: `{field}` .* training.columns.unused = "{field}"'
+        UsageError, match=f'line 1: `{field}` .* training.columns.unused = "{field}"'
     ):
         read(tmp_path, record)
 
@@ -150,7 +150,7 @@ def test_a_column_has_only_the_role_that_it_is_given(tmp_path, columns, expected
     ("chosen", "cause"), [(1, "has no field"), (str(turns(*"qa")), "Python's notation")]
 )
 def test_a_chosen_that_is_no_answer_is_refused(tmp_path, chosen, cause):
-    with pytest.raises(AskedWrongly, match=cause):
+    with pytest.raises(UsageError, match=cause):
         read(tmp_path, {"prompt": "q", "chosen": chosen})
 
 
@@ -168,7 +168,7 @@ def test_columns_get_their_roles(tmp_path, name):
 
 
 def test_a_wrong_column_is_refused_with_those_that_exist(tmp_path):
-    with pytest.raises(AskedWrongly, match="no field 'replay', only query, reply"):
+    with pytest.raises(UsageError, match="no field 'replay', only query, reply"):
         read(tmp_path, {"query": "q", "reply": "a"}, user="query", assistant="replay")
 
 
@@ -336,7 +336,7 @@ def test_a_marker_anywhere_is_in_the_tokens_or_in_the_report(tmp_path, name):
             (document,) = read_records(tmp_path / rng.choice(["a.jsonl", "a.parquet"]), [record])
             encoder = chats if document.is_chat else plain
             sequences = encoder.sequences(document)
-        except (AskedWrongly, pyarrow.ArrowException):
+        except (UsageError, pyarrow.ArrowException):
             continue
         audits[encoder].unused.clear()  # it keeps what it has learned of earlier records
         audits[encoder].add([document])
@@ -359,5 +359,5 @@ def test_damaged_records_are_audited_or_refused(tmp_path):
             documents = read_records(tmp_path / "a.jsonl", payload)
             encoder.encode_block(documents, 0, False)
             unused(documents, encoder)
-        except AskedWrongly as error:
+        except UsageError as error:
             assert "damaged or cut" not in str(error), seed  # the name of any ValueError

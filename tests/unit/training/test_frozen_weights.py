@@ -9,7 +9,7 @@ import pytest
 
 from decodiloco.learner import disk
 from decodiloco.training.lora import base_folder
-from streams.errors import Trouble
+from streams.errors import TransientError
 
 
 def test_a_disk_that_hangs_ends_the_copy_and_is_named(tmp_path, monkeypatch):
@@ -17,6 +17,6 @@ def test_a_disk_that_hangs_ends_the_copy_and_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr(disk, "DISK_SILENCE_SECONDS_MAX", 0.03)
     monkeypatch.setattr(Path, "mkdir", lambda *_, **__: repaired.wait(60))
 
-    with pytest.raises(Trouble, match=f"disk {tmp_path.as_uri()}.* has not answered"):
+    with pytest.raises(TransientError, match=f"disk {tmp_path.as_uri()}.* has not answered"):
         base_folder(files, str(tmp_path))
     repaired.set()

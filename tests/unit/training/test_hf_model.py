@@ -15,7 +15,7 @@ from decodiloco.training.text.encoding import ID_BITS
 from decodiloco.training.text.sample import fitted_defaults
 from decodiloco.training.trainer import apply_options, train_on_batch
 from replay.retrain.retraining import check_reproducible
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.tiny_hf import END, config_of, write_model
 
 
@@ -85,7 +85,7 @@ def test_an_unusable_folder_is_refused(tmp_path, written, edited, deleted, messa
     for path in (tmp_path / "model").glob(deleted):
         path.unlink()
 
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         prepare_opening(config_of(tmp_path))
     assert not (tmp_path / "store/r").exists()
 
@@ -97,7 +97,7 @@ def test_defaults_fit_the_model_and_leave_given_settings_alone(tmp_path):
         "training.held_out_share": 0.01,
         "training.evaluate_tokens": 2432,
     }
-    with pytest.raises(AskedWrongly, match="has 64 positions"):
+    with pytest.raises(UsageError, match="has 64 positions"):
         fitted_defaults(config_of(tmp_path, {"context": 65}), 1, 64, 1)
 
 
@@ -111,7 +111,7 @@ def test_defaults_fit_the_model_and_leave_given_settings_alone(tmp_path):
     ],
 )
 def test_a_setting_without_effect_is_refused(tmp_path, model, training, message):
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         config_of(tmp_path, model, **training)
 
 
@@ -119,5 +119,5 @@ def test_a_setting_without_effect_is_refused(tmp_path, model, training, message)
     ("key", "value"), [("micro_batch_sequences", 2), ("precision", "bf16"), ("compile", True)]
 )
 def test_retrain_names_the_option_that_it_cannot_reproduce(tmp_path, key, value):
-    with pytest.raises(AskedWrongly, match=f"sets training.{key},"):
+    with pytest.raises(UsageError, match=f"sets training.{key},"):
         check_reproducible(config_of(tmp_path, {"from": None}, **{key: value}).run)

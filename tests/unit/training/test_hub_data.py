@@ -122,13 +122,13 @@ def CHOOSE(folder):
     import datasets
 
     from decodiloco.training.text.data_set import find_data_set
-    from streams.errors import AskedWrongly
+    from streams.errors import UsageError
     from tests.support.hub import COMMIT
 
     def ours(data):
         try:
             found = find_data_set(data)
-        except AskedWrongly as error:
+        except UsageError as error:
             return {"refusal": str(error)}
         return {"files": [[*found.train], [*found.validation]], "left_out": found.left_out}
 

@@ -22,7 +22,7 @@ from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import build_model
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 
 pytestmark = pytest.mark.long
@@ -129,7 +129,7 @@ def test_an_unfit_adapter_is_refused(tmp_path, change, message):
     path = tmp_path / "adapter/adapter_config.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | change))
 
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         prepare_opening(config_of(tmp_path, "adapter"))
 
 
@@ -199,7 +199,7 @@ def test_init_writes_a_file_that_opens_as_it_stands(tmp_path, monkeypatch):
 def test_init_writes_nothing_for_wrong_options(tmp_path, monkeypatch, arguments, message):
     monkeypatch.chdir(tmp_path)
 
-    with pytest.raises(AskedWrongly, match=message):
+    with pytest.raises(UsageError, match=message):
         CliRunner().invoke(cli.app, ["init", *arguments], catch_exceptions=False)
 
     assert list(tmp_path.iterdir()) == []

@@ -22,7 +22,7 @@ from decodiloco.training.text.data_set import with_tables
 from decodiloco.training.text.encoding import ID_BITS, RECORD_START
 from decodiloco.training.text.plan import TextPlan, find_text, parse_plan
 from decodiloco.training.trainer import train_on_batch
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.tiny_chats import (
     AGENT,
     OTHER_AGENT,
@@ -98,9 +98,7 @@ def test_a_field_is_named_by_the_opening_or_else_by_whoever_tokenizes_it(tmp_pat
 def test_an_omission_is_refused_until_it_is_accepted(tmp_path):
     result = {"role": "tool", "content": "1"}
     records = [{"messages": [result, *each["messages"]]} for each in numbered_chats(20)]
-    with pytest.raises(
-        AskedWrongly, match=r"leaves out tool messages in \d+ of .*accept_omissions"
-    ):
+    with pytest.raises(UsageError, match=r"leaves out tool messages in \d+ of .*accept_omissions"):
         prepare_opening(chat_run(tmp_path, template("phi3"), records))
 
     accepting = chat_run(tmp_path, template("phi3"), accept_omissions=True)

@@ -12,7 +12,7 @@ from decodiloco.training import hf_model
 from decodiloco.training.opening import prepare_opening
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.run_model import build_model
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.exported_runs import saved_language_model
 from tests.support.quantized import quantized_adapter
 from tests.support.tiny_hf import write_model
@@ -83,10 +83,10 @@ def test_fsdp_a_quantized_source_and_a_missing_extra_are_refused(tmp_path, base,
 
     with pytest.raises(ConfigInvalid, match="use 'ddp'"):
         build_model(sharded, Ranks(torch.device("cpu"), 0, 2))
-    with pytest.raises(AskedWrongly, match="name the model that it was made from"):
+    with pytest.raises(UsageError, match="name the model that it was made from"):
         prepare_opening(config)
     monkeypatch.setattr(hf_model, "find_spec", lambda _: None)
-    with pytest.raises(AskedWrongly, match=r"decodiloco\[hf,qlora\]"):
+    with pytest.raises(UsageError, match=r"decodiloco\[hf,qlora\]"):
         prepare_opening(config)
 
 

@@ -15,7 +15,7 @@ from decodiloco.training.text.data_set import at_revision, select_files, with_ta
 from decodiloco.training.text.documents import can_seek, read_documents
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.plan import find_text
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.fuzz.mutation import Mutator, as_json
 from tests.support.tiny_chats import turns, write_records
 
@@ -178,14 +178,14 @@ def test_tool_calls_get_the_form_that_templates_expect(turn):
     ],
 )
 def test_a_bad_record_is_refused_with_place_and_cause(tmp_path, name, payload, cause):
-    with pytest.raises(AskedWrongly, match=f"{name}: .*{cause}"):
+    with pytest.raises(UsageError, match=f"{name}: .*{cause}"):
         read(tmp_path / name, payload)
 
 
 def test_the_byte_decoder_refuses_chats(tmp_path):
     write_records(tmp_path / "a.jsonl", [{"messages": turns("q", "a")}])
 
-    with pytest.raises(AskedWrongly, match=r"has chats.*set model\.from"):
+    with pytest.raises(UsageError, match=r"has chats.*set model\.from"):
         read_corpus(TrainingConfig(data=str(tmp_path / "a.jsonl")), 8)
 
 
@@ -201,7 +201,7 @@ def test_damaged_files_give_records_or_a_refusal(tmp_path):
         )[seed % 3]
         try:
             assert all(read(tmp_path / name, payload)), seed
-        except AskedWrongly as error:
+        except UsageError as error:
             assert "damaged or cut" not in str(error), (
                 seed
             )  # the name of any ValueError in a reader
@@ -244,7 +244,7 @@ def test_splits_are_splits(tmp_path, glob, train, validation, left_out):
 def test_a_folder_without_a_train_split_is_refused(tmp_path):
     write_records(tmp_path / "test.jsonl", [])
 
-    with pytest.raises(AskedWrongly, match=r"no train split.*by a glob"):
+    with pytest.raises(UsageError, match=r"no train split.*by a glob"):
         select_files(str(tmp_path), find_text(str(tmp_path)))
 
 

@@ -21,7 +21,7 @@ from decodiloco.training.text.encoding import select_texts
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.plan import StoredPlan, find_text, plan_text
 from decodiloco.training.text.sample import HELD_OUT_FILE, ChosenText, text_files_to_store
-from streams.errors import AskedWrongly
+from streams.errors import UsageError
 from tests.support.tiny_hf import END, json_lines, number_tokenizer, numbered_texts
 
 
@@ -78,7 +78,7 @@ def test_adjacent_spans_give_all_text_once(tmp_path, name, repeats, size):
 def test_an_error_in_a_span_says_where(tmp_path):
     file = write(tmp_path, "a.jsonl", json_lines("ab") + b"oops\n")
 
-    with pytest.raises(AskedWrongly, match=r"a\.jsonl: counting from byte 14, line 2 is not"):
+    with pytest.raises(UsageError, match=r"a\.jsonl: counting from byte 14, line 2 is not"):
         list(read_span(file, 3, 40, RecordFormat()))
 
 
@@ -132,7 +132,7 @@ def test_a_cursor_continues_exactly_in_a_later_pass(small):
     first, cursor = take(*small, 400, slot=1)
 
     assert first + take(*small, 200, 1, cursor)[0] == take(*small, 600, slot=1)[0]
-    with pytest.raises(AskedWrongly, match="is not a cursor"):
+    with pytest.raises(UsageError, match="is not a cursor"):
         take(*small, 1, cursor={**cursor, "window": -1})
 
 
@@ -159,7 +159,7 @@ def test_damaged_tokens_are_computed_again(small, tmp_path):
 def test_a_changed_file_is_refused(small, tmp_path):
     write(tmp_path, "a.jsonl", json_lines(numbered_texts(200)))
 
-    with pytest.raises(AskedWrongly, match=r"a\.jsonl has .* at the opening"):
+    with pytest.raises(UsageError, match=r"a\.jsonl has .* at the opening"):
         take(*small, 1)
 
 
@@ -181,5 +181,5 @@ def test_every_model_file_is_checked(small, tmp_path):
 def test_too_little_text_is_refused_at_the_opening(tmp_path, count):
     write(tmp_path, "a.jsonl", json_lines(numbered_texts(count)))
 
-    with pytest.raises(AskedWrongly, match="add more text"):
+    with pytest.raises(UsageError, match="add more text"):
         opened(tmp_path)

@@ -17,7 +17,7 @@ from decodiloco.errors import Disagreement, StoreDenied
 from decodiloco.store.blobs import BlobStore
 
 # For more transfers of `doctor` in one direction; then: it takes the rate from those so far.
-LINE_PROBE_SECONDS_MAX = 8.0
+BANDWIDTH_PROBE_SECONDS_MAX = 8.0
 SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 16 * 1024, 16 * 1024 * 1024
 REQUESTS = 5  # the fastest gives the latency: the others have also waited for something else
 BATCH_LATENCIES = 20  # a batch that takes so many hides its latency
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class MeasuredLine:
+class MeasuredBandwidth:
     """Bytes per second, the times of a tiny put and read, and how many blobs stay undeleted.
 
     A read takes one round trip. A put also waits for the store's disk.
@@ -44,7 +44,9 @@ class MeasuredLine:
     blobs_left: int = 0
 
 
-def measure_line(store: BlobStore, prefix: str, up_bytes: int, down_bytes: int) -> MeasuredLine:
+def measure_bandwidth(
+    store: BlobStore, prefix: str, up_bytes: int, down_bytes: int
+) -> MeasuredBandwidth:
     """Puts and reads blobs below `prefix`, of at least these sizes if there is time.
 
     Raises Disagreement if one does not read as written.
@@ -93,7 +95,7 @@ def measure_line(store: BlobStore, prefix: str, up_bytes: int, down_bytes: int) 
         up = steady_rate(put_seconds, up_bytes, up_latency)
         down = steady_rate(read_seconds, down_bytes, down_latency)
         blobs_left = sum(pool.map(partial(_stays, store), keys))
-    return MeasuredLine(up, down, up_latency, down_latency, blobs_left)
+    return MeasuredBandwidth(up, down, up_latency, down_latency, blobs_left)
 
 
 def steady_rate(
@@ -107,14 +109,14 @@ def steady_rate(
     batches: list[tuple[int, float]] = []
     size, spent, moved = max(SMALL_BYTES, min(FIRST_BYTES, fragment_bytes)), 0.0, 0
     long_seconds = BATCH_LATENCIES * latency_seconds
-    is_far = long_seconds > LINE_PROBE_SECONDS_MAX / 4  # the time may not suffice to hide it
+    is_far = long_seconds > BANDWIDTH_PROBE_SECONDS_MAX / 4  # the time may not suffice to hide it
     while len(batches) < BATCHES_MAX and moved < BYTES_MAX:
         seconds = max(1e-9, batch_seconds(size))
         is_long = seconds >= long_seconds
         net_seconds = seconds if is_long else max(seconds - latency_seconds, seconds / GROWTH_MAX)
         batches.append((STREAMS * size, net_seconds if is_far else seconds))
         spent, moved = spent + seconds, moved + STREAMS * size
-        left_seconds = LINE_PROBE_SECONDS_MAX - spent
+        left_seconds = BANDWIDTH_PROBE_SECONDS_MAX - spent
         is_enough = is_long and moved >= FRAGMENTS_MIN * fragment_bytes
         if is_enough or seconds > left_seconds:
             break

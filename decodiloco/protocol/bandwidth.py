@@ -24,7 +24,7 @@ from decodiloco.protocol.pace import (
     model_bytes,
     pacing_step_seconds,
 )
-from decodiloco.protocol.state import Learner, LineReview, RunState
+from decodiloco.protocol.state import BandwidthReview, Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import ChangedSetting, LineRates
 from streams.events import SettingsChanged
@@ -44,7 +44,7 @@ UNLIMITED = 1e18  # bytes per step, or steps
 WantedChange = tuple[tuple[ChangedSetting, ...], str]  # the values, and the reason
 
 
-class LineLoad(Value):
+class NetworkLoad(Value):
     """The load in both directions; 0 if unknown."""
 
     up: float
@@ -93,7 +93,7 @@ class Line(Value):
         return Line(up.resolved(layout, codecs.delta), down.resolved(layout, codecs.fragment))
 
 
-class LineSettings(Value):
+class TrafficSettings(Value):
     """The settings that decide the load."""
 
     inner_steps: int
@@ -101,16 +101,16 @@ class LineSettings(Value):
     fragment: str
 
     @staticmethod
-    def of(run: RunConfig) -> LineSettings:
-        return LineSettings(run.inner_steps, run.codecs.delta, run.codecs.fragment)
+    def of(run: RunConfig) -> TrafficSettings:
+        return TrafficSettings(run.inner_steps, run.codecs.delta, run.codecs.fragment)
 
     @property
     def cost(self) -> tuple[int, int]:
         """Lower is better for the loss: a larger H costs more than fewer bits."""
         return self.inner_steps, (self.delta, self.fragment).count("q2")
 
-    def load(self, layout: Layout, line: Line) -> LineLoad:
-        return LineLoad(
+    def load(self, layout: Layout, line: Line) -> NetworkLoad:
+        return NetworkLoad(
             line.up.steps(layout, self.delta) / self.inner_steps,
             line.down.steps(layout, self.fragment) / self.inner_steps,
         )
@@ -122,12 +122,12 @@ class LineSettings(Value):
         return way.latency > 0 and way.bytes_steps(layout, codec) <= self.inner_steps
 
 
-def line_load(state: RunState, learner: Learner, step_seconds: float) -> LineLoad:
+def network_load(state: RunState, learner: Learner, step_seconds: float) -> NetworkLoad:
     """The load of a learner's line under the settings in force, at the pacing step time."""
     if learner.line is None:
-        return LineLoad(0.0, 0.0)
+        return NetworkLoad(0.0, 0.0)
     line = Line.of(learner.line, state.config, state.layout, step_seconds)
-    return LineSettings.of(state.settings).load(state.layout, line)
+    return TrafficSettings.of(state.settings).load(state.layout, line)
 
 
 def fit_line(
@@ -137,7 +137,7 @@ def fit_line(
     run_steps: float | None = None,
     load: float = SLOW_LOAD,
     inner_steps: int = 0,
-) -> LineSettings:
+) -> TrafficSettings:
     """The settings for a line: the least H, then the most bits.
 
     They leave at most `load`, if the limits allow that. `run_steps` is the run's length, if known.
@@ -165,18 +165,18 @@ def fit_line(
         next((codec for codec, least in choices if least <= steps), choices[-1][0])
         for choices in directions
     )
-    return LineSettings(steps, delta, fragment)
+    return TrafficSettings(steps, delta, fragment)
 
 
 def versions_min(opened: RunConfig) -> int:
     return DIVIDED_VERSIONS_MIN if opened.divides_batch else VERSIONS_MIN
 
 
-def review_lines(state: RunState, round_number: int) -> RunState:
+def review_bandwidth(state: RunState, round_number: int) -> RunState:
     """Notes the slowest lines, if a review is due at this round."""
     fragments = len(state.fragments)
     period = fragments * math.ceil(REVIEW_ROUNDS_MIN / fragments)
-    if round_number % period or not rules_of(state.rules).fits_the_lines:
+    if round_number % period or not rules_of(state.rules).fits_bandwidth:
         return state
     step = pacing_step_seconds(state)
     lines = {
@@ -186,7 +186,7 @@ def review_lines(state: RunState, round_number: int) -> RunState:
     }
     if not lines:
         return state
-    review = LineReview(
+    review = BandwidthReview(
         *_slowest([(line.up.step_bytes, name) for name, line in lines.items()]),
         *_slowest([(line.down.step_bytes, name) for name, line in lines.items()]),
         run_steps=_run_steps(state, step),
@@ -200,7 +200,7 @@ def wanted_change(state: RunState) -> WantedChange | None:
     """The values that should change now, and why."""
     if len(state.reviews) < SLOW_REVIEWS:
         return None
-    now = LineSettings.of(state.settings)
+    now = TrafficSettings.of(state.settings)
     change = _fewer_bytes(state.config, state.layout, now, state.reviews[-SLOW_REVIEWS:])
     if change is None and len(state.reviews) == _fast_reviews(state):
         return _more_bytes(state.config, state.layout, now, state.reviews)
@@ -209,7 +209,10 @@ def wanted_change(state: RunState) -> WantedChange | None:
 
 def restart_reviews(before: RunState, after: RunState, event: SettingsChanged) -> RunState:
     """Reviews begin anew, so that the next change rests on what followed this one."""
-    old, new = LineSettings.of(before.settings), LineSettings.of(after.settings_of(event.round))
+    old, new = (
+        TrafficSettings.of(before.settings),
+        TrafficSettings.of(after.settings_of(event.round)),
+    )
     if event.said:
         return after if old == new else replace(after, reviews=())
     is_reversal = (new.cost < old.cost) != after.reversals % 2
@@ -221,7 +224,7 @@ def _fast_reviews(state: RunState) -> int:
 
 
 def _fewer_bytes(
-    opened: RunConfig, layout: Layout, now: LineSettings, reviews: Sequence[LineReview]
+    opened: RunConfig, layout: Layout, now: TrafficSettings, reviews: Sequence[BandwidthReview]
 ) -> WantedChange | None:
     """Follows the best of the reviews, and takes nothing back."""
     up = max(reviews, key=lambda review: review.up_bytes or math.inf)
@@ -232,7 +235,7 @@ def _fewer_bytes(
     if worst <= 1.0:
         return None
     fitted = fit_line(opened, layout, line, reviews[-1].run_steps, inner_steps=now.inner_steps)
-    fewer = LineSettings(
+    fewer = TrafficSettings(
         max(now.inner_steps, fitted.inner_steps),
         "q2" if now.delta == "q2" else fitted.delta,
         "q2" if now.fragment == "q2" else fitted.fragment,
@@ -245,12 +248,12 @@ def _fewer_bytes(
 
 
 def _more_bytes(
-    opened: RunConfig, layout: Layout, now: LineSettings, reviews: Sequence[LineReview]
+    opened: RunConfig, layout: Layout, now: TrafficSettings, reviews: Sequence[BandwidthReview]
 ) -> WantedChange | None:
     """Follows the worst of the reviews."""
     up_bytes = min(review.up_bytes for review in reviews)
     down_bytes = min(review.down_bytes for review in reviews)
-    if now == LineSettings.of(opened) or not (up_bytes and down_bytes):
+    if now == TrafficSettings.of(opened) or not (up_bytes and down_bytes):
         return None
     line = _reviewed_line(reviews, up_bytes, down_bytes, max)
     # Without the run's length: that estimate moves, and H would follow it up and down.
@@ -261,7 +264,10 @@ def _more_bytes(
 
 
 def _reviewed_line(
-    reviews: Sequence[LineReview], up_bytes: float, down_bytes: float, pick: Callable[..., float]
+    reviews: Sequence[BandwidthReview],
+    up_bytes: float,
+    down_bytes: float,
+    pick: Callable[..., float],
 ) -> Line:
     return Line(
         Direction(up_bytes, pick(each.up_latency[1] for each in reviews), UPLOADS_AT_ONCE),
@@ -269,7 +275,7 @@ def _reviewed_line(
     )
 
 
-def _values(now: LineSettings, wanted: LineSettings) -> tuple[ChangedSetting, ...]:
+def _values(now: TrafficSettings, wanted: TrafficSettings) -> tuple[ChangedSetting, ...]:
     triples = (
         ("codecs.delta", now.delta, wanted.delta),
         ("codecs.fragment", now.fragment, wanted.fragment),

@@ -31,7 +31,7 @@ class _Share:
     seconds: float = 0.0
 
 
-class LineMeter:
+class BandwidthMeter:
     """Any thread may use it. `latency_seconds` is 0 until a probe has measured it."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -110,7 +110,9 @@ class LineMeter:
 class MeteredStore:
     """The store as one attempt of a job sees it; `seconds` is that attempt's time on the line."""
 
-    def __init__(self, store: BlobStore, meter: LineMeter, on_read: Callable[[], None]) -> None:
+    def __init__(
+        self, store: BlobStore, meter: BandwidthMeter, on_read: Callable[[], None]
+    ) -> None:
         self.seconds = 0.0
         self._store = store
         self._meter = meter

@@ -4,13 +4,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from decodiloco.learner.line_meter import PROBE_BLOBS_MAX, LineMeter
+from decodiloco.learner.bandwidth_meter import PROBE_BLOBS_MAX, BandwidthMeter
 
 
 def shares_of(spans, latency_seconds):
     """The seconds on the line of transfers with these beginnings and ends."""
     now, stacks, shares = 0.0, [ExitStack() for _ in spans], {}
-    meter = LineMeter(lambda: now)
+    meter = BandwidthMeter(lambda: now)
     meter.latency_seconds = latency_seconds
     for now, index in sorted((at, index) for index, span in enumerate(spans) for at in span):  # noqa: B007
         if index in shares:
@@ -35,7 +35,7 @@ def test_overlapping_transfers_share_the_time_after_their_latency(spans, latency
 
 def test_a_probe_begins_when_requests_are_long_and_have_changed_or_many_have_passed():
     now, probed = 0.0, []
-    meter = LineMeter(lambda: now)
+    meter = BandwidthMeter(lambda: now)
     for index, seconds in enumerate([0.1] * 5 + [1.0] * 5 + [2.0] * (PROBE_BLOBS_MAX + 5)):
         with meter.transfer(is_first=True):
             now += seconds
