@@ -1,6 +1,6 @@
 """One learner of several ranks under DistributedDataParallel.
 
-Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
+Start a NATS server and a syncer (docs/reference/scripts.md), then each learner:
 torchrun --standalone --nproc-per-node 2 examples/ddp.py examples/ranks.toml a
 """
 

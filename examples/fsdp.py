@@ -1,6 +1,6 @@
 """One learner whose model and optimizer state are sharded by FSDP2.
 
-Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
+Start a NATS server and a syncer (docs/reference/scripts.md), then each learner:
 torchrun --standalone --nproc-per-node 2 examples/fsdp.py examples/ranks.toml a
 """
 

@@ -1,6 +1,6 @@
 """One learner under FSDP2, with tensor parallelism between pairs of ranks.
 
-Start a NATS server and a syncer (docs/how-to/own-model.md), then each learner:
+Start a NATS server and a syncer (docs/reference/scripts.md), then each learner:
 torchrun --standalone --nproc-per-node 4 examples/fsdp_tp.py examples/ranks.toml a
 """
 

@@ -1,6 +1,6 @@
 """The time-outs of the log and of NATS that depend on one another, or that several modules share.
 
-All others stand where they are used. docs/reference/times.md is generated from their comments.
+All others stand where they are used. docs/contributing/times.md is generated from their comments.
 """
 
 from __future__ import annotations

@@ -196,7 +196,7 @@ def table(
     """Write a run's merges, offers, learners or evaluations as CSV or Parquet, or a trace.
 
     In CSV, text that a spreadsheet would take for a formula gets a leading apostrophe. Parquet has
-    the unchanged values. The columns are listed in docs/how-to/tables-and-trackers.md.
+    the unchanged values. The columns are listed in docs/how-to/watch.md.
 
     A trace is a timeline for Perfetto: a track of rounds for each fragment, a track of incarnations
     and offers for each learner, and an arrow from each contribution to its merge.

@@ -21,7 +21,7 @@ from tests.support.tiny_hf import numbered_texts, write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-# As docs/how-to/data.md states them.
+# As docs/reference/data.md states them.
 OPENING_BYTES, LEARNER_BYTES = 50e6, 15e6
 TEXT_BYTES, TEXT_TOKENS = 4000, 8  # so much text for each token that a tiny model needs many blocks
 GUESTS = "one", "two"

@@ -1,4 +1,4 @@
-"""Every size limit, as the source of both docs/reference/limits.md and its test.
+"""Every size limit, as the source of both docs/reference/config.md and its test.
 
 `reach(n)` submits an input of size n. It must succeed at the limit and raise a Failure above it.
 """
@@ -312,7 +312,7 @@ def _sized(size: int, most: int) -> None:
 
 
 def limits_page() -> str:
-    """The body of docs/reference/limits.md."""
+    """The body of docs/reference/config.md."""
     lines = [
         "Input above these limits is refused with a typed error. Tests check both sides of each.",
         "Limits on single fields are listed in [Events](events.md) and",

@@ -10,7 +10,7 @@ import pytest
 
 from tests.tidy.repository import PACKAGES, nodes_of, python_files, text_of
 
-PAGE = "docs/explanation/dependencies.md"
+PAGE = "docs/contributing/code.md"
 TABLE = text_of(PAGE).partition("## Private APIs")[2]
 ROWS = [
     (owner, re.findall(r"`(\w+)`", names))

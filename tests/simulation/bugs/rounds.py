@@ -7,9 +7,9 @@ from decodiloco.errors import LifeEnded
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.merge.order import StoredMerge
 from decodiloco.protocol import (
+    bandwidth,
     commands,
     draft_events,
-    lines,
     offer_gates,
     offers,
     pace,
@@ -217,7 +217,7 @@ def stale_learner_exits():
 def rate_changed():
     """The rule for slow lines also changes the outer rate."""
     rate = ChangedSetting(key="outer.lr", value="0.1")
-    yield after(lines, "_values", lambda values: (*values, rate))
+    yield after(bandwidth, "_values", lambda values: (*values, rate))
 
 
 @bug("same settings for all", faults=("set",), rules_min=3)

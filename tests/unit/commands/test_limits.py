@@ -1,4 +1,4 @@
-"""Both sides of each limit in docs/reference/limits.md."""
+"""Both sides of each limit in docs/reference/config.md."""
 
 import pytest
 

@@ -74,7 +74,7 @@ def test_csv_and_parquet_have_the_same_documented_columns_and_values(table, host
 
     as_text = [{k: "" if v is None or v != v else str(v) for k, v in row.items()} for row in rows]
     assert table(place, what, ".csv") == as_text
-    lines = text_of("docs/how-to/tables-and-trackers.md").splitlines()
+    lines = text_of("docs/how-to/watch.md").splitlines()
     [line] = [line for line in lines if line.startswith(f"| `{what}` |")]
     assert line.split("`")[3::2] == list(rows[0])
 

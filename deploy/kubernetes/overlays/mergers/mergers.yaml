@@ -1,4 +1,4 @@
-# Mergers compute merges for the leading syncer. For sizing see docs/how-to/mergers.md.
+# Mergers compute merges for the leading syncer. For sizing see docs/explanation/sizing.md.
 apiVersion: batch/v1
 kind: Job
 metadata:
