@@ -1,8 +1,8 @@
-"""Measures one direction of the line to the store: its latency, and how long bytes occupy it.
+"""Measures latency and bandwidth in one direction of the connection to the store.
 
-A blob occupies the line from one latency after its first request. Transfers that overlap share the
-time equally, so that bytes over seconds is the rate of the line however many run at once. Coding,
-the disk and waiting for a thread do not count.
+A blob occupies the connection from one latency after its first request. Transfers that overlap
+split the time equally, so that bytes over seconds is the bandwidth however many run at once.
+Compression, the disk and waiting for a thread do not count.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ from typing import Any
 
 from decodiloco.store.blobs import BlobStore, Part
 
-PROBES = 3  # requests without bytes, whose median is the latency
-PROBE_PACE_SHARE = 0.5  # with shorter requests the line keeps up, whatever their time is made of
-PROBE_DRIFT = 1.5  # a latency that changes by less passes for no rate; see `BYTES_SHARE_MIN`
-PROBE_BLOBS_MAX = 64  # between two probes
-SHARE_MIN = 0.01  # of a request's time, if the latency explains all of it
+# The latency is the median of this many tiny requests: the fewest that can outvote an outlier.
+PROBES = 3
+# A probe pauses transfers, so none is made while requests take less than this fraction of the time
+# between two rounds. The connection then keeps up, whatever its latency.
+PROBE_PACE_FRACTION = 0.5
+# The latency is probed again when the time of requests changes by this factor. A smaller change
+# cannot be mistaken for low bandwidth; see `bandwidth.BYTES_FRACTION_MIN`.
+PROBE_DRIFT = 1.5
+# It is also probed again after this many blobs, so that one wrong measurement does not last.
+PROBE_BLOBS_MAX = 64
+# At least this fraction of a request's time counts for its bytes. Otherwise a request that the
+# latency explains entirely would give no bandwidth at all.
+BUSY_MIN = 0.01
 
 
 @dataclass(slots=True, eq=False)
-class _Share:
+class _Usage:
     begins_seconds: float
     seconds: float = 0.0
 
@@ -38,7 +46,7 @@ class BandwidthMeter:
         self.latency_seconds = 0.0
         self._clock = clock
         self._lock = Lock()
-        self._shares: list[_Share] = []
+        self._usages: list[_Usage] = []
         self._changed_seconds = 0.0
         self._durations: deque[float] = deque(maxlen=PROBES)  # of the last blobs' first requests
         self._probed_seconds = 0.0  # `request_seconds` at the last probe
@@ -51,18 +59,22 @@ class BandwidthMeter:
             return median(self._durations or (0.0,))
 
     @contextmanager
-    def transfer(self, is_first: bool) -> Iterator[_Share]:
-        """One request. Further ones for a blob count in full: fewer bits would save them."""
+    def transfer(self, is_first: bool) -> Iterator[_Usage]:
+        """Times one request.
+
+        Only a blob's first request has the latency subtracted. Further ones count in full, since
+        more compression would save them.
+        """
         with self._lock:
             began_seconds = self._advance()
-            self._shares.append(share := _Share(began_seconds + is_first * self.latency_seconds))
+            self._usages.append(usage := _Usage(began_seconds + is_first * self.latency_seconds))
         try:
-            yield share
+            yield usage
         finally:
             with self._lock:
                 seconds = self._advance() - began_seconds
-                self._shares.remove(share)
-        share.seconds = max(share.seconds, SHARE_MIN * seconds)
+                self._usages.remove(usage)
+        usage.seconds = max(usage.seconds, BUSY_MIN * seconds)
         if is_first:
             with self._lock:
                 self._durations.append(seconds)
@@ -71,7 +83,8 @@ class BandwidthMeter:
     def begins_probe(self, pace_seconds: float) -> bool:
         """Whether to probe now: if requests are long, and have changed since the last probe."""
         seconds, before = self.request_seconds, self._probed_seconds
-        if seconds <= PROBE_PACE_SHARE * pace_seconds:
+        if seconds <= PROBE_PACE_FRACTION * pace_seconds:
+            # An earlier probe may be out of date: no latency is longer than a whole request.
             self.latency_seconds, self._probed_seconds = min(self.latency_seconds, seconds), 0.0
             return False
         if before / PROBE_DRIFT < seconds < before * PROBE_DRIFT and self._blobs < PROBE_BLOBS_MAX:
@@ -96,11 +109,11 @@ class BandwidthMeter:
         self.latency_seconds = median(end - begin for begin, end in pairwise(times))
 
     def _advance(self) -> float:
-        """Shares out the time since the last call; returns the present."""
+        """Divides the time since the last call among the running transfers; returns the time."""
         before, now = self._changed_seconds, self._clock()
-        begins = (each.begins_seconds for each in self._shares)
+        begins = (each.begins_seconds for each in self._usages)
         for begin, end in pairwise(sorted([before, now, *(x for x in begins if before < x < now)])):
-            sharing = [each for each in self._shares if each.begins_seconds <= begin]
+            sharing = [each for each in self._usages if each.begins_seconds <= begin]
             for each in sharing:
                 each.seconds += (end - begin) / len(sharing)
         self._changed_seconds = now
@@ -108,7 +121,7 @@ class BandwidthMeter:
 
 
 class MeteredStore:
-    """The store as one attempt of a job sees it; `seconds` is that attempt's time on the line."""
+    """The store as one attempt of a job sees it; `seconds` is that attempt's transfer time."""
 
     def __init__(
         self, store: BlobStore, meter: BandwidthMeter, on_read: Callable[[], None]
@@ -119,14 +132,14 @@ class MeteredStore:
         self._on_read = on_read
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
-        with self._meter.transfer(is_first=True) as share:
+        with self._meter.transfer(is_first=True) as usage:
             self._store.put(key, parts)
-        self.seconds += share.seconds
+        self.seconds += usage.seconds
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        with self._meter.transfer(is_first=not start) as share:
+        with self._meter.transfer(is_first=not start) as usage:
             part = self._store.read(key, start, stop, bypass_cache)
-        self.seconds += share.seconds
+        self.seconds += usage.seconds
         self._on_read()
         return part
 

@@ -8,7 +8,7 @@ The session drives it with a training thread and a network thread. A test can dr
     send(core.join_message("home", "", ZERO))   # until LearnerJoined is folded
     while True:
         ...one optimizer step...
-        core.step(tokens, loss)                 # count, copy, adopt
+        core.step(tokens, loss)                 # count, copy, apply merged weights
         for job in core.take_jobs():            # upload deltas, download merged versions
             core.complete_job(job, job.run_on(store), 0.0)
         while (message := core.take_message()): ...  # one at a time, folded before the next
@@ -202,7 +202,7 @@ class LearnerCore:
         adam_rate: float = 0.0,
         work: ScriptWork | None = None,
     ) -> None:
-        """Counts one inner step, copies fragments that are due and adopts fetched versions.
+        """Counts one inner step, copies fragments that are due and applies fetched versions.
 
         `since_seconds` is the time since the newest `RoundOpened` was folded. If `state.final` is
         true afterwards, the model holds the last versions of a closed run and must not be trained.
@@ -230,13 +230,17 @@ class LearnerCore:
                     raise AssertionError("a final model must not be trained")
 
     def adopt(self) -> None:
-        """Adopts versions that were fetched since `step`, at the same boundary."""
+        """Applies versions that were fetched since `step`, at the same boundary."""
         for command in boundary_commands(self.state):
             if isinstance(command, AdoptVersions):
                 self._adopt(command)
 
     def adopt_after_pause(self) -> None:
-        """Otherwise the next step's offers would have bases that are too old."""
+        """Applies the versions that arrived during a pause, such as an evaluation.
+
+        Otherwise the deltas of the next step would have bases that are too old. This needs *carry*,
+        since overwriting would discard work that has not been copied.
+        """
         state = self.state
         versions = tuple(x for x in adoptable_versions(state) if x[0] not in self._adopted)
         if versions and state.is_active and self.run.adoption.carry and not state.refresh:
@@ -246,7 +250,7 @@ class LearnerCore:
         return commands.next_action(self.state, self._adopted)
 
     def hold(self) -> commands.HoldAction:
-        """Serves the run without a further step, and returns what it has done."""
+        """Does what the run needs while training waits, and returns the action that it took."""
         action = self.hold_action()
         if action == "copy":
             self._copy(commands.to_copy(self.state, self._adopted), bool(self.state.refresh))
@@ -258,6 +262,8 @@ class LearnerCore:
         """Chooses a merge to evaluate: that of the anchors if they form one, else the newest."""
         with self._lock:
             state = self.state
+            # Each merge adds one version, so the anchors are the model of one merge exactly if
+            # their versions add up to its number. Evaluating that one needs no download.
             is_whole = self.run.adoption.carry and sum(state.versions) == state.clock.step
             if is_whole:
                 return state.clock, state.versions
@@ -330,13 +336,13 @@ class LearnerCore:
         return not state.closed
 
     def complete_job(
-        self, job: Job, result: Result, seconds: float, line_seconds: float = 0.0
+        self, job: Job, result: Result, seconds: float, busy_seconds: float = 0.0
     ) -> None:
-        """Reports a job's result, the seconds until it was durable, and its time on the line."""
+        """Reports a job's result, the seconds until it was durable, and its transfer time."""
         if isinstance(job, FetchJob):
             assert isinstance(result, FetchedVersion)
             command = job.command
-            self.fold(local.Downloaded(result.patch_bytes, result.version_bytes, 0, line_seconds))
+            self.fold(local.Downloaded(result.patch_bytes, result.version_bytes, 0, busy_seconds))
             with self._lock:
                 self._fetched[command.fragment] = command, result.arrays
                 fetched = local.FetchCompleted(command.fragment, command.version, seconds)
@@ -345,7 +351,7 @@ class LearnerCore:
             assert isinstance(result, StoredDelta)
             number, copy = job.command.round, job.command.copy
             self._keep_residual(copy, result.residual)
-            measured = seconds, line_seconds, result.movement
+            measured = seconds, busy_seconds, result.movement
             self.fold(local.OfferStored(number, copy, result.manifest, *measured))
         elif isinstance(job, WriteJob):
             assert isinstance(result, WrittenCheckpoint)
@@ -361,7 +367,7 @@ class LearnerCore:
     def fail_job(self, job: Job) -> None:
         """Reports that a job was given up."""
         if isinstance(job, FetchJob):
-            # Patches count although retention has deleted the next one, and the whole version.
+            # Downloaded patches count as traffic, even if retention has deleted the rest.
             self.fold(local.Downloaded(sum(each.patch_bytes for each in job.attempts)))
             self.fold(local.FetchFailed(job.command.fragment, job.command.version))
         elif isinstance(job, OfferJob):
@@ -386,7 +392,7 @@ class LearnerCore:
             self.state = machine.fold(self.state, local.FragmentsCopied(tuple(copies)))
 
     def _drop_spent_copy(self, index: int) -> None:
-        """Frees a copy that cannot be offered again. The closing pass copies the whole model."""
+        """Frees a copy that cannot be submitted again. The closing pass copies the whole model."""
         fragment, copy = self.state.fragments[index], self.state.fragments[index].copy
         if self.state.closed or copy is None or copy.base.version < fragment.merged_version:
             self._copies.pop(index, None)
@@ -405,11 +411,11 @@ class LearnerCore:
         versions = tuple((fetch.fragment, fetch.version) for fetch in adopted)
         with self._lock:
             for fetch in adopted:
+                # A newer version may have arrived during the write, and must stay.
                 if self._fetched[fetch.fragment][0] == fetch:
                     del self._fetched[fetch.fragment]
             self.state = machine.fold(
-                self.state,
-                local.VersionsAdopted(versions, command.refresh, _newest_clock(adopted)),
+                self.state, local.VersionsAdopted(versions, command.refresh, _newest_clock(adopted))
             )
 
     def _capture_checkpoint(self, is_last: bool = False) -> None:
@@ -426,7 +432,7 @@ class LearnerCore:
                 learner_step=state.learner_step,
                 step=state.step,
                 captured=captured,
-                coded=dict(zip(positions, self._residuals.get(held), strict=True)),
+                residuals=dict(zip(positions, self._residuals.get(held), strict=True)),
             )
             uses_disk = checkpoints.uses_disk(state)
             self._captured.append(

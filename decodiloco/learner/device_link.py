@@ -29,9 +29,13 @@ Formats = Mapping[str, tuple[tuple[int, ...], torch.dtype]]
 
 MAPPED_BYTES_MIN = 2**21
 """One huge page. Smaller copies reuse malloc's memory, which saves a page fault every 4 KiB."""
-DEVICE_TILE_ELEMENTS = 2**22  # of an adoption's arithmetic
+# Merged weights are applied in tiles of this size. Larger tiles need fewer kernel launches, but
+# more device memory for temporaries.
+DEVICE_TILE_ELEMENTS = 2**22
 TEMPORARY_BYTES = 16  # for each element of a tile: blending has four float32 temporaries
-ALL_COPIED_FRAGMENTS_MAX = 10  # of more, a large model has copies of about half at a time
+# Up to this many fragments, all may have a copy at once (`commands.COPIES_MIN`). With more, a large
+# model has copies of about half at a time, so only that much is pinned in advance.
+ALL_COPIED_FRAGMENTS_MAX = 10
 UPLOADS_AHEAD_MAX = 4  # each holds a fragment's worth of device memory until training reaches it
 PINNING_ADVICE = "give the job more memory, or train outside WSL, which pins little"
 
@@ -42,7 +46,7 @@ class HostTensors(dict[str, torch.Tensor]):
     copied: Any = None  # the accelerator's event at the end of the copy that fills them
     wait: Callable[[], None] = staticmethod(lambda: None)
     version_key = ""  # of the merged version that they hold, if they do
-    checksum: int | None = None  # of its float32 values, if they are shares that were patched
+    checksum: int | None = None  # of its float32 values, if they are shards that were patched
 
 
 def is_gpu(device: torch.device) -> bool:
@@ -196,7 +200,10 @@ class DeviceLink:
         return moved
 
     def _pin(self, sizes_bytes: Sequence[int]) -> list[torch.Tensor]:
-        """Empty where copies block. Pinned memory then goes back as the anchors are replaced."""
+        """Pinned tensors of these sizes, or none if the link has fallen back to blocking copies.
+
+        In that case it also releases the pinned memory that replaced anchors have freed.
+        """
         if is_gpu(self.device):
             with self._selected():
                 free_copied()
@@ -215,11 +222,15 @@ class DeviceLink:
     def _needing(
         self, what: str, advice: str, refusal: type[Exception] = RuntimeError
     ) -> Iterator[None]:
-        """If the block is refused, all later copies block. On a broken device they then fail."""
+        """Falls back to blocking copies for good, with one warning, if the body raises `refusal`.
+
+        If the real cause is a broken device, the blocking copies report it.
+        """
         try:
             yield
         except refusal as error:
             self.is_async = False
+            # The lock is never released, so exactly one thread warns.
             if self._first_warning.acquire(blocking=False):
                 message = (
                     f"decodiloco: copies between {self.device} and the host will pause training, "

@@ -43,7 +43,10 @@ DISK_SILENCE_SECONDS_MAX = 30.0
 T = TypeVar("T")
 
 MEMORY_BYTES_MAX = 1024**3
-"""Of versions that the disk did not take. Fragments beyond it are downloaded whole each time."""
+"""The memory for versions that could not be written to the disk.
+
+Keeping them lets patches work. Fragments beyond this limit are downloaded whole each time.
+"""
 
 _WITHOUT_DISK = (
     "versions stay in memory or come whole from the store, and only the rare checkpoints in the "
@@ -55,9 +58,11 @@ _LOST = (
     "the disk lacks what the tape names; it is new, wiped or damaged, or the run was restored; "
     "the store is used instead"
 )
-_BAD_PATCH = "a patch is unusable; the whole version is downloaded instead; run `replay verify`"
+_BAD_PATCH = "a patch is unusable; the whole version is downloaded instead; run `decodiloco verify`"
 
-SILENT_LOOKS_MAX = 30  # looks are counted, not seconds: a pause of this process is no silence
+# The time-out is counted in polls, not in seconds, so that a suspended process does not blame its
+# disk on resuming.
+SILENT_POLLS_MAX = 30
 
 
 class _SourceFailed(Exception):
@@ -86,9 +91,9 @@ class Disk:
         return self.watch.silence or min(tuple(self._write_errors.values()), default="")
 
     def put(self, key: str, parts: Sequence[Part], spent: str = "") -> bool:
-        """Whether the disk took the blob. Raises what loading a lazy part raises.
+        """Writes a blob; returns whether that worked. Raises what loading a lazy part raises.
 
-        The blob `spent` may be lost, even if that fails.
+        The file of the blob `spent` may be reused for it, and is then lost even if the write fails.
         """
         if self._is_removed:
             return False
@@ -134,7 +139,7 @@ class Disk:
             raise BlobCorrupt(str(error)) from None
 
     def has(self, key: str) -> bool:
-        """Whether there is a blob of this key, sound or not."""
+        """Whether there is a blob of this key, intact or not."""
         try:
             is_there = key in self._held or self.run(lambda _: self._store.size(key)) is not None
         except Failure:
@@ -202,10 +207,11 @@ class Disk:
             self._warn(_LOST, error)
 
     def report_bad_patch(self, error: Failure) -> None:
-        """Warns, once, that a version on the disk could not be patched for the patch's fault."""
+        """Warns, once, that a patch is unusable although the version on the disk is intact."""
         self._warn(_BAD_PATCH, error)
 
     def _warn(self, text: str, error: Failure) -> None:
+        # `setdefault` is atomic, so only one of several threads finds its own marker.
         is_first = self._warned.setdefault(text, mine := object()) is mine
         if is_first and not self._is_removed:
             self._log.warning(text, reason=str(error))
@@ -257,7 +263,7 @@ def _link_inherited(disks: Path, name: str, learner: str, opening: Opening, call
                 target.parent.mkdir(parents=True, exist_ok=True)
                 try:
                     target.hardlink_to(source)
-                except OSError:
+                except OSError:  # not every file system has hard links
                     _copy_file(source, target, call)
 
 
@@ -284,7 +290,7 @@ def _guarded(parts: Sequence[Part], call: DiskCall) -> LazyParts:
 class DiskCall:
     """How work of several steps reports its progress."""
 
-    silent_looks: int = 0
+    silent_polls: int = 0
     is_elsewhere: bool = False
     is_abandoned: bool = False
 
@@ -292,7 +298,7 @@ class DiskCall:
         """Notes that the disk has answered. Raises if nobody waits for the work any more."""
         if self.is_abandoned:
             raise StoreUnreachable("the disk answered too late")
-        self.silent_looks = 0
+        self.silent_polls = 0
 
     @contextmanager
     def elsewhere(self) -> Iterator[None]:
@@ -313,12 +319,13 @@ class DiskWatch:
         self._url = url
         self._host = host
         self._calls: set[DiskCall] = set()
-        self._idle: list[Executor] = []  # of one thread each, which costs more to start than a call
+        # Executors of one thread each. They are reused, since starting one costs more than a call.
+        self._idle: list[Executor] = []
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a thread has been waiting for the disk since an earlier look."""
-        return any(call.silent_looks and not call.is_abandoned for call in self._calls.copy())
+        """Whether a thread has been waiting for the disk since an earlier poll."""
+        return any(call.silent_polls and not call.is_abandoned for call in self._calls.copy())
 
     @property
     def silence(self) -> str:
@@ -326,9 +333,10 @@ class DiskWatch:
         return self._describe() if any(call.is_abandoned for call in self._calls.copy()) else ""
 
     def run(self, work: Callable[[DiskCall], T]) -> T:
-        """The result of the work. Raises StoreUnreachable at the limit, and at once in `silence`.
+        """Returns the result of the work, or raises StoreUnreachable if the disk hangs.
 
-        So threads do not pile up, and a late call cannot undo the work of a newer one.
+        While an abandoned call has not returned, further calls fail at once. So threads do not pile
+        up, and a late call cannot undo the work of a newer one.
         """
         if silence := self.silence:
             raise StoreUnreachable(silence)
@@ -337,11 +345,11 @@ class DiskWatch:
         running = executor.submit(work, call)
         running.add_done_callback(lambda _: self._calls.remove(call))
         try:
-            while not self._host.wait(running, DISK_SILENCE_SECONDS_MAX / SILENT_LOOKS_MAX):
+            while not self._host.wait(running, DISK_SILENCE_SECONDS_MAX / SILENT_POLLS_MAX):
                 if not call.is_elsewhere:
                     self.activity += 1
-                    call.silent_looks += 1
-                if call.silent_looks > SILENT_LOOKS_MAX:
+                    call.silent_polls += 1
+                if call.silent_polls > SILENT_POLLS_MAX:
                     call.is_abandoned = True
                     raise StoreUnreachable(self._describe())
             self.activity += 1

@@ -8,12 +8,13 @@ from numbers import Real
 
 import torch
 
-ADAM_RATE_MAX = 0.1  # Prodigy and its kin have `betas` too, and a "rate" of 1
+# Prodigy and similar optimizers have `betas` too, but their `lr` of about 1 is not a step size.
+ADAM_RATE_MAX = 0.1
 PEAK_KEYS = "lr", "initial_lr", "max_lr"
 
 
 class InnerRate:
-    """The peak is the highest rate since the join, or the one that a scheduler has noted."""
+    """The optimizers' learning rate, and its peak since the join or as noted by a scheduler."""
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers
@@ -23,7 +24,7 @@ class InnerRate:
 
     @property
     def current(self) -> float:
-        """The highest rate of any parameter group; 0 if none can be read."""
+        """The highest learning rate of any parameter group; 0 if none can be read."""
         return self._highest("lr")
 
     @property
@@ -33,13 +34,13 @@ class InnerRate:
 
     @property
     def of_adam(self) -> float:
-        """The highest rate of a group whose steps move an element by about its rate; or 0."""
+        """The highest learning rate of an Adam-like group, which is about its step size; or 0."""
         groups = (group for each in self._optimizers for group in each.param_groups)
         rates = (_on_host(group.get("lr")) for group in groups if "betas" in group)
         return max((each for each in rates if each <= ADAM_RATE_MAX), default=0.0)
 
     def share_of_peak(self) -> float:
-        """From 0 to 1; 0 if no rate can be read."""
+        """The learning rate as a fraction of its peak; 0 if it cannot be read."""
         rate, peak = self.current, self.peak
         return rate / peak if rate else 0.0
 
@@ -49,7 +50,10 @@ class InnerRate:
 
 
 def _on_host(rate: object, may_wait: bool = False) -> float:
-    """Adafactor may have None, and reading a tensor on a GPU would wait for it."""
+    """A learning rate as a float, or 0 if it is unknown.
+
+    Adafactor may have None. A tensor on a GPU is read only if `may_wait`, since that synchronizes.
+    """
     if isinstance(rate, torch.Tensor) and (may_wait or rate.is_cpu) and rate.numel() == 1:
         rate = rate.item()
     return float(rate) if isinstance(rate, Real) and 0 < float(rate) < math.inf else 0.0

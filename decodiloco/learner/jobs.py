@@ -58,6 +58,7 @@ class OfferJob:
 
     def run_on(self, store: BlobStore) -> StoredDelta:
         """The stored delta."""
+        # Only the first attempt encodes; a retry uploads the same bytes.
         if isinstance(self.copy, Handle):
             fragment = self.command.copy.fragment
             self.copy = self.tensors.encode_delta(
@@ -109,15 +110,19 @@ class CheckpointJob(Value):
     learner_step: int
     step: int
     captured: Handle[CapturedState]
-    coded: Mapping[int, EncodedResidual]
+    residuals: Mapping[int, EncodedResidual]
 
     def run_on(self, place: BlobStore | Disk) -> WrittenCheckpoint:
-        """It may take the residuals from other ranks, so the training thread must not call it."""
+        """Saves it. This may gather residuals from other ranks, so not on the training thread."""
         (first, *parts), is_durable = self.tensors.save_checkpoint(
-            place, self.captured, self.learner, self.learner_step, residuals_to_arrays(self.coded)
+            place,
+            self.captured,
+            self.learner,
+            self.learner_step,
+            residuals_to_arrays(self.residuals),
         )
         record = CheckpointRecord(
-            self.learner, self.learner_step, self.step, first, tuple(self.coded), tuple(parts)
+            self.learner, self.learner_step, self.step, first, tuple(self.residuals), tuple(parts)
         )
         return WrittenCheckpoint(record, is_durable)
 

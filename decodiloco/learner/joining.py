@@ -13,12 +13,7 @@ from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.resolving import first_difference
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.guest import await_host
-from decodiloco.errors import (
-    BlobCorrupt,
-    BlobMissing,
-    ConfigDiffers,
-    StoreDenied,
-)
+from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigDiffers, StoreDenied
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchCheckpointJob
@@ -35,8 +30,10 @@ from streams.events import RunOpened
 
 RunJob = Callable[[FetchCheckpointJob], Handle[LoadedState]]
 
-FINGERPRINT_LENGTH_MAX = 400
-PASSED_OVER_MAX = 8  # unusable checkpoints to try before starting with fresh optimizer state
+FINGERPRINT_LENGTH_MAX = 400  # the limit of the field in `LearnerJoined`
+# After this many unusable checkpoints the optimizer starts fresh. Each one may cost a download, and
+# `LearnerJoined` lists them all.
+PASSED_OVER_MAX = 8
 LEARNER_RULES = 1
 """Version of the learner's behaviour that the tape does not record: clock, order of adoptions,
 built-in trainer. Retraining a tape is bit-exact only under the same version."""
@@ -48,7 +45,7 @@ def as_config(config: Path | str | Config) -> Config:
 
 
 async def read_run_opened(backends: Backends) -> tuple[RunOpened | None, bytes]:
-    """The event that opened this run and the digest of its record; None on an empty tape."""
+    """The event that created this run and the digest of its record; None on an empty tape."""
     records = await backends.tape.read(0, 1)
     if not records:
         return None, b""
@@ -59,10 +56,10 @@ async def read_run_opened(backends: Backends) -> tuple[RunOpened | None, bytes]:
 
 
 def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> Opening:
-    """Reads the run's opening and checks this config against it.
+    """Reads the run's manifest and checks this config against it.
 
-    Raises UsageError if the run is not open, ConfigDiffers with the first differing setting,
-    RulesUnknown for a run of a later release, and BlobCorrupt if `opened` names another opening.
+    Raises UsageError if the run does not exist, ConfigDiffers with the first differing setting,
+    RulesUnknown for a run of a later release, and BlobCorrupt if `opened` names another manifest.
     """
     if opened is None:
         raise UsageError(
@@ -100,6 +97,7 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
     if state.disk.recorded is not None:
         found.insert(0, (state.disk.recorded, describe(state.disk.recorded, "disk")))
     own = [entry for entry in found if entry[1].source == "own"]
+    # With disks, uploads to the store are rare, so an age limit would leave nothing to borrow.
     age_max = state.step if uses_disk(state) else state.opening.run.inner_steps
     others = [entry for entry in found if entry not in own and entry[1].age_steps <= age_max]
     own.sort(key=lambda entry: (-entry[0].step, -entry[0].learner_step))

@@ -1,7 +1,7 @@
 """The calls of a session on the ranks of a learner.
 
 In each call the peers report to rank 0 and then follow its requests, until it sends them the
-session's new view. So all ranks copy, adopt, checkpoint and finish at the same step.
+session's new view. So all ranks copy, apply merged weights, checkpoint and finish at the same step.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure, UsageError
 
-MEETING_SHARE = 0.5  # of the time to leave, for all ranks to call `leave`
+# All ranks must call `leave` within this fraction of its time limit. If one does not, the rest of
+# the time lets rank 0 leave alone.
+MEETING_FRACTION = 0.5
 
 
 def join_as_rank(
@@ -46,6 +48,7 @@ def join_as_rank(
 def add_reports(reports: Sequence[StepReport]) -> StepReport:
     """The learner's step from those of its ranks: all tokens, and their mean loss."""
     tokens = sum(report.tokens for report in reports)
+    # A rank without tokens has a loss of NaN, which must not spoil the mean.
     nats = sum(report.tokens * report.loss for report in reports if report.tokens)
     leave = next((report.leave for report in reports if report.leave), None)
     loss = nats / tokens if tokens else reports[0].loss
@@ -95,7 +98,7 @@ class RootMember:
     def leave(self, reason: LeaveReason, seconds: float) -> None:
         deadline_seconds = self._clock() + seconds
         try:
-            with self._collective("leave", MEETING_SHARE * seconds):
+            with self._collective("leave", MEETING_FRACTION * seconds):
                 self._meet_peers("leave")
                 self._membership.leave(reason, deadline_seconds - self._clock())
         except Failure as error:
@@ -111,7 +114,7 @@ class RootMember:
             yield self._meet_peers(call)
 
     def _meet_peers(self, call: str) -> list[Any]:
-        """Their arguments. Raises UsageError if one is at another point of the loop."""
+        """Returns the peers' arguments. Raises UsageError if one is elsewhere in the loop."""
         calls = self._wire.receive(Channel.STEP, self._wire.peers)
         group = self._wire.group
         for rank, (their_call, steps, _) in enumerate(calls, 1):
@@ -139,7 +142,7 @@ class RootMember:
             self._steps.close()
 
     def _leave_alone(self, seconds: float) -> None:
-        """A checkpoint needs all ranks, so the next incarnation uses the one before."""
+        """Leaves without a checkpoint, which needs all ranks. A restart uses the previous one."""
         self._wire.close()
         self._steps.close()
         self._membership.leave("failed", seconds, checkpoint=False)
@@ -186,7 +189,7 @@ class PeerMember:
         self._call("evaluate", None)
 
     def conclude(self, loss: float | None) -> None:
-        """Only rank 0 reports, and only it has stayed."""
+        """Does nothing: only rank 0 reports losses, and stays in the run for the final one."""
 
     report_loss = conclude
 
@@ -253,5 +256,5 @@ class _StepCounter:
 
 
 def _log_failure(wire: Wire, error: BaseException) -> None:
-    """A collective of the user's loop fails with a socket error; this line names the rank."""
+    """Logs which rank failed, since the user's own collectives only raise a socket error."""
     wire.log.error("the learner stops on all ranks", cause=str(wire.fail(error)))

@@ -41,15 +41,17 @@ from decodiloco.store.run.opening import Opening
 from streams.errors import Failure
 from streams.event_parts import BatchPart, ScriptWork
 
-# For a merge, while a learner holds back; doubled each time that none comes; then: it trains one
-# step.
+# For a merge, while a learner pauses training; doubled each time that none comes; then: it trains
+# one step.
 HOLD_SECONDS = 10.0
-HOLD_POLL_SECONDS = 0.5  # for the same, between looks at signals and ranks; then: another look
-CHECKPOINT_SHARE = 0.6  # of the limit; the rest is for `LearnerLeft`, should the store hang
+HOLD_POLL_SECONDS = 0.5  # for the same, between checks of signals and ranks; then: another check
+# A leaving learner gives its checkpoint this fraction of the time limit. The rest is kept for
+# `LearnerLeft`, in case the store hangs.
+CHECKPOINT_FRACTION = 0.6
 
 
 class StepReport(NamedTuple):
-    """The arguments of `Session.step`, the learning rate over its peak, that rate, and Adam's.
+    """The arguments of `Session.step`, and what the session has measured.
 
     With `stays`, a learner that has finished remains in the run, to evaluate the final model.
     """
@@ -58,9 +60,9 @@ class StepReport(NamedTuple):
     loss: float
     cursor: bytes
     leave: LeaveReason | None
-    rate_share: float = 0.0
-    rate: float = 0.0
-    adam_rate: float = 0.0
+    rate_share: float = 0.0  # the learning rate as a fraction of its peak
+    rate: float = 0.0  # the learning rate, for heartbeats
+    adam_rate: float = 0.0  # see `InnerRate.of_adam`
     stays: bool = False
     work: ScriptWork | None = None
     has_new_state: bool = False  # a registered number has changed, so a checkpoint is due
@@ -97,7 +99,7 @@ class Member(Protocol):
 
     @property
     def opened(self) -> RunConfig:
-        """The settings of the run's opening."""
+        """The settings that the run was created with."""
 
     def step(self, report: StepReport) -> None: ...
 
@@ -107,7 +109,7 @@ class Member(Protocol):
     def show_merged(self) -> None: ...
 
     def report_loss(self, loss: float) -> None:
-        """Of the merge that is shown; without the other ranks."""
+        """Reports the validation loss of the merge that is shown. This is not a collective."""
 
     def hide_merged(self) -> None: ...
 
@@ -139,6 +141,7 @@ class Membership:
             self._hold, self._merged = Hold(runtime), MergedView(runtime)
             self._merged.load_statistics()
             self._core.tensors.model_state.is_late = self._core.state.clock.step > 0
+            # The run was closed before this learner could join, so it has loaded the final model.
             if not self._core.state.incarnation:
                 self._check_digest(self._core.digest())
                 self._end(finished=True)
@@ -202,15 +205,15 @@ class Membership:
         if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
             self._has_logged_cooldown = True
             self._runtime.log.info(
-                "the run nears its end at a high learning rate, so the outer rate cools down",
+                "lowering the outer learning rate: the run is ending and the inner one is high",
                 about="protocol",
             )
         if self._core.state.checkpointed_step != before.checkpointed_step:
             self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))
         if self._core.state.healed_step != before.healed_step:
             self._runtime.log.warning(
-                "parameters were overwritten with the run's and the optimizer was reset, because a "
-                "delta was unfit; "
+                "reloaded the merged weights and reset the optimizer, because this learner's "
+                "delta was rejected; "
                 f"`replay show --learner {self._core.state.learner}` has the reason"
             )
         self._stepped_seconds = now_seconds
@@ -268,7 +271,7 @@ class Membership:
         self.leave("failed", LEAVE_SECONDS_MAX)
 
     def _update_progress(self) -> None:
-        """A corrected estimate does not turn a schedule back."""
+        """Updates the progress. Tokens never fall, so a corrected estimate rewinds no schedule."""
         state = self._core.state
         self._run_tokens = max(self._run_tokens, state.run_tokens)
         self._progress = 1.0 if state.closing else progress(state.end, state.step, self._run_tokens)
@@ -280,6 +283,8 @@ class Membership:
         try:
             self._core.tensors.check()
         except (ModelUnfit, DeviceFailed):
+            # After these errors the optimizer's state is unreadable, or not that of the run's
+            # model.
             self.leave("failed", LEAVE_SECONDS_MAX, checkpoint=False)
             raise
 
@@ -310,7 +315,7 @@ class Membership:
             raise Quarantined(
                 f"run {self._core.run.name}: learner {state.learner} is quarantined since "
                 f"position {state.ended_by}, for {state.quarantined_for}; `replay show --learner "
-                f"{state.learner}` names each delta that was left out. Fix the machine or its "
+                f"{state.learner}` lists its excluded deltas. Fix the machine or its "
                 f"data, then restart it: a new incarnation has no penalty points{hint}"
             )
         if state.ended_by:
@@ -323,6 +328,9 @@ class Membership:
     def _finish(self) -> None:
         """Reports the digest of the final model and waits until the tape has it."""
         digest, closed = self._core.digest(), self._core.state.closed
+        # The syncer may exit once all learners have left, so `conclude` sends `LearnerLeft` after
+        # the final loss. The learner whose stripe begins at 0 has the lowest slot, and is the
+        # oldest.
         if self._stays and closed is not None and digest == closed.digest:
             self._merged.agree_on_statistics(is_oldest=not self._stripe[0])
             self._runtime.waits.held_for = FINAL_EVALUATION
@@ -344,7 +352,7 @@ class Membership:
         self._check_digest(digest)
         if not has_left:
             raise Orphaned(
-                f"run {self._core.run.name}: the model is final, but nobody admitted the last "
+                f"run {self._core.run.name}: the model is final, but no syncer recorded the last "
                 f"message of learner {self._core.state.learner} for {timeout_seconds:.0f} s"
             )
 
@@ -354,9 +362,9 @@ class Membership:
         if digest != closed.digest:
             self._finished = False
             raise Disagreement(
-                f"run {self._core.run.name}: learner {self._core.state.learner} holds a model of "
-                f"digest {digest.hex()[:16]} at the end, the run says {closed.digest.hex()[:16]}; "
-                "see `replay verify`"
+                f"run {self._core.run.name}: learner {self._core.state.learner} ended with model "
+                f"digest {digest.hex()[:16]}, but the run's is {closed.digest.hex()[:16]}; "
+                "run `decodiloco verify`"
             )
 
     def _end(self, finished: bool = False) -> None:
@@ -395,7 +403,7 @@ def leave_run(
         runtime.log.warning(f"leaves without a new checkpoint: {error}".splitlines()[0])
         checkpoint = False
     spent_seconds = runtime.host.monotonic() - (deadline_seconds - seconds)
-    checkpoint_seconds = CHECKPOINT_SHARE * seconds - spent_seconds if checkpoint else 0.0
+    checkpoint_seconds = CHECKPOINT_FRACTION * seconds - spent_seconds if checkpoint else 0.0
     core.request_leave(reason, checkpoint_seconds=checkpoint_seconds)
     if not checkpoint:
         core.give_up_checkpoint()
@@ -403,7 +411,7 @@ def leave_run(
     is_stored = False
     with suppress(Failure):  # a background failure is logged or raised elsewhere
         is_stored = runtime.wait(
-            lambda: not checkpoints.is_under_way(core.state), CHECKPOINT_SHARE * seconds
+            lambda: not checkpoints.is_under_way(core.state), CHECKPOINT_FRACTION * seconds
         )
         if not is_stored:
             if core.disk.watch.is_awaited:
@@ -420,7 +428,7 @@ def leave_run(
 
 def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
     if state.joined is not None and state.checkpointed_step == state.joined.learner_step:
-        return "it had no inner state to store since it joined"
+        return "it had no optimizer state to store since it joined"
     newest = state.checkpoints.get(state.learner)
     recorded_step = newest.learner_step if newest is not None else 0
     written = state.disk.newest
@@ -428,14 +436,18 @@ def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
         where = "on the tape" if state.disk.recorded == written else "not on the tape yet"
         return f"its checkpoint of step {written.learner_step} is on its disk, and {where}"
     if not is_stored or (state.disk.has_failed and recorded_step != state.checkpointed_step):
-        return f"its inner state of step {state.learner_step} could not be stored"
+        return f"its optimizer state of step {state.learner_step} could not be stored"
     if recorded_step == state.checkpointed_step:
         return f"its checkpoint of step {recorded_step} is on the tape"
     return f"its checkpoint of step {state.checkpointed_step} is stored, and not on the tape yet"
 
 
 class Hold:
-    """A loop regains control at doubling intervals, so a whole night costs it a dozen steps."""
+    """Pauses training while further steps would be wasted.
+
+    If no merge comes, the loop gets one step at doubling intervals. So it never hangs for good, and
+    a whole night of waiting costs only a dozen steps.
+    """
 
     def __init__(self, runtime: LearnerRuntime) -> None:
         self.is_active = False
@@ -449,6 +461,7 @@ class Hold:
         state, runtime = self._core.state, self._runtime
         self._free_steps = max(0, self._free_steps - 1)
         awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
+        # These chained comparisons log each wait only when it begins.
         if awaited == "other learners" != runtime.waits.held_for:
             runtime.log.info(
                 f"waits until {commands.learners_needed(state)} learners have joined, as "
@@ -460,7 +473,7 @@ class Hold:
         self._since_seconds = runtime.host.monotonic()
 
     def wait(self, has_signal: bool) -> None:
-        """One look. After a signal the loop gets a period of steps in which to act on it."""
+        """Waits for one poll interval. After a signal, the loop gets H steps to act on it."""
         core, runtime = self._core, self._runtime
         if has_signal:
             self.is_active, self._free_steps = False, core.run.inner_steps + 1

@@ -31,7 +31,9 @@ from streams.events import BuffersStored, EvaluationReported
 
 T = TypeVar("T")
 
-SLOW_ELEMENTS_PER_SECOND = 250_000  # 8 Mbit/s
+# Time limits for the statistics grow with their size, assuming a slow connection of 8 Mbit/s.
+SLOW_ELEMENTS_PER_SECOND = 250_000
+# A script's validation data is unknown here, so all scripts record this digest on the tape.
 SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
 
 
@@ -53,7 +55,7 @@ class MergedView:
         core, runtime = self._core, self._runtime
         merge = core.pin_merged()
         runtime.notify()
-        # With the store away, the versions will not come.
+        # While the store is unreachable, waiting for the versions would only delay training.
         runtime.wait(
             lambda: not missing_pinned(core.state) or runtime.waits.longest() == "store",
             REPORT_SECONDS_MAX,
@@ -70,7 +72,7 @@ class MergedView:
         runtime.notify()
 
     def report(self, loss: float) -> None:
-        """Of the merge that is shown."""
+        """Reports the validation loss of the merge that is shown, once for each merge."""
         if self._shown is not None and self._shown[0].step > self._reported_step:
             self._send_statistics(self._shown[0].step)
             self._send_loss(*self._shown, loss)
@@ -96,7 +98,10 @@ class MergedView:
             )
 
     def agree_on_statistics(self, is_oldest: bool) -> None:
-        """At the end of the run. Averages are those of the oldest learner, which has seen most."""
+        """Gives all learners the same statistics at the end of the run.
+
+        Averages such as an EMA come from the oldest learner, which has seen the most of the run.
+        """
         core = self._core
 
         def is_stored() -> bool:
@@ -132,9 +137,9 @@ class MergedView:
 
     def _send_loss(self, clock: RunClock, versions: tuple[int, ...], loss: float) -> None:
         self._reported_step = clock.step
-        what = f"the held-out loss of merge {clock.step}"
+        what = f"the validation loss of merge {clock.step}"
         if self._core.run.model.files:
-            self._runtime.log.info(f"{what} is not recorded: this run has held-out text of its own")
+            self._runtime.log.info(f"{what} is not recorded: the run has its own validation data")
         elif not math.isfinite(loss):
             self._runtime.log.warning(f"{what} is {loss}, and is not recorded")
         else:
@@ -150,9 +155,10 @@ class MergedView:
             self._sending = self._runtime.submit(self._try(f"reporting {what}", send))
 
     def _send_statistics(self, step: int) -> bool:
-        """Returns whether there are any."""
+        """Uploads the running statistics in the background; returns whether there are any."""
         tensors, runtime = self._core.tensors, self._runtime
-        # The first for the last merge count, and that merge may be evaluated before the end.
+        # The first statistics stored for the last merge are final, and that merge may be evaluated
+        # before the run is closed. So the averages are included as soon as it is closing.
         live = tensors.statistics(with_averages=self._core.state.closing)
         arrays = {name: read_local(each.reshape(-1)) for name, each in live.items()}
         if not (arrays and rules_of(self._core.state.rules).keeps_buffers):
@@ -172,6 +178,7 @@ class MergedView:
         self._messages += 1
         state = self._core.state
         life = 1 + int.from_bytes(state.nonce[:6])  # random, like that of an evaluator
+        # These are the stored names of sender, incarnation and sequence number.
         return {"speaker": state.learner, "life": life, "said": self._messages}
 
     async def _try(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:

@@ -19,14 +19,14 @@ import torch
 from decodiloco.store.byte_buffer import Bytes, lend
 
 BLOCK_BYTES_MAX = 2**30  # pinning more in one call would hold the driver's lock for long
-ALIGNMENT_BYTES = 256
+ALIGNMENT_BYTES = 256  # a multiple of every item size, so that a slot can be viewed as any dtype
 
 _in_flight: list[tuple[Any, object]] = []  # a copy may outlast its pool, and its session
 _lock = threading.Lock()
 
 
 class PinnedPool:
-    """For any thread that has selected the device. It grows on demand."""
+    """A pool that grows on demand. Any thread that has selected the device may use it."""
 
     def __init__(self) -> None:
         self._free: dict[int, list[Bytes]] = defaultdict(list)
@@ -78,6 +78,8 @@ def _pack(sizes_bytes: dict[int, int]) -> list[tuple[int, dict[int, int]]]:
     for key, size in sorted(sizes.items(), key=lambda each: -each[1]):
         at = next((at for at, rest in enumerate(rests) if rest >= size), len(rests))
         if at == len(rests):
+            # The largest power of two that the remaining tensors fill, or the least that holds this
+            # one.
             filled = 1 << max(1, min(missing_bytes, BLOCK_BYTES_MAX)).bit_length() - 1
             rests.append(max(filled, 1 << (size - 1).bit_length()))
             blocks.append((rests[at], {}))

@@ -13,7 +13,7 @@ RETRY_SECONDS_MAX = 8.0  # for a store or inbox that failed, longest pause; then
 # fails to join.
 JOIN_FETCH_SECONDS_MAX = 60.0
 
-Cause = Literal["trouble", "corrupt", "withheld"]
+Cause = Literal["transient", "corrupt", "withheld"]
 """The store failed; the blob is damaged or missing; the store denies it but gives others."""
 
 Verdict = Literal["retry", "give up", "fail"]
@@ -33,7 +33,7 @@ class Stall(Value):
 class Failures(Value):
     """The failed attempts of one job."""
 
-    cause: Cause = "trouble"  # of the last one
+    cause: Cause = "transient"  # of the last one
     tries: int = 0
     corrupt_reads: int = 0
     withheld_reads: int = 0
@@ -43,7 +43,7 @@ class Failures(Value):
     pause_seconds: float = 0.0  # before the next attempt
 
     def after(self, cause: Cause, stall: Stall, now_seconds: float) -> Failures:
-        """With one more."""
+        """These failures and one more."""
         return Failures(
             cause=cause,
             tries=self.tries + 1,

@@ -48,6 +48,8 @@ NETWORK_CALL_MARGIN_SECONDS = 1.0
 
 T = TypeVar("T")
 
+# Retention may delete a version during its download. If that keeps happening, the learner is too
+# slow for what the run keeps, and must fail instead of downloading forever.
 LOAD_TRIES_MAX = 5
 
 
@@ -164,7 +166,10 @@ class LearnerRuntime:
         return self._await_startup("store", self.submit(self._retry_unreachable(check)))
 
     def _check_not_replaced(self, backends: Backends, checked: int) -> None:
-        """Since the check, the server may have come up on an old copy that names deleted blobs."""
+        """Checks the tape again if it has become shorter since `_check_tape`.
+
+        The server may have restarted from an old copy, whose events name deleted blobs.
+        """
         if self.core.state.position >= checked:
             return
         # The newest records may be for other learners only.
@@ -180,6 +185,7 @@ class LearnerRuntime:
         self.core = LearnerCore(self._learner, tensors, disk)
         self.transport = Transport(self.core, backends, region, self.waits)
         self._running = self.submit(self.transport.run())
+        # If the transport fails, a caller that waits in `_run` must wake up and raise its error.
         self._running.add_done_callback(lambda _: self._waiting.cancel())
         self._run(self.transport.catch_up())
         self._check_not_replaced(backends, checked)
@@ -198,9 +204,9 @@ class LearnerRuntime:
         run = opening.run
         up, down = rates_needed(opening.layout, run, 1.0)
         self.log.info(
-            f"every {run.inner_steps} steps the line carries {format_size(up * run.inner_steps)} "
+            f"every {run.inner_steps} steps it transfers {format_size(up * run.inner_steps)} "
             f"up and {format_size(down * run.inner_steps)} down: {8e-6 * up:.3g} and "
-            f"{8e-6 * down:.3g} Mbit/s at one step a second; `decodiloco doctor` measures it"
+            f"{8e-6 * down:.3g} Mbit/s at one step per second; `decodiloco doctor` measures it"
         )
 
     def _load(self) -> None:
@@ -232,7 +238,7 @@ class LearnerRuntime:
         moments = joining.load_moments(self.core, run_job)
         for skipped in moments.passed_over:
             self.log.info(
-                "passed over a checkpoint",
+                "skipped an unusable checkpoint",
                 of=skipped.learner,
                 learner_step=skipped.learner_step,
                 reason=skipped.reason,
@@ -251,6 +257,7 @@ class LearnerRuntime:
         """Runs a coroutine on the network thread; raises the transport's error if that fails."""
         waiting = self.submit(coroutine)
         self._waiting = waiting
+        # The transport may have failed before its callback could see this future.
         if self._running.done():
             waiting.cancel()
         try:

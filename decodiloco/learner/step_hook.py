@@ -14,8 +14,11 @@ from decodiloco.learner.device_link import is_gpu, start_reading
 from decodiloco.learner.machine.state import LeaveReason
 from streams.errors import UsageError
 
-INCOMPLETE_STEPS_MAX = 100  # in a row; a gradient scaler skips about 16 to find its scale
-FLAG_LAG_STEPS = 2  # the host is hardly ever further ahead of the device
+# After this many steps in a row in which only some optimizers stepped, the loop is taken to be
+# wrong. It is well above the 16 or so that a gradient scaler skips to find its scale.
+INCOMPLETE_STEPS_MAX = 100
+# The host is hardly ever more steps ahead of the device, so reading a flag this old does not wait.
+FLAG_LAG_STEPS = 2
 _POST_HOOKS = "_optimizer_step_post_hooks"
 
 Loss = float | torch.Tensor
@@ -115,7 +118,8 @@ class StepHook:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         self._depth = max(0, self._depth - 1)
         if not self._pending.count:
-            # torch.distributed.checkpoint creates an optimizer's state by a step at rate 0.
+            # torch.distributed.checkpoint creates an optimizer's state by a step at learning rate
+            # 0.
             if all(group.get("lr") == 0 for group in optimizer.param_groups):
                 return
             raise UsageError(

@@ -23,7 +23,7 @@ from decodiloco.errors import (
 )
 from decodiloco.health.waits import DenialLimit
 from decodiloco.learner import retries
-from decodiloco.learner.bandwidth_meter import PROBES, SHARE_MIN, BandwidthMeter, MeteredStore
+from decodiloco.learner.bandwidth_meter import BUSY_MIN, PROBES, BandwidthMeter, MeteredStore
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import (
     CheckpointJob,
@@ -64,15 +64,15 @@ class _Lane:
     meter: BandwidthMeter
     denials: DenialLimit  # a job may be replaced before the limit, and only writes may be denied
     attempts: int = 0  # under way
-    is_paused: bool = False  # no attempt begins, so that a probe finds the line free
+    is_paused: bool = False  # no attempt begins, so that a probe finds the connection free
     is_probing: bool = False
 
 
 class _Done(Value):
-    """A job's result and its time on the line. A job that is given up has none."""
+    """A job's result and its transfer time. A job that is given up has none."""
 
     result: Result
-    line_seconds: float = 0.0
+    busy_seconds: float = 0.0
 
 
 class Transfers:
@@ -108,7 +108,7 @@ class Transfers:
             denials = DenialLimit(self._clock, core.run.times.orphan_seconds_max)
             return _Lane(executor, BandwidthMeter(self._clock), denials)
 
-        # Apart, so that a full line in one direction does not hold up the other.
+        # Separate threads, so that a saturated direction does not delay the other.
         self._versions = lane(threads(TRANSFERS_AT_ONCE, "bytes"))
         self._deltas = lane(threads(TRANSFERS_AT_ONCE, "deltas"))
         self._checkpoints = lane(self._versions.executor)
@@ -122,7 +122,7 @@ class Transfers:
             executor.shutdown()
 
     async def load_versions(self, jobs: list[FetchJob]) -> list[Result | None]:
-        """For a join, concurrently. Results are in order; None if retention deleted the version."""
+        """Downloads a join's versions concurrently; None for one that retention has deleted."""
         progress = self._wait_log.download(sum(job.command.manifest.bytes for job in jobs))
 
         async def download(job: FetchJob) -> Result | None:
@@ -133,7 +133,7 @@ class Transfers:
         return await asyncio.gather(*map(download, jobs))
 
     async def load_checkpoint(self, job: FetchCheckpointJob) -> Result:
-        """For a join."""
+        """Reads a checkpoint for a join, from the disk or the store."""
         policy = retries.JOIN if job.disk is None else retries.JOIN_FROM_DISK
         done = await self._retry(job, self._checkpoints, policy, lambda: True)
         assert done is not None, "a join gives up no job"
@@ -155,7 +155,7 @@ class Transfers:
         return [each for each in lanes if each.is_paused and not each.is_probing]
 
     async def _probe(self, lane: _Lane) -> None:
-        """Measures the latency of a paused lane, with blobs where `doctor` has its own."""
+        """Measures the latency of a paused lane, with tiny blobs under the prefix of `doctor`."""
         state, store, is_up = self._core.state, self._store, lane is self._deltas
         prefix = f"{prefixes_of(state.opening.run.name)['doctor']}{state.learner}/"
         keys = [f"{prefix}up-{index}" for index in range(PROBES)] if is_up else [f"{prefix}down"]
@@ -174,11 +174,12 @@ class Transfers:
                 await asyncio.wrap_future(lane.executor.submit(store.delete, key))
         lane.is_probing = False
 
-    async def _line_seconds(self, lane: _Lane, store: MeteredStore) -> float:
+    async def _busy_seconds(self, lane: _Lane, store: MeteredStore) -> float:
         """The time of a successful attempt; 0 if the latency in it must be probed first.
 
-        The first upload waits for that probe. A learner whose line is too slow to follow the merges
-        makes only its first offers, and the run can fit itself only to a line that they report.
+        The first upload waits for that probe. A learner whose connection is too slow to follow the
+        merges submits only its first deltas, so these must report the bandwidth for the run to
+        adapt.
         """
         state, seconds = self._core.state, store.seconds
         is_measured = rules_of(state.rules).measures_latency and lane is not self._checkpoints
@@ -189,7 +190,7 @@ class Transfers:
                 self._changes.notify()
                 await self._changes.wait(lambda: not lane.is_paused)
                 latency = lane.meter.latency_seconds / lane.meter.request_seconds
-                seconds *= max(1 - latency, SHARE_MIN)
+                seconds *= max(1 - latency, BUSY_MIN)
             up, down = (each.meter.latency_seconds for each in (self._deltas, self._versions))
             self._core.fold(LatencyMeasured(up, down))
         return 0.0 if lane.is_paused else seconds
@@ -200,14 +201,16 @@ class Transfers:
             done = await self._carry_out(job)
         except (RankFailed, DeviceFailed):
             # The next step raises it; the transport stays up to send LearnerLeft.
-            if not isinstance(job, WriteJob | CheckpointJob):  # which waits for these
+            # LearnerLeft waits for a checkpoint, so that must be reported as failed. Other jobs
+            # stay pending, since they would only be started again.
+            if not isinstance(job, WriteJob | CheckpointJob):
                 return
             done = None
         if done is None:
             self._core.fail_job(job)
         else:
             seconds = self._clock() - started_seconds
-            self._core.complete_job(job, done.result, seconds, done.line_seconds)
+            self._core.complete_job(job, done.result, seconds, done.busy_seconds)
         self._changes.notify()
 
     async def _carry_out(self, job: Job) -> _Done | None:
@@ -291,7 +294,7 @@ class Transfers:
             store = MeteredStore(self._store, lane.meter, self._on_read)
             attempt = await self._attempt(job, store, lane, policy)
             try:
-                done = _Done(attempt.result(), await self._line_seconds(lane, store))
+                done = _Done(attempt.result(), await self._busy_seconds(lane, store))
             except (RankFailed, DeviceFailed):
                 raise
             except (Corrupt, TransientError) as error:
@@ -320,7 +323,7 @@ class Transfers:
         cause: retries.Cause = "corrupt"
         if not isinstance(error, Corrupt):
             self._wait_log.begin("store", str(error))
-            cause = "withheld" if await self._is_withheld(job, error) else "trouble"
+            cause = "withheld" if await self._is_withheld(job, error) else "transient"
         self._stall = self._stall.after_failure(self._store_moves(), self._clock())
         return failures.after(cause, self._stall, self._clock())
 
@@ -338,7 +341,7 @@ class Transfers:
     async def _attempt(
         self, job: Transfer, store: MeteredStore, lane: _Lane, policy: retries.RetryPolicy
     ) -> asyncio.Future[Result]:
-        """The attempt, once it has ended. One that hangs keeps its thread, and is not repeated."""
+        """Runs one attempt to its end. One that hangs keeps its thread, and is not repeated."""
         await self._changes.wait(lambda: not lane.is_paused)
         lane.attempts += 1
         submitted: Future[Result] = lane.executor.submit(job.run_on, store)
@@ -369,12 +372,12 @@ class Transfers:
             if disk.watch.is_awaited and silent_seconds in (None, math.inf):
                 self._wait_log.begin_slow(running, f"{why}: disk {disk.url} is busy")
             elif silent_seconds is None:
-                self._wait_log.begin_slow(running, f"{why}: it is being coded, or queued")
+                self._wait_log.begin_slow(running, f"{why}: it is being compressed or is queued")
             elif silent_seconds < limit_seconds / 2:
                 self._wait_log.begin_slow(running, f"{why}: bytes are moving")
             elif was_silent and silent_seconds >= limit_seconds:
                 self._wait_log.begin("store", why)
-            if progress:  # two looks must agree: the first may follow a pause of this process
+            if progress:  # two polls must agree: the first may follow a pause of this process
                 was_silent = (silent_seconds or 0.0) >= limit_seconds / 2
                 pause_seconds = limit_seconds / 10
             if idle_seconds > seconds_max:

@@ -6,15 +6,9 @@ import asyncio
 from contextlib import aclosing
 from functools import partial
 
-from decodiloco.config.times import (
-    LAST_MESSAGE_SECONDS,
-    RESEND_SECONDS,
-    SYNCER_WAIT_LOG_SECONDS,
-)
+from decodiloco.config.times import LAST_MESSAGE_SECONDS, RESEND_SECONDS, SYNCER_WAIT_LOG_SECONDS
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import (
-    Orphaned,
-)
+from decodiloco.errors import Orphaned
 from decodiloco.health.relay import disk_values
 from decodiloco.health.waits import retry_unreachable
 from decodiloco.learner.core import LearnerCore
@@ -28,6 +22,8 @@ from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
 from streams.heartbeats import Heartbeat
 from streams.tape import Tape
 
+# The tape is searched backwards in batches of this size. Every round has events that concern all
+# learners, so the search is short.
 READ_BACK_RECORDS = 50
 
 

@@ -26,7 +26,7 @@ DOWNLOAD_LOG_SECONDS = 2.0  # for the first download of a learner; then: its pro
 class WaitLog:
     """The waits of one learner, by what is waited for: store, inbox, syncer.
 
-    In a guest's log, all that is on its host is one wait. `log` adds the names of run and learner.
+    A guest logs all services of its host as one wait. `log` adds the names of run and learner.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class WaitLog:
         }
 
     def joined(self, **fields: object) -> None:
-        """Logs the join. The leader's last diagnosis may still miss this very learner."""
+        """Logs the join, and briefly ignores diagnoses that may still call this learner missing."""
         self._deaf_until_seconds = self._clock() + 2 * DIAGNOSIS_SECONDS
         self.is_joining = False
         self.log.info("joined", **fields)
@@ -125,7 +125,7 @@ class WaitLog:
         if is_leading(heartbeat) and "problems" in heartbeat.values:
             problems = problems_in(heartbeat)
             is_complete = len(problems) == heartbeat.count("problems")
-            if self.is_joining:  # it may be the one that is missed
+            if self.is_joining:  # the missing learner may be this one
                 problems = [each for each in problems if each.kind not in MISSING_LEARNERS]
             self._problems.update(
                 [*map(for_guest, problems)] if self.invitation else problems, is_complete

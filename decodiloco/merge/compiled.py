@@ -58,5 +58,6 @@ def step_tile(
     if factor == 0.0:
         gradient.fill(0.0)  # a product would keep the signs of zeros
         factor = 1.0
+    # Adding -0.0 changes no value, whereas 0.0 would turn a gradient of -0.0 into 0.0.
     before = np.full(len(gradient), -0.0, np.float32) if momentum is None else momentum
     return bool(step_elements(parameter, before, gradient, stepped, np.float32(factor), *rates))

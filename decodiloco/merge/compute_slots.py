@@ -11,8 +11,12 @@ from decodiloco.config import HereConfig
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.resources import usable_cores
 
-CONCURRENT_MERGES_MAX = 2  # computing in one process, of a syncer or a merger
-WAITING_JOBS_MAX = 64  # jobs waiting for blobs in one process
+# Per syncer or merger process. Each merge may use all cores and holds a fragment's buffers, so more
+# at once would mostly cost memory.
+CONCURRENT_MERGES_MAX = 2
+# A job that waits for blobs holds a thread but no slot, so far more of them may exist.
+WAITING_JOBS_MAX = 64
+# Each thread costs a self-test and tiles in memory in every merge. `here.threads` overrides this.
 DEFAULT_THREADS_MAX = 16
 
 

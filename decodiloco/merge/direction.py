@@ -10,7 +10,8 @@ direction that all are compared with. Over the whole fragment, for n deltas Δ_m
 This takes only S and one dot product per delta, so it is part of the pass that merges.
 
 Under rules 1 the outer momentum is a third vector for two deltas. Rules 2 do not judge two:
-sound learners with different data can oppose each other, and the momentum sides with the last one.
+healthy learners with different data can oppose each other, and the momentum sides with the last
+one.
 
 No threshold on a single merge separates random deltas from honest slow learners; `find_suspects`
 names them, and the syncer counts them over several merges (docs/explanation/gates.md).
@@ -36,9 +37,12 @@ from decodiloco.merge.plan import COHORT_SIZE_MIN, NORM_MIN
 from streams.value import Value
 
 COHORT_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
-CHANCE_DEVIATIONS = 4.0  # the same below so many standard deviations (1 / √elements) of chance
-MOMENTUM_COSINE_MIN = 0.5  # the same with momentum among them, since momentum overshoots
-DOUBT_SHARE = 0.05  # a delta that agrees less than this share of `rest` may be random
+# Nor do they within this many standard deviations (1 / √elements) of the cosine of random vectors.
+CHANCE_DEVIATIONS = 4.0
+# If the outer momentum is one of the others, they must agree more, since momentum overshoots.
+MOMENTUM_COSINE_MIN = 0.5
+# A delta is suspect if its `own` is below this fraction of `rest`: a random one has about 0.
+SUSPECT_FRACTION = 0.05
 
 
 class Agreement(Value):
@@ -188,7 +192,7 @@ def find_suspects(
         for index, agreement in enumerate(agreements[:deltas])
         if agreement is not None
         and agreement.rest >= least
-        and agreement.own < DOUBT_SHARE * agreement.rest
+        and agreement.own < SUSPECT_FRACTION * agreement.rest
     )
 
 

@@ -1,4 +1,4 @@
-"""Which deltas of a window are doubted for their direction, and which one is left out.
+"""Which deltas of a window are suspect for their direction, and which one is left out.
 
 `looks_trained` tells a trained delta from a random one without comparing it with any other. The
 gradient of a matrix is a sum of outer products, and a few of them dominate. So the signs of its
@@ -15,7 +15,7 @@ import numpy as np
 from decodiloco.exact import TILE_ELEMENTS, Floats
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge import direction
-from decodiloco.merge.direction import DOUBT_SHARE, Agreement
+from decodiloco.merge.direction import SUSPECT_FRACTION, Agreement
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.outer_steps.isotropic import as_matrices
@@ -23,17 +23,27 @@ from decodiloco.merge.plan import median
 from decodiloco.rules_versions import rules_of
 from streams.value import Value
 
-HARMFUL_GAP = 0.4  # rest - own, beyond chance; learners with different data stay below it
+# One window excludes a delta only if rest - own exceeds chance by this much. Healthy learners with
+# different data oppose each other weakly, and stay below it.
+HARMFUL_GAP = 0.4
+# The delta of a learner with different data has a cosine near zero, which may be slightly negative.
 ORTHOGONAL_COSINE_MIN = -0.05
-USUAL_LENGTH_MAX = 3.0  # times the reference for the norm per step, and the median steps
+# An orthogonal delta is excused only while its norm per step and its steps are at most this many
+# times the usual ones, which limits the harm if it is garbage after all.
+USUAL_LENGTH_MAX = 3.0
 
+# A matrix with a shorter side has too few signs to show a pattern. Rows are compared in pairs, so
+# the cost grows with the square of their number.
 SIDE_MIN, ROWS_MAX = 4, 64
-EXCESS_MIN = 0.25  # over the correlation of random signs
+# To look trained, the signs must be correlated this much more than random ones. In a large matrix
+# even a negligible pattern would exceed chance.
+EXCESS_MIN = 0.25
+# They must also exceed chance by this many standard deviations, which matters in a small matrix.
 CHANCE_DEVIATIONS = 6.0
 
 
 class DirectionVerdict(Value):
-    """`doubted` and `outlier` are indices of deltas.
+    """The indices of the suspect deltas (`doubted`), and of the one to exclude.
 
     Only the worst outlier is named: it lowers the agreement of all others, which are judged again.
     """
@@ -49,24 +59,28 @@ def judge_directions(
     agreements: Sequence[Agreement | None],
     looks_trained: Callable[[int], bool],
 ) -> DirectionVerdict:
-    """A delta must oppose the others to be left out; a distrusted one need only be doubted."""
-    if (share := order.settings.direction) is None:
+    """A delta is excluded if it opposes the others, or if it is both suspect and distrusted."""
+    if (tolerance := order.settings.direction) is None:
         return DirectionVerdict(agreements)
     offers = limits.work.contributions
     doubted = list(direction.find_suspects(agreements, len(offers), order.elements))
-    shares = [DOUBT_SHARE if offer.distrusted else -share for offer in offers]
+    thresholds = [SUSPECT_FRACTION if offer.distrusted else -tolerance for offer in offers]
     for at, agreement in enumerate(agreements):
         if agreement is None or at not in doubted or not rules_of(order.rules).compares_like_work:
             continue
-        if agreement.own >= -share * agreement.rest and (
+        # A delta that does not oppose the others is cleared if there is an innocent explanation:
+        # sparse deltas may have no element in common, or its learner has different data. A
+        # threshold of -inf means that it cannot be the outlier.
+        if agreement.own >= -tolerance * agreement.rest and (
             not limits.activity.is_dense
             or (_is_only_orthogonal(limits, at, agreement) and looks_trained(at))
         ):
             doubted.remove(at)
-            shares[at] = -math.inf
+            thresholds[at] = -math.inf
         elif not (offers[at].distrusted or _is_harmful(order, agreement)):
-            shares[at] = -math.inf
-    outlier = direction.find_outlier(agreements, shares, order.elements)
+            # It stays suspect, so only repeated evidence gets it excluded.
+            thresholds[at] = -math.inf
+    outlier = direction.find_outlier(agreements, thresholds, order.elements)
     return DirectionVerdict(agreements, tuple(doubted), outlier)
 
 
@@ -81,7 +95,7 @@ def _is_harmful(order: MergeOrder, agreement: Agreement) -> bool:
 
 
 def _is_only_orthogonal(limits: WindowLimits, at: int, agreement: Agreement) -> bool:
-    """Whether nothing else speaks against this delta, which may then be of other data."""
+    """Whether the delta is normal apart from being orthogonal, as with different training data."""
     return (
         agreement.own >= ORTHOGONAL_COSINE_MIN
         and not limits.work.contributions[at].distrusted

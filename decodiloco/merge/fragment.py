@@ -47,7 +47,8 @@ MERGE_FETCH_PAUSE_SECONDS = 0.05  # for a delta's missing blob, first pause; the
 # For a delta's missing blob, longest pause; run.times.fetch_seconds_max in all; then: another read.
 MERGE_FETCH_PAUSE_SECONDS_MAX = 1.0
 THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
-STAGED_BYTES_MIN = 8 * 1024 * 1024  # a larger blob is built in the store, if that is a folder
+# If the store is a folder, a larger blob is built right there, which saves memory and a copy.
+STAGED_BYTES_MIN = 8 * 1024 * 1024
 
 
 def merge_fragment(
@@ -235,7 +236,7 @@ def merge_and_store(
 
 
 def cache_bytes(here: HereConfig) -> int:
-    """`auto` leaves room for the buffers of merges, and for learners on the same machine."""
+    """The size of `WrittenVersions`. `auto` leaves room for merges, and for local learners."""
     return free_memory_bytes() // 4 if here.cache_mb == "auto" else here.cache_mb * 10**6
 
 

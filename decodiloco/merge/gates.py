@@ -19,7 +19,7 @@ from streams.sanitize import sanitize
 if TYPE_CHECKING:  # `up` needs the reasons, and no reader of blobs
     from decodiloco.store.formats.tensors import TensorBlob
 
-REASON_MAX = 200
+REASON_MAX = 200  # characters; the limit of a reason in an event
 
 NOT_FINITE = "not finite"
 MISSING = "missing"

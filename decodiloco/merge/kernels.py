@@ -1,4 +1,4 @@
-"""Compiled kernels: sums over the blocks of several deltas, the outer step, and coding it.
+"""Compiled kernels: sums over the blocks of several deltas, the outer step, and its patch.
 
 A block is a table of 16 rows. The first four levels of its tree add up the columns, lane by lane,
 so any vector width gives the same sums. The unit of work is a patch: one cache line from each even
@@ -28,13 +28,14 @@ from numba.extending import intrinsic
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles
 from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 
+# These three describe a block as the table that the module's docstring explains.
 ROWS = 16
 ROW_ELEMENTS = BLOCK_ELEMENTS // ROWS
 LANES = 16  # one cache line of float32
 PATCH_ROWS = range(ROWS // 2)  # the sums of more rows do not fit into registers
 PATCH_ELEMENTS = len(PATCH_ROWS) * LANES
 PATCH_STRIDE = 2 * ROW_ELEMENTS  # from one even row to the next
-LINE_BYTES = 64
+LINE_BYTES = 64  # one cache line, which is what a prefetch loads
 _PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA = 0, 2, 1  # arguments of `llvm.prefetch`
 
 _INT64, _INT32 = ir.IntType(64), ir.IntType(32)
@@ -353,6 +354,7 @@ def _make_step(lanes):
                 p = v.to_float32(v.multiply_add(minus_lr, v.to_float64(d), p))
                 v.store(b, at_g, _FLOAT32_BYTES)
                 v.store(p, at_stepped, _FLOAT32_BYTES)
+                # p * 0 is NaN exactly if p is not finite, which tests it without a branch.
                 zero_or_nan = builder.fmul(p, v.float32([0.0] * lanes))
                 builder.store(builder.fadd(builder.load(check), zero_or_nan), check)
             total = ir.FloatType()(0.0)
@@ -407,6 +409,7 @@ def to_version(tile, before, decoded, lost):
     for at in range(len(tile)):
         bits = np.float32(tile[at] - decoded[at]).view(np.uint32)
         version = before[at] + decoded[at]
+        # Rounds to bf16, half to even: the lowest bit that is kept breaks the tie.
         lost[at], tile[at] = np.uint32(bits + 0x7FFF + (bits >> 16 & 1)) >> 16, version
         is_finite &= abs(version) < np.float32(np.inf)
     return is_finite

@@ -3,10 +3,11 @@
 `WindowNorms` holds what the length of a whole delta is compared with: its window and the last
 versions. Norms are per inner step. docs/explanation/gates.md has the rules as a table.
 
-`WindowActivity` says how much of each delta was at work. The activity of a tensor or of a whole
-delta is √(share of elements with a gradient), times the offer's `low_rate`. Other things equal, the
-norm is proportional to it. It is 0 for weight decay alone and for an inner momentum that runs out,
-and always 1 under rules 1 to 3.
+`WindowActivity` says how much of each delta comes from gradients. The *activity* of a tensor or of
+a whole delta is √(fraction of elements with a gradient), times the offer's `low_rate`. Other things
+equal, the norm is proportional to it. It is 0 (*idle*) for weight decay alone and for an inner
+momentum that is decaying, and always 1 under rules 1 to 3. Idle deltas must not set the limits, or
+the first real update of a rarely used expert would be clipped away.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from decodiloco.merge.outer_steps.interface import MergeWindow
 from decodiloco.merge.plan import (
     COHORT_SIZE_MIN,
     HISTORY_VERSIONS,
-    WORKING_SHARE,
+    WORKING_FRACTION,
     Clipping,
     MergePlan,
     median,
@@ -36,22 +37,44 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
 from streams.value import replace
 
-KEPT_SHARE_MIN = 0.5
-FAR_RATIO = 8.0  # of a whole delta to the median: a rare expert is long in a few tensors only
+# A version counts towards the warning about clipping if a tensor keeps less of its mean delta.
+KEPT_FRACTION_MIN = 0.5
+# A delta loses weight only if, as a whole, it is this many times as long as the median. That spares
+# a learner that trains a rare expert, whose delta is long in a few tensors only.
+FAR_RATIO = 8.0
 
-WARM_UP_GROWTH = 5.0  # times `norm_clip`: how far a single delta may outgrow a short history
-REFERENCE_PEAK_SHARE = 0.1  # a fresh optimizer takes steps of the old size, also at convergence
-CONVERGED_PEAK_SHARE = 0.05  # below this share of the peak, directions are noise
-WAKING_SCALE_SHARE = 0.02  # times `norm_extreme`: the first work may be twice the parameters' size
-STRETCH_STEPS_MAX = 32  # times the usual steps, which cannot be verified
+# Norms grow fast during the warm-up. So a single delta may exceed a short history by this factor,
+# on top of `norm_clip`.
+WARM_UP_GROWTH = 5.0
+# The reference never falls below this fraction of the peak norm. A learner that joins a converged
+# run with a fresh optimizer takes steps of the old size, and must not be excluded for it.
+REFERENCE_PEAK_FRACTION = 0.1
+# Below this fraction of the peak norm the fragment has converged, and directions are noise.
+CONVERGED_PEAK_FRACTION = 0.05
+# After only idle deltas, this fraction of the parameters' norm is the reference. With the default
+# `norm_extreme` of 100, the first real delta may be twice as long as the parameters.
+WAKING_SCALE_FRACTION = 0.02
+# A delta of more steps may be longer. But step counts cannot be verified, so at most this many
+# times the usual steps are credited.
+STRETCH_STEPS_MAX = 32
 
-UNEVEN_RATIO = 1.5  # a larger difference takes up most of the room that `norm_clip` leaves
-FADING_STEPS, FADING_STEPS_MIN = 4.1, 8  # it moved less than in so many steps of the last delta
-DENSE_SHARE = 0.75  # deltas with fewer active elements may have none in common
+# Activities that differ by more than this factor are not compared: the difference alone would take
+# up most of the room that `norm_clip` leaves.
+UNEVEN_RATIO = 1.5
+# A tensor is idle if it has moved less than in 4.1 average steps of its learner's last delta, as
+# when only the inner momentum still moves it. This is tested from 8 steps on, since a delta of
+# fewer steps may be that short with gradients too.
+FADING_STEPS, FADING_STEPS_MIN = 4.1, 8
+# Deltas with a smaller fraction of active elements may have none in common, and be orthogonal.
+DENSE_FRACTION = 0.75
 
 
 class WindowLimits:
-    """`lengths` are the norms of the whole deltas. `report` and `parameters` precede the merge."""
+    """The limits of one window.
+
+    `lengths` are the norms of the whole deltas. `report` and `parameters` belong to the previous
+    version.
+    """
 
     def __init__(
         self,
@@ -72,6 +95,7 @@ class WindowLimits:
         self.work = MergeWindow(order.version, offers, order.attendance, usual_steps)
         self._unclipped = Clipping(None, votes="working" if self._is_like_work else "equal")
         if offers[0].is_weighed_by_length:
+            # The lower median, so that of two deltas the diverged one does not set the limit.
             far = FAR_RATIO * median_low([each for each in lengths if each] or [1.0])
             fades_min = tuple(far / max(far, each) for each in lengths)
             self._unclipped = Clipping(None, votes="by length", fades_min=fades_min)
@@ -79,6 +103,8 @@ class WindowLimits:
     def clipping(self, tensor: LayoutTensor, squares: Sequence[float]) -> Clipping:
         norm_clip, window = self._order.settings.norm_clip, self.window
         median_min = window.piece_median_min(tensor, self._order.tensors)
+        # The median of mostly idle tensors would clip away the ones that are trained. So the active
+        # ones set the limit; if they are too few for a median, only whole deltas are clipped.
         if self.activity.is_uneven(tensor.name) or not window.peers:
             norms = [math.sqrt(squares[at]) for at in self.activity.busiest(tensor.name)]
             if len(norms) < COHORT_SIZE_MIN or not window.peers:
@@ -98,7 +124,7 @@ class WindowLimits:
     ) -> TensorReport:
         name, clipped_versions = tensor.name, 0
         is_counted = self._is_like_work and any(self.activity.tensors[name])
-        if is_counted and plan.kept_share < KEPT_SHARE_MIN:
+        if is_counted and plan.kept_fraction < KEPT_FRACTION_MIN:
             clipped_versions = 1 + (self._tensors[name].clipped_versions if self._tensors else 0)
         return TensorReport(
             name=name,
@@ -134,7 +160,7 @@ class WindowNorms:
 
     `scale` is the size of the parameters: a reference for a whole delta that `needs_scale`.
     `peers` are the norms of the deltas that are not idle, by index. They and the `history` are
-    scaled up to the window's highest activity (`decodiloco.merge.limits`).
+    scaled up to the window's highest activity.
     """
 
     rules: int
@@ -155,11 +181,15 @@ class WindowNorms:
     @property
     def is_converged(self) -> bool:
         """Whether most deltas are too short for their direction to say anything."""
-        return self._median < CONVERGED_PEAK_SHARE * self.peak
+        return self._median < CONVERGED_PEAK_FRACTION * self.peak
 
     def has_direction(self, index: int) -> bool:
-        """Idle deltas all point the way of weight decay. A long one is judged all the same."""
-        return index in self.peers or self.norms[index] > WORKING_SHARE * self._median > 0
+        """Whether a delta takes part in the comparison of directions.
+
+        Idle deltas do not, since all point the way of weight decay. A long one does all the same,
+        so that reporting it as idle does not evade the gate.
+        """
+        return index in self.peers or self.norms[index] > WORKING_FRACTION * self._median > 0
 
     def references(self) -> tuple[float, ...]:
         """For each delta, the norm that it may exceed `norm_extreme` times; 0 if unknown."""
@@ -170,7 +200,7 @@ class WindowNorms:
             found = [0.0 if self._is_early else median(self.history)] * count
         else:
             found = [self._reference(index) for index in range(count)]
-        return tuple(max(each, REFERENCE_PEAK_SHARE * self.peak) for each in found)
+        return tuple(max(each, REFERENCE_PEAK_FRACTION * self.peak) for each in found)
 
     def early_clips(self, norm_clip: float | None) -> tuple[float, ...]:
         """Factors for whole deltas while tensors have no limit of their own; otherwise none."""
@@ -182,14 +212,15 @@ class WindowNorms:
     def uneven_clips(self, norm_clip: float | None) -> tuple[float, ...]:
         """Factors for whole deltas, for tensors whose usual norm is that of idle ones.
 
-        What wakes up may move as fast as the fragment once did, though the rest has converged.
+        A tensor that becomes active may move as fast as the fragment once did, though the rest has
+        converged.
         """
         return () if norm_clip is None else self._whole_clips(norm_clip, self.peak)
 
     def stretches(self, past_steps: Sequence[float]) -> tuple[float, ...]:
         """How much longer than the median each delta may be for its steps: their ratio to the 3/4.
 
-        That is between a random walk and a straight line.
+        That is between a random walk (1/2) and steps in a constant direction (1).
         """
         if not rules_of(self.rules).compares_like_work:
             return ()
@@ -216,8 +247,8 @@ class WindowNorms:
     ) -> tuple[tuple[float, ...], float]:
         """The `stored` history and the peak after this merge.
 
-        The peak is a median, which no single merge sets. After a rest there may be no median, so
-        the shortest delta that works counts too.
+        The peak is a median, which no single merge sets. After an idle period there may be no
+        median, so the shortest delta that is not idle counts too.
         """
         clips = self.uneven_clips(norm_clip) if is_waking else self.early_clips(norm_clip)
         clips = clips or (1.0,) * len(self.norms)
@@ -267,20 +298,23 @@ class WindowNorms:
         )
 
     def _reference(self, index: int) -> float:
-        """Of two deltas, one with more steps may be further into its warm-up."""
+        """The reference for excluding a delta, in a window that is too small for a median."""
         if (at := self._other(index)) is not None:
+            # Of two deltas, the one with more steps may be further into its warm-up.
             other = self.peers[at] * max(1.0, self.steps[index] / self.steps[at])
             return max(other, median(self.history))
+        # All that it could be compared with is idle, which leaves the size of the parameters.
         if not self._past and (self.history or len(self.peers) < len(self.norms)):
-            return WAKING_SCALE_SHARE * self.scale / self.steps[index]
+            return WAKING_SCALE_FRACTION * self.scale / self.steps[index]
         return self._within_scale(index, self._expected_alone(index))
 
     def _clip_reference(self, index: int) -> float:
-        """Of two deltas, one with fewer steps may be as long in all: many steps partly cancel."""
+        """The norm per step that a whole delta may exceed `norm_clip` times."""
         if self._is_cohort:
             return max(self._median, median(self.history))
         if (at := self._other(index)) is None:
             return self._within_scale(index, WARM_UP_GROWTH * self._expected_alone(index))
+        # Many steps partly cancel, so the delta with fewer steps may be as long in total.
         other = self.peers[at] * max(1.0, self.steps[at] / self.steps[index])
         return max(other, median(self.history))
 
@@ -290,9 +324,10 @@ class WindowNorms:
         )
 
     def _expected_alone(self, index: int) -> float:
-        """The first version may hold only the first step of a warm-up that starts at zero.
+        """The norm per step that the history predicts for a single delta.
 
-        The next n steps are then n / 2 times as long, on average.
+        The first version may hold only the first step of a warm-up that starts at zero. The next n
+        steps are then n / 2 times as long, on average.
         """
         if len(self._past) == 1:
             return self._past[0] * max(1.0, self.steps[index] / (2 * WARM_UP_GROWTH))
@@ -314,6 +349,8 @@ def measure_window(
     """
     norms = tuple(length / count for length, count in zip(lengths, steps, strict=True))
     history, highest = report.step_norms if report else (), max(activities)
+    # A real gradient may shrink all of a few elements, and so look idle. Such a delta would be
+    # excluded if it were compared with an unscaled history of nearly idle ones.
     if not highest and rules_of(order.rules).allows_for_hidden_work:
         highest = 1.0
     if report and report.activities:
@@ -350,31 +387,29 @@ class WindowActivity:
     is_dense: bool
 
     def is_uneven(self, name: str) -> bool:
-        """Whether a delta works far more in this tensor than another does, or lately did."""
+        """Whether this tensor is far more active in one delta than in another, or a recent one."""
         now = self.tensors[name]
         return UNEVEN_RATIO * min((*now, *self.past.get(name, ()))) < max(now)
 
     def busiest(self, name: str) -> list[int]:
-        """The indices of the deltas that work in this tensor about as much as any."""
+        """The indices of the deltas in which this tensor is about as active as in any."""
         least = max(self.tensors[name]) / UNEVEN_RATIO
         return [at for at, each in enumerate(self.tensors[name]) if each >= least]
 
     @property
     def is_waking(self) -> bool:
-        """Whether that holds for all tensors that work at all."""
+        """Whether all active tensors are uneven, as when gradients resume after an idle period."""
         working = [name for name, now in self.tensors.items() if any(now)]
         return bool(working) and all(map(self.is_uneven, working))
 
     def next_past(self, name: str) -> tuple[float, ...]:
         past = append_version(self.past.get(name, ()), min(self.tensors[name]))
+        # A tensor that is always fully active needs no entry, which keeps reports small.
         return past if min(past) < 1 else ()
 
 
 def measure_activity(
-    order: MergeOrder,
-    offers: Sequence[Contribution],
-    deltas: Sequence[TensorBlob],
-    last: Report,
+    order: MergeOrder, offers: Sequence[Contribution], deltas: Sequence[TensorBlob], last: Report
 ) -> WindowActivity:
     """From the offers, the headers of their deltas, and the last report."""
     if not rules_of(order.rules).compares_like_work:
@@ -399,21 +434,21 @@ def measure_activity(
     # Rounding to bf16 keeps most of a hidden matrix in place, but the same part on every learner.
     matrices = [t for t in order.tensors if t.is_hidden and len(t.shape) == 2]
     rounded = [sum(t.elements - each[t.name] for t in matrices if each[t.name]) for each in counts]
-    is_dense = median(list(map(operator.add, totals, rounded))) > DENSE_SHARE * order.elements
+    is_dense = median(list(map(operator.add, totals, rounded))) > DENSE_FRACTION * order.elements
     return WindowActivity(activities(totals, order.elements), tensors, past, is_dense)
 
 
 def _active_counts(delta: TensorBlob, steps: int, last: Report, at: int | None) -> dict[str, int]:
-    """Those of the header; 0 where the learner has slowed down as a momentum of 0.9 runs out.
+    """The active elements by tensor, from the header; 0 where only the inner momentum moves it.
 
-    `at` is its place in the last merge.
+    `at` is the learner's index among the contributors of the last merge.
     """
     counts = {name: delta.active_elements(name) for name in delta.names}
     if at is None or steps < FADING_STEPS_MIN:
         return counts
     length = math.sqrt(ordered_sum(each.norms[at] * each.norms[at] for each in last.tensors))
-    share = FADING_STEPS * last.contributors[at].step_norm / length if length else 0.0
+    fraction = FADING_STEPS * last.contributors[at].step_norm / length if length else 0.0
     for each in last.tensors:
-        if math.sqrt(delta.squares(each.name) or 0.0) < share * each.norms[at] * each.clips[at]:
+        if math.sqrt(delta.squares(each.name) or 0.0) < fraction * each.norms[at] * each.clips[at]:
             counts[each.name] = 0
     return counts

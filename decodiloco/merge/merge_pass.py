@@ -30,12 +30,7 @@ from decodiloco.merge.direction_gate import (
 )
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergedFragment, MergeOrder
-from decodiloco.merge.outer_steps.interface import (
-    MOMENTUM,
-    OuterStep,
-    TensorUpdate,
-    stored_name,
-)
+from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate, stored_name
 from decodiloco.merge.outer_steps.nesterov import NESTEROV
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.patch import RESIDUAL_CODEC, PatchBlobs, PatchedTensor
@@ -138,6 +133,7 @@ class MergePass:
             order, self._offers, self._deltas, norms, previous.report, previous.parameters
         )
         self._window = self._limits.window
+        # A norm of 0 keeps a delta out of the comparison of directions, but not out of the merge.
         working = [
             norm if self._window.has_direction(at) and not self._offers[at].is_unlike else 0.0
             for at, norm in enumerate(norms)
@@ -161,11 +157,11 @@ class MergePass:
         self._step = outer_step_named(order.settings.step)
         state = self._step.state_shapes(order.tensors)
         self._state = BlobBuilder(state, LOSSLESS, partial(allocate, "momentum"))
-        self._coded: PatchBlobs | None = None
+        self._patch: PatchBlobs | None = None
         if (codec := order.settings.fragment_codec) != LOSSLESS:
             has_checksum = rules_of(order.rules).checksums_patches
             patch = BlobBuilder(shapes, codec, partial(allocate, "patch"), has_checksum)
-            self._coded = patch, BlobBuilder(shapes, RESIDUAL_CODEC, partial(allocate, "residual"))
+            self._patch = patch, BlobBuilder(shapes, RESIDUAL_CODEC, partial(allocate, "residual"))
 
     def find_extreme_norms(self) -> dict[int, str]:
         """Deltas whose norm per inner step is extreme, by position, as their headers have it."""
@@ -225,7 +221,7 @@ class MergePass:
         contributors, reports = self._contributors(agreements), tuple(t.report for t in tensors)
         report = Report(order.round, order.fragment, order.version, contributors, reports)
         payload, manifest = encode_report(self._limits.with_history(report))
-        patch, residual = [each.build() for each in self._coded] if self._coded else (None, None)
+        patch, residual = [each.build() for each in self._patch] if self._patch else (None, None)
         return MergedFragment(
             tuple(offer.position for offer in self._offers),
             left_out,
@@ -329,9 +325,9 @@ class MergePass:
         """What the outer step reads, and where it writes."""
         before = inputs.parameters.iter_elements(name, TILE_ELEMENTS)
         version = self._parameters.tensor(name)
-        if self._coded is None:
+        if self._patch is None:
             return before, version
-        patched = PatchedTensor(name, version, self._coded, check_this_thread(self._step))
+        patched = PatchedTensor(name, version, self._patch, check_this_thread(self._step))
         residual = inputs.residual.iter_bf16_bits(name, TILE_ELEMENTS) if inputs.residual else None
         return patched.stepping_from(before, residual), patched
 
@@ -404,25 +400,26 @@ def _undecoded_tiles(position: int, delta: TensorBlob, name: str) -> Iterator[Un
     """
     codec, elements = tensor_codec(delta.codec, delta.shape(name)), math.prod(delta.shape(name))
 
-    def decoded(coded: Part | ReadError, count: int) -> EncodedElements:
-        if not isinstance(coded, ReadError):
+    def decoded(raw: Part | ReadError, count: int) -> EncodedElements:
+        if not isinstance(raw, ReadError):
             if delta.codec == "bf16":  # the kernels decode it themselves
-                return np.frombuffer(coded, np.uint16)
+                return np.frombuffer(raw, np.uint16)
             try:
-                return decode(coded, codec, count)
+                return decode(raw, codec, count)
             except ValueError as error:
-                coded = BlobCorrupt(f"blob {delta.key}: {name}: {error}")
-        raise UnfitDeltas({position: gates.read_failure_reason(coded)})
+                raw = BlobCorrupt(f"blob {delta.key}: {name}: {error}")
+        raise UnfitDeltas({position: gates.read_failure_reason(raw)})
 
-    coded: Part | ReadError = b""
+    raw: Part | ReadError = b""
     for first in range(0, elements, TILE_ELEMENTS):
         last = min(first + TILE_ELEMENTS, elements)
         try:
-            if not isinstance(coded, ReadError):
-                coded = delta.view_bytes(name, *(encoded_bytes(at, codec) for at in (first, last)))
+            # After a failed read the delta is excluded, so its other tiles are not requested.
+            if not isinstance(raw, ReadError):
+                raw = delta.view_bytes(name, *(encoded_bytes(at, codec) for at in (first, last)))
         except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
-            coded = error.with_traceback(None)  # a cycle would keep the pass's buffers
-        yield partial(decoded, coded, last - first)
+            raw = error.with_traceback(None)  # a cycle would keep the pass's buffers
+        yield partial(decoded, raw, last - first)
 
 
 def _delta_squares(delta: TensorBlob) -> float:

@@ -18,7 +18,7 @@ from streams.manifest import Manifest
 class Contribution:
     """An admitted offer: its position on the tape, its counts, and the key of its delta.
 
-    If `distrusted`, the learner's incarnation has offered so many doubtful deltas that one with a
+    If `distrusted`, the learner's incarnation has submitted so many suspect deltas that one with a
     random direction is left out.
     """
 
@@ -37,8 +37,10 @@ class Contribution:
 
     @property
     def is_weighed_by_length(self) -> bool:
-        """Instead of the paper's weights and equal votes: it weighs the tokens of one cycle, has a
-        say in the radial direction by its length, and fades out if it is far too long.
+        """Whether the merge departs from the paper's weights and equal votes.
+
+        The delta's weight is then the tokens of at most H steps. Its influence on the radial
+        direction grows with its length, and it loses weight if it is far too long.
         """
         return self.cycle_steps > 0
 
@@ -90,7 +92,7 @@ class MergeOrder:
     settled: bool = False
     rules: int = 1
     residual: Manifest | None = None
-    attendance: float = 1.0  # see FragmentMerged
+    attendance: float = 1.0  # the participation; see `MergeWindow`
 
     @property
     def elements(self) -> int:
@@ -101,8 +103,8 @@ class MergeOrder:
 class MergedFragment:
     """The next version of a fragment, ready to be stored.
 
-    `contributions` are the positions of the merged offers, `doubted` those among them whose delta
-    may have a random direction.
+    `contributions` are the positions of the merged offers. `doubted` are the suspect ones among
+    them, whose direction may be random.
     """
 
     contributions: tuple[int, ...]

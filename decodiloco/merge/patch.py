@@ -1,11 +1,11 @@
-"""Codes the outer step as a patch, and makes the new version the old one plus that patch.
+"""Compresses the outer step into a patch, and makes the new version the old one plus that patch.
 
     x  = (θ' - V) + r     the outer step from version V, plus the residual of the last patch
     V' = V + C(x)         C is encoding and decoding; learners compute the same bits
     r' = bf16(x - C(x))
 
 All in float32 (the server's half of DoubleSqueeze, Tang et al. 2019). What a patch loses goes out
-with the next one, so V stays within one coding error of the exact outer steps.
+with the next one, so V stays within one quantization error of the exact outer steps.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class PatchedTensor:
         codec, lost = patches.codec_of(name), np.empty(len(tile), np.uint16)
         with np.errstate(all="ignore"):
             self._to_step(tile, before, residual)
-            patches.write(name, start, coded := encoded_view(tile, codec))
-            is_finite = self._to_version(tile, before, decode(coded, codec, len(tile)), lost)
+            patches.write(name, start, encoded := encoded_view(tile, codec))
+            is_finite = self._to_version(tile, before, decode(encoded, codec, len(tile)), lost)
         assert is_finite, "parameters are not finite after the outer step"
         if patches.checksums is not None:
             patches.checksums.append(checksum([tile]))

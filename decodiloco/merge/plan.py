@@ -37,18 +37,28 @@ from streams.value import Value
 
 Rule = Literal["radial", "mean", "trimmed", "median"]
 Votes = Literal["equal", "working", "by length"]
-"""A delta's say in the radial direction. `working` is `equal`, except for one that hardly moved."""
+"""How much a delta influences the radial direction.
+
+`working` is like `equal`, except that a delta that has hardly moved counts less.
+"""
 
 NORM_MAX = 2.0**64  # longer deltas are left out, so that sums of the others stay finite in float32
 NORM_MIN = 2.0**-100  # shorter deltas count as zero: w / norm would exceed float32
+# A longer history resists more bad versions, but follows a real change of the norms more slowly.
 HISTORY_VERSIONS = 8
 COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
 
-CANCELLED_SHARE = 2.0**-20
-WORKING_SHARE = 1 / 8  # of the longest delta; a shorter one has hardly moved
-LIGHT_SHARE = 1 / 3  # of the largest weight
-FAR_CLIP = 1 / 4  # a tensor that clipping leaves less of is far too long
+# A direction shorter than this fraction of the weights is rounding error; see `radial_factor`.
+CANCELLED_FRACTION = 2.0**-20
+# A delta below this fraction of the longest has hardly moved. Its direction may be only weight
+# decay, which must not count as much as a gradient.
+WORKING_FRACTION = 1 / 8
+# Weights below this fraction of the largest count less for the length; see `_without_light`.
+LIGHT_FRACTION = 1 / 3
+# A tensor that clipping shrinks below this factor also loses weight; see `_without_far`.
+FAR_CLIP = 1 / 4
 
+# A fixed count needs no convergence test. The steps are cheap, since they use only dot products.
 WEISZFELD_STEPS = 32
 RELATIVE_DISTANCE_MIN = 2.0**-20  # of the longest norm; bounds the pull of a delta close to z
 
@@ -62,7 +72,7 @@ class Clipping(Value):
     once it is full: norms grow tenfold while a run warms up. Until then, fewer than three deltas
     are multiplied by `early_clips`, if given (`decodiloco.merge.limits`). A median below
     `median_min` counts as that. `stretches`, if given, multiply the limit for each delta.
-    With `fades_min`, a delta that is far too long loses weight, down to that share of it.
+    With `fades_min`, a delta that is far too long loses weight, down to that fraction of it.
     """
 
     norm_clip: float | None
@@ -77,7 +87,7 @@ class Clipping(Value):
 class MergePlan(Value):
     """The merge of one tensor: Σ scales_m Δ_m, rescaled to `result_norm` if that is not None.
 
-    Tuples have one value per contribution. `norms` are as offered; `clips` are the factors that
+    Tuples have one value per contribution. `norms` are as submitted; `clips` are the factors that
     bring them down to `limit` (None: no limit). If `is_trimmed`, the scales are weights, and the
     extremes of each coordinate are left out.
     """
@@ -96,7 +106,7 @@ class MergePlan(Value):
         return median([norm * clip for norm, clip in zip(self.norms, self.clips, strict=True)])
 
     @property
-    def kept_share(self) -> float:
+    def kept_fraction(self) -> float:
         """What clipping leaves of the deltas' mean norm."""
         offered = mean_norm(self.weights, self.norms, (1.0,) * len(self.norms))
         return mean_norm(self.weights, self.norms, self.clips) / offered if offered else 1.0
@@ -149,11 +159,13 @@ def _plan_radial(
     """The scales of the direction, and the length of the result."""
     scales, length = directional_scales(w, norms), mean_norm(w, norms, clips)
     clipped = tuple(map(operator.mul, norms, clips))
-    if min(clipped) < (least := WORKING_SHARE * max(clipped)) and say != "equal":
+    if min(clipped) < (least := WORKING_FRACTION * max(clipped)) and say != "equal":
         # An expert that one of n learners trains keeps 1 / √n of its delta, as it does when fused.
         votes = [each * min(1.0, norm / least) for each, norm in zip(w, clipped, strict=True)]
         scales = directional_scales(votes, norms)
         length /= math.sqrt(ordered_sum(votes) or 1.0)
+    # The direction is that of the plain mean. Dividing by the length keeps the sum near norm 1,
+    # which the test for cancellation in `radial_factor` assumes.
     if say == "by length" and length >= NORM_MIN:
         length = max(length, mean_norm(_without_light(w), norms, clips))
         scales = mean_scales(w, [clip / length for clip in clips])
@@ -176,7 +188,7 @@ def _without_far(
 
 def _without_light(weights: Sequence[float]) -> list[float]:
     """Fades out small weights: a slow learner's few steps must not shorten the others' step."""
-    least = LIGHT_SHARE * max(weights)
+    least = LIGHT_FRACTION * max(weights)
     return [each * min(1.0, each * each / (least * least)) for each in weights]
 
 
@@ -248,7 +260,7 @@ def radial_factor(radial: float, weights: Sequence[float], direction_norm: float
 
     The s_m are rounded to 24 bits, so below ‖D‖ = 2^-20 Σ w_m the direction is rounding error.
     """
-    if direction_norm <= CANCELLED_SHARE * ordered_sum(weights):
+    if direction_norm <= CANCELLED_FRACTION * ordered_sum(weights):
         return 0.0
     return to_float32(radial / direction_norm)
 

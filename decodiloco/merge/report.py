@@ -17,9 +17,11 @@ from streams.manifest import Manifest, manifest_of
 from streams.sanitize import describe_first_error
 from streams.value import Value
 
-SCHEMA = 1
+SCHEMA = 1  # stored with each report, so that a build refuses a format that it cannot read
+# Clipping is reported after this many versions in a row, so that a single spike raises no warning.
 CLIPPED_VERSIONS_MIN = 4
-REPORT_BYTES_MAX = 64 * 1024 * 1024
+REPORT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
+# Omitted while empty, so that recomputing a merge of an older run gives the same bytes.
 _OPTIONAL_FIELDS = ("peak_step_norm", "activities", "steps", "window_steps", "clipped_versions")
 
 

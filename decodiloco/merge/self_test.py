@@ -77,6 +77,7 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
 
 
 def _test_merge_digest() -> bytes:
+    # Two whole blocks and a short one, since the kernels treat these differently.
     size = 2 * BLOCK_ELEMENTS + 77
     deltas = [
         _test_values(size, seed, exponent) for seed, exponent in ((1, 118), (2, 117), (3, 119))

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 _NO_MOMENTUM = np.empty(0, np.float32)
 
+# One tile in progress and one queued keep a thread busy. More would only hold more input in memory.
 PENDING_PER_THREAD = 2
 
 

@@ -3,6 +3,8 @@
 A refused offer is recorded as DeltaRefused, so that its learner stops resending. Messages that are
 unreadable, inconsistent or sent under another id are only counted (`InvalidMessage`). Messages
 that are already on the tape are ignored.
+
+The reasons of refusals are recorded on the tape, so their texts must not change.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from streams.sanitize import sanitize
 from streams.value import Value
 
 LEARNERS_MAX = 1024  # learner ids per run: one event may have to name all of them
+# Evaluators and operators choose their own names, and the state keeps an entry for each name.
 SENDERS_MAX = 1024
 
 
@@ -67,6 +70,7 @@ def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
     # The sender chooses its own name, and the subject may end up in an event and in logs.
     subject = f"in.{state.run}.{received.source.inbox}.{sanitize(received.sender)}"[:300]
     inbox_id, sequence = state.inboxes.get(received.source.inbox, ("", 0))
+    # `life` is the id of the inbox. A recreated inbox has a new id and counts from the start.
     if inbox_id == received.source.life and received.source.sequence <= sequence:
         return Ignored("already read from this inbox")
     try:
@@ -110,7 +114,7 @@ def _admit_decoded(
 
 
 def _needs_rules_3(message: LearnerMessage) -> bool:
-    """Whether the builds that made older runs could not read it."""
+    """Whether the message has content that the releases before rules 3 cannot read."""
     match message:
         case LearnerJoined(moments=moments):
             return bool(moments.position or moments.place)
@@ -153,6 +157,8 @@ def _admit_join(
     if origin is None and ids >= LEARNERS_MAX:
         return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
     slot = origin.slot if origin else ids
+    # Until `learners_min` have joined, the learners assume equal parts (`stripe_of`). A later one
+    # must know its part of the data, and the run's progress, before the next round tells it.
     shares = shares_of(state, 0, slot) if len(state.learners) >= state.config.learners_min else ()
     from_state: dict[str, object] = {
         "slot": slot,
@@ -182,6 +188,7 @@ def _admit_non_learner_message(
             return InvalidMessage(subject, sanitize(str(error))[:200])
     if isinstance(message, RunClosing) and state.closing is not None:
         return Ignored("the run is already closing")
+    # A closing run raises no further horizon, so the request would have no effect.
     if isinstance(message, RetentionAsked) and state.closing is not None:
         return InvalidMessage(subject, "a run that closes keeps what it has")
     if isinstance(message, EvaluationReported) and not _could_have_existed(state, message):

@@ -97,7 +97,7 @@ class ChangeQuorum(_Due):
 
 
 class ChangeSettings(_Due):
-    """Fit the run to its lines, from the next round on."""
+    """Adapt the run to its bandwidth, from the next round on."""
 
     values: tuple[ChangedSetting, ...]
     reason: str

@@ -62,8 +62,10 @@ from streams.value import Value
 
 # For further invalid messages on one inbox subject; then: one event records their count.
 INVALID_MESSAGES_SECONDS = 10.0
-LEFT_OUT_MAX = 24  # with reasons and a thousand contributions they fill an event
-SUPERSEDED_MAX = 512  # in one WindowClosed; the others wait for the next window
+# More exclusions, with their reasons, would not fit into an event beside a thousand contributions.
+LEFT_OUT_MAX = 24
+# The most that one WindowClosed names, to bound its size. The others wait for the next window.
+SUPERSEDED_MAX = 512
 SUBJECTS_MAX = 1000  # senders choose their subjects, so the counts need a limit
 
 TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | ChangeSettings | BeginClosing
@@ -236,6 +238,8 @@ def _timed_event(
                 speaker=syncer, round=state.next_round, values=command.values, reason=command.reason
             )
         case BeginClosing():
+            # Incarnation and sequence number 0 mark the event as the leader's own, not an
+            # operator's.
             return RunClosing(speaker=syncer, life=0, said=0, reason=command.reason)
         case _:
             raise AssertionError(f"{command} is not a timed command")
@@ -280,6 +284,7 @@ class InvalidMessageCounter:
         """Counts an invalid message, unless it was counted before."""
         subject = verdict.subject
         if subject not in self._counts and len(self._counts) >= SUBJECTS_MAX:
+            # Subjects are in.RUN.REGION.SENDER, so this replaces the sender.
             subject = ".".join([*subject.split(".")[:3], "*"])
         known = self._counts.get(subject)
         if known is None:

@@ -25,7 +25,8 @@ from streams.errors import Unreadable, UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 from streams.events import BuffersStored, CheckpointStored, CheckpointWritten, EvaluationReported
 
-NEWEST = 2**53  # as a merge number: the end of the tape
+# Passed as a merge number, it selects the end of the tape. No run has this many merges.
+NEWEST = 2**53
 
 
 class FoundCheckpoint(NamedTuple):
@@ -37,9 +38,11 @@ class FoundCheckpoint(NamedTuple):
 
 @dataclass
 class ForkPoint:
-    """`state` is the one to continue from, and `data_state` the one whose data is taken.
+    """The states of the parent run that a fork starts from.
 
-    `is_rollback` says that learners may have trained after the merge, which the fork must not have.
+    The model comes from `state`. The data cursors come from `data_state`, which is later if the
+    fork skips data. With `is_rollback`, learners may have trained beyond the chosen merge, and
+    nothing of that training may reach the fork.
     """
 
     state: RunState
@@ -51,7 +54,11 @@ class ForkPoint:
     losses: dict[int, tuple[int, int, float]] = field(default_factory=dict)
 
     def past_checkpoints(self, learner: str) -> list[FoundCheckpoint]:
-        """The newest first, then the stored one. In a rollback, only those of merged steps."""
+        """A learner's checkpoints, newest first; of two equal ones, the one in the store first.
+
+        A rollback takes only checkpoints of merged steps, since later optimizer state may contain
+        the very fault that it undoes.
+        """
         found, own = self.checkpoints.get(learner, []), self.state.learners.get(learner)
         if self.is_rollback:
             merged = max(each.merged_step for each in own.accounts) if own else 0
@@ -60,9 +67,10 @@ class ForkPoint:
         return sorted(found, key=lambda x: (-x[0].step, -x[0].learner_step, x.is_on_disk))
 
     def cursor(self, learner: str) -> bytes:
-        """That of `data_state`. A trainer's has its steps and schedules too, which are not skipped.
+        """The learner's data cursor in `data_state`.
 
-        Its format is that of `decodiloco.integrations.progress`.
+        A trainer's cursor (`decodiloco.integrations.progress`) also holds its step count and
+        schedules. A rollback takes those from `state`, since only the data is to be skipped.
         """
         past, later = (_learners(each).get(learner) for each in (self.state, self.data_state))
         assert later is not None
@@ -74,7 +82,7 @@ class ForkPoint:
         return whole if len(whole) <= CURSOR_BYTES_MAX else pack(short)
 
     def parent(self, source: str) -> Parent:
-        """What the fork's opening says of it, still without checkpoints."""
+        """The parent as the fork's manifest describes it, still without checkpoints."""
         state, later, known = self.state, self.data_state, _learners(self.data_state)
         before = state.opening.parent
         losses = [self.losses[step] for step in sorted(self.losses) if step <= state.step]
@@ -96,6 +104,7 @@ class ForkPoint:
                 ParentLearner(id=name, slot=known[name].slot, cursor=self.cursor(name))
                 for name in sorted(known)
             ),
+            # A long curve is thinned out from its end, so that the newest loss is always kept.
             losses=tuple(losses[::-stride][::-1]),
             is_rollback=self.is_rollback or bool(before and before.is_rollback),
             skipped_tokens=later.tokens - state.tokens + (before.skipped_tokens if before else 0),
@@ -108,13 +117,14 @@ def find_fork_point(
 ) -> ForkPoint:
     """The states right after these merges. Raises UsageError unless the first one is kept.
 
-    For the newest merge it is the state at the end of the tape, which has the learners' last words.
+    For the newest merge it is the state at the end of the tape, which has the final data cursors.
     """
     state, kept = initial_state(opening), KeptStates(opening.step)
     point, found = ForkPoint(state, state, buffers=opening.buffers), {}
     point.losses = {each[0]: each for each in opening.parent.losses} if opening.parent else {}
     for name, each in opening.inherited.items():
-        if each.stored and each.stored.step <= opening.step:  # 0.3 also took later ones
+        # A fork made by release 0.3 may name a checkpoint from after its starting point.
+        if each.stored and each.stored.step <= opening.step:
             inherited = each.stored.model_copy(update={"learner_step": 0})
             point.checkpoints[name] = [FoundCheckpoint(inherited, False)]
     for envelope in envelopes:
@@ -146,7 +156,7 @@ def _learners(state: RunState) -> dict[str, ParentLearner | Learner]:
 
 
 def _trainer_cursor(cursor: bytes) -> dict[str, Any]:
-    """Empty for any other cursor."""
+    """The fields of a trainer's cursor; empty for any other kind of cursor."""
     with suppress(Unreadable):
         value = unpack(cursor, CURSOR_BYTES_MAX)
         if isinstance(value, dict) and value.keys() - {"trainer"} == {"steps", "data"}:

@@ -66,7 +66,7 @@ def on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
 
 
 def on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
-    """Notes the merge with the lowest held-out loss, whose state is kept."""
+    """Notes the merge with the lowest validation loss, whose state is kept."""
     best = state.retention.best
     if not rules_of(state.rules).can_be_steered or (best is not None and best[1] <= event.loss):
         return state

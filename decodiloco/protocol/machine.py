@@ -52,7 +52,7 @@ from streams.value import replace
 
 
 def initial_state(opening: Opening) -> RunState:
-    """The state before the first event: the opening's fragments, no learners."""
+    """The state before the first event: the initial fragments, no learners."""
     fragments = (
         FragmentVersion(outer.version, parameters, outer.momentum, residual=outer.residual)
         for parameters, outer in zip(opening.fragments, opening.outer_states, strict=True)
@@ -209,7 +209,7 @@ def _end_incarnation(
 
 
 def _on_checkpoint(state: RunState, event: CheckpointStored | CheckpointWritten) -> RunState:
-    """Records the number of the message, which is also a sign of life."""
+    """Records the sequence number. Like any message, it makes a lost learner live again."""
     before = state.learners[event.learner]
     learner = replace(before, said=event.said, status="live")
     return state.with_learner(learner, changes_liveness=before.status != "live")

@@ -1,8 +1,9 @@
 """Checks an offer's message before it is admitted; the merge checks the delta itself.
 
 The first failing gate gives the reason of the DeltaRefused event. Programs match these reasons by
-prefix, so their texts must not change. The counters of an incarnation are points (step, tokens) on
-a rising line; an offer off this line is refused, because it would corrupt the token accounts.
+prefix, so their texts must not change; a "life" in them is an incarnation. The counters (step,
+tokens) of an incarnation must rise together. An offer that contradicts earlier counters is refused,
+because it would corrupt the token accounts.
 """
 
 from __future__ import annotations
@@ -21,8 +22,11 @@ from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import tensor_bytes
 from streams.events import DeltaOffered, LearnerLeft
 
+# A delta's payload size follows from the layout. This generous allowance for its header keeps a
+# learner from making the merge download a blob of any size.
 HEADER_BYTES_MAX = 16 * 1024 * 1024
-DURATION_SECONDS_MAX = 24 * 3600.0  # of a step, upload or fetch; they set the pace of the run
+# Reported step, upload and fetch times set the pace, so an absurd one could stall the run.
+DURATION_SECONDS_MAX = 24 * 3600.0
 
 CounterPoint = tuple[int, int]  # a learner's step, and the tokens trained up to it
 Gate = Callable[[RunState, Learner, DeltaOffered], str | None]
@@ -46,7 +50,7 @@ def _check_adoptions(
         fragment, version = adoption.fragment, adoption.version
         if fragment >= len(versions):
             return f"adopted: no fragment {fragment}"
-        if version < versions[fragment]:  # equal is valid: adopting again repairs parameters
+        if version < versions[fragment]:  # equal is valid: applying it again repairs parameters
             return f"adopted: version {version} of fragment {fragment} goes back"
         if version > state.fragments[fragment].version:
             return f"adopted: no version {version} of fragment {fragment}"
@@ -89,10 +93,10 @@ def _counter_points(message: DeltaOffered | LearnerLeft) -> list[CounterPoint]:
 
 
 def _counter_error(state: RunState, learner: Learner, points: list[CounterPoint]) -> str | None:
-    """Why these points are not on the rising line of this incarnation, or None.
+    """Why these points contradict the counters of this incarnation, or None.
 
-    The line begins at the join and contains the last admitted point. A step trains at most
-    `tokens_per_step_max` tokens.
+    Together with the join and the last admitted point, they must form a sequence in which tokens
+    never fall, and rise by at most `tokens_per_step_max` per step.
     """
     begin = (learner.joined_step, learner.joined_tokens)
     line = sorted([begin, (learner.learner_step, learner.tokens_trained), *points])
@@ -153,8 +157,8 @@ def _check_round(state: RunState, learner: Learner, message: DeltaOffered) -> st
     return None
 
 
-def _check_held_back(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    """Adoptions that are held back do not change the state, but must be possible."""
+def _check_held_adoptions(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
+    """Adoptions in `held` change the state only with a later message, but must be possible."""
     if not message.held:
         return None
     for adoption in message.held:
@@ -193,7 +197,7 @@ def _check_base(state: RunState, learner: Learner, message: DeltaOffered) -> str
             f"unknown base version {message.base_version}; "
             f"this learner holds {then.adopted[message.fragment]}"
         )
-    # Under carry, work from before the adoption is still in the parameters and may be offered.
+    # Under carry, work from before the adoption is still in the parameters and may be submitted.
     if begin < then.anchor_steps[message.fragment] and not state.config.adoption.carry:
         return f"counters: begins at step {begin}, before its base was adopted"
     return None
@@ -208,18 +212,19 @@ def _check_staleness(state: RunState, learner: Learner, message: DeltaOffered) -
         version += 1
     stale = version - 1 - message.base_version
     limit = state.config.merge.staleness_versions_max
+    # On a slow connection every delta is this old, and its learner would never be merged.
     if stale > limit and rules_of(state.rules).fits_bandwidth:
         fetches = [each.fetch_seconds for each in (*message.adopted, *message.held)]
         seconds = message.step_seconds + message.upload_seconds
         seconds += max([learner.fetch_seconds or 0.0, *fetches])
-        # The first H: these versions may precede its rise.
+        # This uses the configured H, since the missed versions may date from before H rose.
         cycle_seconds = state.config.inner_steps * pacing_step_seconds(state)
         limit = staleness_limit(state.config, seconds, cycle_seconds)
     return f"too old: {stale} versions behind" if stale > limit else None
 
 
 def _check_manifest(state: RunState, learner: Learner, message: DeltaOffered) -> str | None:
-    """A delta that was under way when the codec changed has the former one."""
+    """Checks codec and size. A delta that was in flight during a change has the former codec."""
     codec = message.manifest.codec
     allowed = allowed_codecs(state.opening.run, state.opening.run.codecs.delta)
     is_steered = any(key in ("codecs.delta", "adapt.codecs") for key, _ in state.steered)
@@ -270,7 +275,7 @@ GATES: tuple[Gate, ...] = (
     _check_status,
     _check_round,
     _check_adoptions,
-    _check_held_back,
+    _check_held_adoptions,
     _check_residuals,
     _check_base,
     _check_staleness,

@@ -14,7 +14,9 @@ from streams.event_parts import Adoption
 from streams.events import DeltaOffered, DeltaRefused
 from streams.value import replace
 
-UNREPORTED_MAX = 4096  # superseded offers not yet in a WindowClosed event; older ones are dropped
+# Bounds the superseded offers that wait to be named in a WindowClosed, which pile up while no
+# window closes. Older ones are never reported.
+UNREPORTED_MAX = 4096
 # Reasons of DeltaRefused events whose token counters are not reliable.
 UNTRUSTED_COUNTER_REASONS = ("counters", "old incarnation", "adopted")
 
@@ -35,7 +37,9 @@ def on_delta_offered(state: RunState, event: DeltaOffered) -> RunState:
         fetch_seconds = moving_average(fetch_seconds, each.fetch_seconds)
     learner = with_adoptions(before, earlier, carry)
     accounts = list(learner.accounts)
-    if carry:  # an offer contains all work of its learner, so earlier work was overwritten
+    # Under carry an offer contains all unmerged work of its learner. So whatever precedes it and is
+    # still open was overwritten, as by a healing.
+    if carry:
         accounts[fragment] = accounts[fragment].with_adoption(end - event.tokens)
     accounts[fragment] = accounts[fragment].with_offer(end - event.tokens, end, state.position)
     learner = replace(
@@ -79,6 +83,7 @@ def _older_offers(state: RunState, fragment: int, learner: str) -> list[int]:
 
 
 def _pending_offer(state: RunState, event: DeltaOffered, base_step: int) -> PendingOffer:
+    # True if more than half of the steps were trained before the base version was applied.
     is_carried = 2 * (event.learner_step - base_step) < event.inner_steps
     return PendingOffer(
         position=state.position,
@@ -98,9 +103,9 @@ def _pending_offer(state: RunState, event: DeltaOffered, base_step: int) -> Pend
 
 
 def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
-    """Records a refused offer: its message number is used, and its tokens count as offered.
+    """Records a refused offer: its sequence number is used, and its tokens count as submitted.
 
-    It is a sign of life as well.
+    Like any message, it makes a lost learner live again.
     """
     before = state.learners.get(event.learner)
     # The offer of a replaced process says nothing about the incarnation that runs now.
@@ -108,9 +113,7 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
         return state
     revived = before.status == "lost"
     learner = replace(
-        before,
-        said=max(before.said, event.said),
-        status="live" if revived else before.status,
+        before, said=max(before.said, event.said), status="live" if revived else before.status
     )
     is_trusted = not event.reason.startswith(UNTRUSTED_COUNTER_REASONS)
     # An offer may have been refused for naming a fragment that does not exist.
@@ -123,7 +126,7 @@ def on_delta_refused(state: RunState, event: DeltaRefused) -> RunState:
 
 
 def with_adoptions(learner: Learner, adoptions: Sequence[Adoption], carry: bool) -> Learner:
-    """The learner after it adopted merged versions.
+    """The learner after it applied merged versions.
 
     With `carry` unmerged work is not overwritten; the next offer contains it.
     """
@@ -141,7 +144,7 @@ def with_adoptions(learner: Learner, adoptions: Sequence[Adoption], carry: bool)
         adopted=tuple(versions),
         anchor_steps=tuple(steps),
         accounts=tuple(accounts),
-        learner_step=max(learner.learner_step, steps[fragment]),  # that of the last one
+        learner_step=max(learner.learner_step, steps[fragment]),  # the last adoption is the newest
         tokens_trained=tokens,
     )
 
@@ -182,12 +185,12 @@ def keep_newest_offers(state: RunState, fragment: int) -> RunState:
 
 
 def settle_offers(state: RunState, ends: Iterable[tuple[int, TokenOutcome]]) -> RunState:
-    """Removes pending offers, given with their fates, and settles their tokens."""
+    """Removes pending offers, given with their outcomes, and settles their tokens."""
     learners, removed = dict(state.learners), []
-    for position, fate in ends:
+    for position, outcome in ends:
         offer = state.offers[position]
         learner = learners[offer.learner]
-        account = learner.accounts[offer.fragment].settle(position, fate, offer.learner_step)
+        account = learner.accounts[offer.fragment].settle(position, outcome, offer.learner_step)
         learners[offer.learner] = _with_account(learner, offer.fragment, account)
         removed.append(offer)
     return replace(state, learners=learners, offers=state.offers.without(removed))

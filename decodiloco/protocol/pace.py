@@ -16,12 +16,24 @@ from decodiloco.store.formats.codecs import tensor_bytes
 from streams.event_parts import LineRates
 from streams.value import Value
 
-AWAITED_CYCLE_SHARE = 0.5  # of H steps; no window waits for a longer upload or pause
-AWAITED_STEP_RATIO = 4.0  # to the step that sets the pace
-TIMEOUT_POINTS, TIMEOUT_POINTS_TOLERATED = 3, 24  # a window that waits in vain adds 3, any other -1
-CLOSING_CYCLES = 1.5  # of H steps
-UPLOAD_MARGIN = 1.5  # costs nothing while all answer, since the window then closes at once
-UPLOADS_AT_ONCE = 2  # one fills the line while the other is encoded or waits for its reply
+# No window waits longer than this fraction of H steps for an upload or a pause. Waiting brings one
+# more delta into the merge, but makes the merge late for everybody.
+AWAITED_CYCLE_SHARE = 0.5
+# A learner whose steps take this many times the pacing step is a straggler, and is not waited for.
+AWAITED_STEP_RATIO = 4.0
+# A window that times out adds 3 points and any other removes 1, so the points rise while more than
+# a quarter time out. Above 24, windows stop waiting for paused learners.
+TIMEOUT_POINTS, TIMEOUT_POINTS_TOLERATED = 3, 24
+# The closing pass may wait this many times H steps. A connection that keeps up sends all fragments
+# within H steps, and the rest is a margin.
+CLOSING_CYCLES = 1.5
+# Windows allow this multiple of the average upload time. The margin costs nothing while all
+# learners answer, since the window then closes at once.
+UPLOAD_MARGIN = 1.5
+# One upload uses the bandwidth while the other is encoded or waits for its reply. More would only
+# make all of them late.
+UPLOADS_AT_ONCE = 2
+# Concurrent downloads hide each other's latency, but each needs a thread and a fragment's memory.
 DOWNLOADS_AT_ONCE = 4
 
 
@@ -48,11 +60,11 @@ def moving_average(old: float | None, new: float) -> float:
     return new if old is None else 0.5 * old + 0.5 * new
 
 
-def quantile(values: list[float], share: float) -> float:
-    """The quantile at `share` (0 to 1), with linear interpolation."""
-    assert values and 0 <= share <= 1
+def quantile(values: list[float], fraction: float) -> float:
+    """The quantile at `fraction` (0 to 1), with linear interpolation."""
+    assert values and 0 <= fraction <= 1
     ordered = sorted(values)
-    place = share * (len(ordered) - 1)
+    place = fraction * (len(ordered) - 1)
     low = math.floor(place)
     if low == len(ordered) - 1:
         return ordered[low]
@@ -64,11 +76,12 @@ def pace_of(state: RunState) -> Pace:
 
     slack = overlap * pace - (quorum + merge + fetch)                  (Eq. 3)
     grace = min(gamma * slack, one step), at least 0
-    window = max(quorum + grace, answer): enough for a healthy learner to offer
+    window = max(quorum + grace, answer): enough for a healthy learner to submit
     """
     config = state.settings
     live = state.live_learners
-    if state.closed or not live:  # no round opens: the times are those that reports need
+    # No round opens in these cases, but reports still need the measured times.
+    if state.closed or not live:
         live = tuple(state.learners[name] for name in sorted(state.learners))
     step = _pacing_step_seconds(state, live)
     upload = _quantile_of_known(
@@ -80,6 +93,7 @@ def pace_of(state: RunState) -> Pace:
     quorum = step + upload if quorum is None else quorum
     merge = state.timings.merge_seconds or 0.0
     pace = config.inner_steps / config.fragments * step
+    # Rules 1 and 2 size the window for the median learner, with a margin of 10 % on its upload.
     answer, busy = step + 1.1 * upload, quorum + merge + fetch + step
     if rules_of(state.rules).fits_bandwidth:
         answer = _answer_seconds(state, live, step)
@@ -101,7 +115,7 @@ def pace_of(state: RunState) -> Pace:
 
 
 def pacing_step_seconds(state: RunState) -> float:
-    """The step time that H counts in."""
+    """The step time of the learner that sets the pace: a cycle lasts H such steps."""
     return _pacing_step_seconds(state, state.live_learners)
 
 
@@ -119,11 +133,11 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
 def next_timeout_points(state: RunState, has_timed_out: bool) -> int:
     """The points after this window; 0 where windows wait for slow learners in any case."""
     points = timeout_points_after(state.timings.vain_points, has_timed_out)
-    return points if _passes_slow_learners(state) else 0
+    return points if _skips_stragglers(state) else 0
 
 
 def timeout_points_after(points: int, has_timed_out: bool) -> int:
-    """They rise while over a quarter of the windows close without an awaited learner."""
+    """The points after one more window. The cap lets a run recover soon after a bad period."""
     points += TIMEOUT_POINTS if has_timed_out else -1
     return max(0, min(points, 2 * TIMEOUT_POINTS_TOLERATED))
 
@@ -142,17 +156,17 @@ def rates_needed(layout: Layout, settings: RunConfig, step_seconds: float) -> tu
     return (up / cycle_seconds, down / cycle_seconds) if cycle_seconds else (0.0, 0.0)
 
 
-def keeps_up(line: LineRates | None, layout: Layout, settings: RunConfig, step: float) -> bool:
-    """Whether a line can answer every round at this step time, as far as it is measured."""
-    if line is None or not (cycle_seconds := settings.inner_steps * step):
+def keeps_up(link: LineRates | None, layout: Layout, settings: RunConfig, step: float) -> bool:
+    """Whether a connection can answer every round at this step time, as far as it is measured."""
+    if link is None or not (cycle_seconds := settings.inner_steps * step):
         return True
     up, down = rates_needed(layout, settings, step)
     return not any(
         0 < rate < needed
         or (rate and busy_time(needed / rate, latency / cycle_seconds, layout, at_once) > 1)
         for rate, needed, latency, at_once in (
-            (line.up, up, line.up_latency_seconds, UPLOADS_AT_ONCE),
-            (line.down, down, line.down_latency_seconds, DOWNLOADS_AT_ONCE),
+            (link.up, up, link.up_latency_seconds, UPLOADS_AT_ONCE),
+            (link.down, down, link.down_latency_seconds, DOWNLOADS_AT_ONCE),
         )
     )
 
@@ -160,7 +174,7 @@ def keeps_up(line: LineRates | None, layout: Layout, settings: RunConfig, step: 
 def busy_time(bytes_time: float, latency: float, layout: Layout, at_once: int) -> float:
     """The time to move every fragment once, if their bytes alone take `bytes_time`.
 
-    Transfers that run at once hide each other's latency, as long as the line has room.
+    Transfers that run at once hide each other's latency, as long as the connection has room.
     """
     return max(
         bytes_time, (bytes_time + layout.fragments * latency) / min(at_once, layout.fragments)
@@ -168,7 +182,7 @@ def busy_time(bytes_time: float, latency: float, layout: Layout, at_once: int) -
 
 
 def closing_seconds_max(settings: RunConfig, step_seconds: float) -> float:
-    """How long the closing pass waits for deltas; enough for any line with a load below 1."""
+    """How long the closing pass waits for deltas; enough for any connection with a load below 1."""
     return max(CLOSING_CYCLES * settings.inner_steps * step_seconds, settings.times.lost_seconds)
 
 
@@ -182,12 +196,16 @@ def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
 
 
 def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
-    """Where all lines are slow, the quorum takes as long as the fastest of them anyway."""
-    step_max = AWAITED_STEP_RATIO * step if _passes_slow_learners(state) else math.inf
+    """The learners that can be expected to answer in time.
+
+    One whose upload is nearly as fast as the fastest always counts. If all connections are slow,
+    the quorum takes that long anyway.
+    """
+    step_max = AWAITED_STEP_RATIO * step if _skips_stragglers(state) else math.inf
     present = [each for each in live if not each.is_absent]
     fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
     settings = state.settings
-    seconds_max = _awaited_share(settings) * settings.inner_steps * step
+    seconds_max = _awaited_cycles(settings) * settings.inner_steps * step
     return tuple(
         each
         for each in present
@@ -197,18 +215,23 @@ def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Lea
     )
 
 
-def _passes_slow_learners(state: RunState) -> bool:
-    """Delaying every merge costs more loss than they bring, if the outer step allows for absences.
+def _skips_stragglers(state: RunState) -> bool:
+    """Whether windows may close without stragglers.
 
-    The step times of the first cycle say too little.
+    Delaying every merge costs more loss than a straggler's delta gains, provided that *carry* keeps
+    its work and the outer step allows for absences. In the first cycle, the step times are not
+    reliable enough to tell who is one.
     """
     config = state.config
     is_under_way = state.step >= config.fragments
     return is_under_way and config.adoption.carry and config.outer.allows_for_absences
 
 
-def _awaited_share(settings: RunConfig) -> float:
-    """Under a configured overlap, a longer window would hold up the next round."""
+def _awaited_cycles(settings: RunConfig) -> float:
+    """The longest wait, as a fraction of H steps.
+
+    With a configured overlap, a longer window would delay the next round.
+    """
     overlap = settings.fragments if settings.window.overlap == "auto" else settings.window.overlap
     return min(AWAITED_CYCLE_SHARE, overlap / settings.fragments)
 
@@ -218,21 +241,22 @@ def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> fl
 
     Under *carry* a late merge loses no work, and one that lacks a learner costs more loss than the
     delay does. So a window outlasts a short pause, unless some learner's every step is that long,
-    or such waits keep ending in vain.
+    or such waits keep timing out.
     """
     settings = state.settings
     first = settings.window.upload_seconds
     if state.closing is None:
         awaited = _awaited(state, live, step)
         upload = max((each.upload_seconds or first for each in awaited), default=0.0)
-        pause = min(settings.window.gamma, _awaited_share(settings)) * settings.inner_steps * step
+        pause = min(settings.window.gamma, _awaited_cycles(settings)) * settings.inner_steps * step
         is_worth_it = (
             settings.adoption.carry and state.timings.vain_points <= TIMEOUT_POINTS_TOLERATED
         )
         if not is_worth_it or any((each.step_seconds or 0) > pause for each in awaited):
             pause = 0.0
         return max(step + UPLOAD_MARGIN * upload, pause)
-    # All rounds open at once. A learner may have to adopt a fragment before it can offer it.
+    # All rounds open at once. A learner may have to apply a fragment's merged weights before it can
+    # submit the next delta.
     needed = [
         2 * (each.step_seconds or step)
         + UPLOAD_MARGIN * len(state.fragments) * (each.upload_seconds or first)
@@ -252,7 +276,7 @@ def _rounds_in_flight_max(state: RunState, needed_seconds: float, pace_seconds: 
     return max(1, math.ceil(needed_seconds / pace_seconds))
 
 
-def _quantile_of_known(values: list[float | None], share: float, first: float) -> float:
+def _quantile_of_known(values: list[float | None], fraction: float, first: float) -> float:
     # A learner reports 0 for a duration that it has not measured yet.
     known = [value for value in values if value is not None and value > 0]
-    return quantile(known, share) if known else first
+    return quantile(known, fraction) if known else first

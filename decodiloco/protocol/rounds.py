@@ -3,10 +3,10 @@
 `apply_penalties` updates the penalty points of a learner's incarnation from the result of a merge:
 
 - A delta that was left out because of its contents adds 4 points, which are one strike.
-- A merged delta whose direction was doubted adds 1 point; any other merged delta removes 1.
+- A merged delta whose direction was suspect adds 1 point; any other merged delta removes 1.
 - With `one_strike_per_stretch`, a stretch of work adds at most 4 points over all its offers.
 - With `discounts_stale_deltas`, direction adds none if the delta or most of its window is stale.
-- From 8 points on, deltas with a doubtful direction are left out.
+- From 8 points on, deltas with a suspect direction are left out.
 - After `gates.strikes` strikes the incarnation is quarantined.
 - A new incarnation starts without points.
 """
@@ -26,11 +26,19 @@ from streams.event_parts import LeftOut
 from streams.events import FragmentMerged, MergeAbandoned, RoundOpened, WindowClosed
 from streams.value import replace
 
+# A strike weighs four suspect deltas, since a healthy learner also has a suspect one now and then.
 STRIKE_POINTS = 4
+# This lies above the 5 points that healthy learners reached (docs/explanation/gates.md), and below
+# the default quarantine at 12.
 DISTRUST_POINTS = 2 * STRIKE_POINTS
+# With `gates.strikes = 0` nobody is quarantined, and the points would grow without a limit.
 PENALTY_POINTS_MAX = 1000
-EVEN_SPAN_RATIO = 1.5  # a delta that has missed a merge spans twice the time
-STRETCH_CYCLES_MAX = 8  # times `inner_steps`; ends the stretch of a learner that never drops it
+# Deltas count as equally old while their training times differ by at most this factor. It lies
+# halfway to a delta that has missed a merge, which spans twice the time.
+EVEN_SPAN_RATIO = 1.5
+# A stretch ends after this many times H steps. Otherwise a learner that carries its bad steps along
+# forever would get only one strike.
+STRETCH_CYCLES_MAX = 8
 
 
 def on_round_opened(state: RunState, event: RoundOpened) -> RunState:
@@ -78,6 +86,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
                 unlike=_unlike_offers(state, window),
                 attendance=participation_of(state, round_.fragment, present),
                 closed_at=state.position,
+                # 0 stands for the quorum at run creation, which `RunState.merge_quorum` then uses.
                 lowered_quorum=0 if state.quorum == state.opening.run.quorum else state.quorum,
             ),
         },
@@ -91,12 +100,16 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
 
 
 def _unlike_offers(state: RunState, window: Sequence[PendingOffer]) -> tuple[int, ...]:
-    """After a strike, the next delta still holds the left-out steps, and must be judged again."""
+    """The offers that are too old to be compared in direction with the rest of their window.
+
+    A learner with a strike gets no such exemption: its next delta still contains the excluded
+    steps, and must be judged again.
+    """
     sound = [each for each in window if _points_of(state, each) < STRIKE_POINTS]
     old = [x for x in sound if x.is_carried or x.base_version < state.fragments[x.fragment].version]
     if not (old and rules_of(state.rules).compares_like_ages):
         return ()
-    # On slow lines all are equally old, unless one spans more versions than another.
+    # On slow connections all are equally old, unless one spans more versions than another.
     spans = [x.inner_steps * (state.learners[x.learner].step_seconds or 0.0) for x in sound]
     ages = frozenset((each.base_version, each.is_carried) for each in sound)
     is_even = len(ages) == 1 and max(spans) <= EVEN_SPAN_RATIO * min(spans)
@@ -104,7 +117,10 @@ def _unlike_offers(state: RunState, window: Sequence[PendingOffer]) -> tuple[int
 
 
 def _newly_absent(state: RunState, round_: Round) -> dict[str, Learner]:
-    """Learners that a window awaited in vain are probably paused: later windows do not wait."""
+    """The learners for which this window timed out.
+
+    They are probably paused, so later windows do not wait until they have submitted a delta again.
+    """
     answered = {offer.learner for offer in offers_for_round(state, round_)}
     if len(answered) == len(state.learners) or not rules_of(state.rules).fits_bandwidth:
         return {}
@@ -124,7 +140,7 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
     assert frozenset(event.doubted) <= frozenset(event.contributions)
     # Penalties look up the offers, which settling removes.
     state = apply_penalties(state, round_, event.contributions, event.doubted, event.left_out)
-    state = offers.settle_offers(state, _offer_fates(event.contributions, event.left_out))
+    state = offers.settle_offers(state, _offer_outcomes(event.contributions, event.left_out))
     fragments = list(state.fragments)
     fragments[event.fragment] = FragmentVersion(
         version=event.version,
@@ -154,7 +170,7 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
     round_ = state.rounds[event.round]
     assert not round_.is_open, "only a closed round is abandoned"
     state = apply_penalties(state, round_, (), (), event.left_out)
-    state = offers.settle_offers(state, _offer_fates((), event.left_out))
+    state = offers.settle_offers(state, _offer_outcomes((), event.left_out))
     again = replace(
         round_,
         offers=(),
@@ -176,10 +192,10 @@ def offers_for_round(state: RunState, round_: Round) -> tuple[PendingOffer, ...]
     )
 
 
-def _offer_fates(
+def _offer_outcomes(
     merged: Iterable[int], left_out: Iterable[LeftOut]
 ) -> Iterator[tuple[int, TokenOutcome]]:
-    """The fate of each offer of a merge."""
+    """The outcome of each offer of a merge."""
     for position in merged:
         yield position, "merged"
     for each in left_out:
@@ -198,13 +214,15 @@ def apply_penalties(
     left_out: Iterable[LeftOut],
 ) -> RunState:
     """Updates the points after a merge of the round's offers, which are not settled yet."""
-    doubts, left_out = frozenset(doubted), tuple(left_out)
-    if not (doubts or left_out or any(each.marks for each in state.learners.values())):
+    suspects, left_out = frozenset(doubted), tuple(left_out)
+    if not (suspects or left_out or any(each.marks for each in state.learners.values())):
         return state  # the common case: nobody has points
     stale = [position for position in round_.offers if state.versions_behind(position)]
+    # Healthy stale and fresh deltas can oppose each other. So a stale one earns no points for its
+    # direction, and neither does a fresh one that a stale majority outvotes.
     excused = round_.offers if 2 * len(stale) > len(round_.offers) else stale
     for position in merged:
-        if position not in doubts:
+        if position not in suspects:
             state = _add_points(state, position, -1, "")
         elif position not in excused:
             state = _add_points(state, position, 1, "direction: doubted")
@@ -217,7 +235,7 @@ def apply_penalties(
 
 
 def _points_of(state: RunState, offer: PendingOffer) -> int:
-    """Those of the incarnation that made it; 0 once that is replaced."""
+    """The penalty points of the offer's incarnation; 0 if a newer one has replaced it."""
     learner = state.learners[offer.learner]
     return learner.marks if learner.incarnation == offer.incarnation else 0
 
@@ -235,6 +253,7 @@ def _add_points(state: RunState, position: int, points: int, why: str) -> RunSta
     # An offer can outlive its incarnation, and the restarted learner begins without points.
     if learner.incarnation != offer.incarnation or not (points > 0 or learner.marks):
         return state
+    # One bad step is in the delta of every fragment, and would otherwise earn a strike for each.
     if rules_of(state.rules).one_strike_per_stretch and points > 0:
         if _is_new_stretch(learner, offer, state.config.inner_steps):
             marks_max = learner.marks + STRIKE_POINTS
@@ -257,6 +276,10 @@ def _is_new_stretch(learner: Learner, offer: PendingOffer, inner_steps: int) -> 
 
 
 def cycle_steps_of(state: RunState, round_: Round) -> int:
-    """H; or 0 for the paper's weights, which would give a third of a divided batch a ninth."""
+    """H if deltas are weighted by their tokens, or 0 for the paper's weights.
+
+    A divided batch never uses the paper's weights. They are quadratic in the tokens, so a learner
+    with a third of another's batch would get a ninth of its weight.
+    """
     settings = state.settings_of(round_.number)
     return settings.inner_steps if settings.outer.weighs_by_length or settings.divides_batch else 0

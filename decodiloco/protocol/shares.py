@@ -1,6 +1,7 @@
-"""How fast each learner is, and so which share of a script's batch and data it takes.
+"""How fast each learner is, and so which fraction of a script's batch and data it takes.
 
-Learners report their speed with each delta, and each `RoundOpened` lists the shares that follow.
+Learners report their throughput with each delta. Each `RoundOpened` has the result in `shares`: for
+each slot its relative speed as an integer, or 0 if it takes no part.
 """
 
 from __future__ import annotations
@@ -12,12 +13,18 @@ from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import PARTICIPATION_MIN, SHARE_MAX, Shares
 
-FASTER_MAX = 16  # times the mean of those present; it limits the harm of a wrong step time
-EXPECTED_VERSIONS_MAX = 8  # a learner that is further behind hangs, or its offers are refused
+# An absent learner counts as at most this many times as fast as the mean of those present.
+# Otherwise one wrong step time could shrink every outer step to almost nothing.
+FASTER_MAX = 16
+# A learner that is further behind hangs or has its deltas refused, so no work is expected from it.
+EXPECTED_VERSIONS_MAX = 8
 
 
 def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Shares:
-    """For the fragment's next round, or a `joining` slot. An unknown speed counts as average."""
+    """The relative speeds by slot, for the fragment's next round or for a `joining` slot.
+
+    A learner whose speed is unknown counts as average.
+    """
     is_scripted = state.config.is_scripted or any(each.work for each in state.learners.values())
     if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
@@ -32,16 +39,20 @@ def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Sha
 
 
 def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
-    """A slot's interval of 0 to 1. Without shares, those of the first `learners` are equal."""
+    """A slot's part of the batch and data, as an interval within 0 to 1.
+
+    Without `shares`, the first `learners` slots get equal parts.
+    """
     weights = {each: share for each, share in enumerate(shares) if share}
     weights = weights or dict.fromkeys(range(learners), SHARE_MAX)
-    own = weights.setdefault(slot, sum(weights.values()) // len(weights))  # it was taken for lost
+    # A learner that was declared lost has no entry but still trains, so it assumes an average one.
+    own = weights.setdefault(slot, sum(weights.values()) // len(weights))
     before, total = sum(weights[each] for each in weights if each < slot), sum(weights.values())
     return before / total, (before + own) / total
 
 
 def participation_of(state: RunState, fragment: int, present: Collection[str]) -> float:
-    """The tokens per second of these learners, over those of all whose work is still expected."""
+    """The throughput of these learners, as a fraction of all throughput that is expected."""
     if not present or not state.config.outer.allows_for_absences:
         return 1.0
     held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
@@ -59,7 +70,10 @@ def _expected(state: RunState, fragment: int) -> list[Learner]:
 
 
 def _tokens_per_second(learner: Learner) -> float:
-    """0 until an incarnation has offered something. One without a `speed` has a constant batch."""
+    """The learner's throughput; 0 until its incarnation has submitted a delta.
+
+    A learner that reports no `speed` has a constant batch size, so its counters give the answer.
+    """
     seconds = (learner.learner_step - learner.joined_step) * (learner.step_seconds or 0.0)
     tokens = learner.tokens_trained - learner.joined_tokens
     return (learner.speed or tokens / max(seconds, 1e-9)) if seconds else 0.0

@@ -21,8 +21,9 @@ from streams.errors import Unreadable
 from streams.sanitize import describe_first_error, sanitize
 from streams.value import Value
 
-SCHEMA = 1
+SCHEMA = 1  # stored with each snapshot, so that a build refuses a format that it cannot read
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
+# This is deeper than any state nests, and keeps a corrupt snapshot from exhausting the stack.
 SNAPSHOT_DEPTH_MAX = 12
 
 # Omitted at these values, so that a state that does not use them keeps its stored bytes.
@@ -61,7 +62,7 @@ def state_digest(state: RunState) -> bytes:
 
     It covers run, next position, fence, step, versions, digests of parameters, momentum and
     residual, open rounds with their offers, inbox cursors, changed settings, and for each learner
-    the incarnation, message number, penalty points, last merged steps and token fates.
+    the incarnation, sequence number, penalty points, last merged steps and token outcomes.
     FragmentMerged carries the digest of the state before it. Caching the encoded rows of unchanged
     accounts costs more than it saves.
     """
@@ -106,6 +107,7 @@ _by_learner = attrgetter("learner")
 def _learner_values(learner: Learner) -> tuple[Any, ...]:
     """Unsettled tokens are open, or lost if the learner is lost."""
     trained = learner.tokens_trained
+    # The first branch is a shortcut: with fewer than two spans, `counts` has all settled tokens.
     accounts: list[tuple[int, ...]] = [
         (account.merged_step, *account.counts, trained - account.settled_tokens)
         if len(account.spans) < 2

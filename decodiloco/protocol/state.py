@@ -51,8 +51,8 @@ class PendingOffer(Value):
     inner_steps: int
     tokens: int  # with `inner_steps`, its weight in the merge
     manifest: Manifest
-    cooldown: float = 1.0
-    low_rate: float = 1.0
+    cooldown: float = 1.0  # the factor on the outer learning rate that its learner asks for
+    low_rate: float = 1.0  # below 1 if its learning rate or its gradients were close to zero
     is_carried: bool = False  # most of its steps precede its base; see `Round.unlike`
 
 
@@ -130,7 +130,7 @@ class Learner(Value):
     region: str
     # "lost" ends with the next message; "left" and "quarantined" end only with a new join.
     status: Literal["live", "left", "lost", "quarantined"]
-    said: int  # number of its last message; a resent one has no higher number
+    said: int  # sequence number of its last message, by which a resent one is recognized
     joined_step: int  # with `joined_tokens`, the origin that claimed counters are checked against
     joined_tokens: int
     learner_step: int  # with `tokens_trained` and `cursor`, where the next incarnation continues
@@ -148,8 +148,9 @@ class Learner(Value):
     marked_step: int = 0  # where the last penalized stretch of work ended
     marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch
     traffic: Traffic | None = None  # as last reported, for display only
-    line: LineRates | None = None  # as last reported; see `decodiloco.protocol.bandwidth`
-    # A window has waited for it in vain, and it has offered nothing since. No other window waits.
+    # The bandwidth and latency of its connection, as last reported; see `bandwidth`.
+    line: LineRates | None = None
+    # A window has timed out waiting for it. No other window waits until it submits a delta again.
     is_absent: bool = False
     work: ScriptWork | None = None  # as last reported; see `decodiloco.protocol.shares`
 
@@ -159,7 +160,7 @@ class Learner(Value):
         return self.work.speed if self.work else 0.0
 
     def token_fates(self, fragment: int) -> dict[str, int]:
-        """Tokens of one fragment by fate, including `open`; they add up to all trained tokens."""
+        """A fragment's tokens by outcome, including `open`; they add up to all trained tokens."""
         totals = cast(dict[str, int], self.accounts[fragment].totals())
         unsettled = self.tokens_trained - sum(totals.values())
         is_lost = self.status == "lost"
@@ -180,10 +181,11 @@ class Round(Value):
     # points or quorum, so later events cannot change the result of a merge that is under way.
     offers: tuple[int, ...] = ()
     distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
-    # Old offers in a window of mixed ages, from learners without a strike. They answer to other
-    # parameters, so their direction is neither judged nor a vote.
+    # Old offers in a window of mixed ages, from learners without a strike. They were trained from
+    # other weights, so their direction is neither judged nor used to judge others.
     unlike: tuple[int, ...] = ()
-    attendance: float = 1.0  # see `decodiloco.protocol.shares`
+    # The participation: the fraction of the run's throughput in this window (`participation_of`).
+    attendance: float = 1.0
     closed_at: int = 0  # tells two windows of the same round apart; 0 while open
     lowered_quorum: int = 0  # the quorum, if quarantines or an operator have changed it
 
@@ -194,7 +196,10 @@ class Round(Value):
 
 
 class FragmentVersion(Value):
-    """The newest version of a fragment. Version 0 has no momentum, an opening's no merge report."""
+    """The newest version of a fragment.
+
+    Version 0 has no momentum, and the version that a run or fork starts from has no merge report.
+    """
 
     version: int
     parameters: Manifest
@@ -205,7 +210,7 @@ class FragmentVersion(Value):
 
 
 class SnapshotReference(Value):
-    """A stored state: its position and manifest, and a lower bound of the merges in it."""
+    """A stored state. `step` is the run's when it was recorded, so the state may be older."""
 
     position: int
     step: int
@@ -232,7 +237,7 @@ class RetentionState(Value):
     """Retention of blobs. `asked` is the operator's number of merges to keep; None: as configured.
 
     `next` is the snapshot that becomes the horizon when enough merges follow it. `best` is merge
-    and loss of the lowest held-out loss so far.
+    and loss of the lowest validation loss so far.
     """
 
     asked: int | None = None
@@ -246,14 +251,14 @@ class Timings(Value):
 
     quorum_seconds: float | None = None  # from a round's opening to its K-th offer
     merge_seconds: float | None = None
-    vain_points: int = 0  # for recent windows that waited in vain; see `decodiloco.protocol.pace`
+    vain_points: int = 0  # rises with windows that time out; see `pace.TIMEOUT_POINTS`
 
 
 class BandwidthReview(Value):
-    """The slowest lines that the run fits itself to: whose, and their bytes per step.
+    """The slowest connections that the run adapts to: their learners and bytes per step.
 
-    A direction that nobody has measured has no learner. The longest latencies, in steps, may be
-    those of other learners.
+    A direction that nobody has measured has no learner. The longest latencies, in steps, may belong
+    to other learners.
     """
 
     up_learner: str
@@ -268,7 +273,7 @@ class BandwidthReview(Value):
 class RunState(Value):
     """A run up to `position`."""
 
-    opening: Opening  # config and layout; constant, so snapshots omit it
+    opening: Opening  # the run's manifest; constant, so snapshots omit it
     run: str
     position: int = 0
     digest: bytes = b""  # of the last record; the next one must name it, which chains the tape
@@ -286,8 +291,8 @@ class RunState(Value):
     # that their learners stop tracking them.
     superseded: tuple[tuple[int, int], ...] = ()
     learners: Mapping[str, Learner] = {}
-    # Incarnation and number of the last message of each sender that is not a learner, to ignore
-    # resent messages.
+    # The senders that are not learners, each with the incarnation and sequence number of its last
+    # message, so that resent messages are ignored.
     speakers: Mapping[str, tuple[int, int]] = {}
     earlier_incarnations: tuple[tuple[str, int, int], ...] = ()  # the same with the sender's name
     # Id and last recorded sequence of each inbox. They move with the event that a message became,
@@ -307,11 +312,13 @@ class RunState(Value):
     changes: tuple[SettingsChange, ...] = ()  # those that unmerged and later rounds need
     steered: Values = ()  # the newest values that operators have set
     reviews: tuple[BandwidthReview, ...] = ()  # the last few since the last change, oldest first
-    reversals: int = 0  # between changes to fewer bytes and to more; odd after one to more
+    # How often the automatic changes have switched between less traffic and more. It is odd after a
+    # change to more, and makes the next such change wait longer.
+    reversals: int = 0
 
     @property
     def config(self) -> RunConfig:
-        """The settings of the opening and of operators, without those fitted to the lines."""
+        """The initial settings with the operators' changes, but not the automatic ones."""
         opened = self.opening.run
         return changed_settings(opened, self.steered) if self.steered else opened
 

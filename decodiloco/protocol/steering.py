@@ -4,8 +4,8 @@ Settings of merges and of learners apply from the change's round on. The end, th
 and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
 further round.
 
-`is_recorded` and `on_message` keep the message numbers of senders that are not learners, so that no
-message is recorded twice. Each start of an evaluator and each command of an operator is an
+`is_recorded` and `on_message` keep the sequence numbers of senders that are not learners, so that
+no message is recorded twice. Each start of an evaluator and each command of an operator is an
 incarnation with a random number. Unlike those of a learner, they have no order, and several may
 send at the same time. What a learner reports about the merged model is numbered here too, apart
 from its other messages.
@@ -48,6 +48,7 @@ CHANGEABLE_KEYS = (
     *("gates.direction", "gates.norm_extreme", "gates.strikes"),
     *(BUDGET, KEEP_MERGES, STATES_MB, "retention.pins"),
 )
+# These define the stored tensors or what the outer state means, so even a fork keeps them.
 MODEL_KEYS = (
     *("fragments", "partition", "unchecked_tensors", "model."),
     *("outer.method", "preset", "divide"),
@@ -56,7 +57,7 @@ TEXT_KEYS = tuple(
     f"training.{key}"
     for key in ("data", "text_field", "chat_template", "tokenizer", "reader", "held_out_share")
 )
-STORED_TEXT_KEYS = (  # with model.from, the opening has stored what they decide
+STORED_TEXT_KEYS = (  # with model.from, their result was stored at run creation
     *TEXT_KEYS,
     *(f"training.{key}" for key in ("evaluate_tokens", "columns", "accept_omissions")),
 )
@@ -73,22 +74,26 @@ NonLearnerMessage = (
     | RunClosing
 )
 
-EARLIER_INCARNATIONS_MAX = 1024  # of all senders together; the oldest is forgotten
+# Every operator command is a new incarnation, so the state needs a limit. It counts all senders
+# together, and the oldest entry is forgotten.
+EARLIER_INCARNATIONS_MAX = 1024
 
 
 def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChanged:
     """An operator's change with its round and the values that follow from it.
 
-    Raises UsageError if the run cannot take it.
+    Raises UsageError if the run cannot take it. Its text becomes a reason on the tape.
     """
     if not rules_of(state.rules).can_be_steered:
         raise UsageError(f"a run of an earlier release keeps its settings; {USE_A_FORK}")
     if state.closing is not None:
         raise UsageError(f"the run is {'closed' if state.closed else 'closing'}; {USE_A_FORK}")
+    # The ramp is computed here and never taken from the sender, whose view of the run may be old.
     asked = {each.key: each.value for each in message.values if RAMP_PREFIX not in each.key}
     check_changeable(asked)
     clock = state.step + len(state.rounds), state.tokens  # of the merge of the next round
     values = with_implied_values(state.config, asked, *clock)
+    # The change must be valid both without and with the automatic changes that are in force.
     for before in (state.config, state.settings):
         _check_values(state, before, values)
     changed = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
@@ -96,7 +101,7 @@ def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChange
 
 
 def check_changeable(keys: Collection[str]) -> None:
-    """Raises UsageError with the way out."""
+    """Raises UsageError, with an alternative, for a setting that a live run cannot change."""
     if not keys:
         raise UsageError("the change names no setting")
     check_forkable(keys)
@@ -145,6 +150,7 @@ def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
     try:
         if event.said:
             after = _with_operator_values(after, event)
+        # Reading them validates them, so that a bad change fails at its own position on the tape.
         _ = after.config, after.settings_of(event.round)
     except (ValidationError, TypeError) as error:
         raise ChainBroken(state.position, f"settings: {describe_first_error(error)}") from None
@@ -161,6 +167,7 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
     return replace(
         on_message(state, event),
         steered=tuple(sorted((dict(state.steered) | values).items())),
+        # An operator's quorum replaces one that quarantines have lowered.
         lowered_quorum=0 if "quorum" in values else state.lowered_quorum,
     )
 
@@ -183,6 +190,7 @@ def check_pins(before: RunConfig, after: RunConfig) -> None:
     """Raises UsageError if the event that raises the horizon could not name all that is kept."""
     # The horizon itself needs up to two versions of each fragment.
     pins_max = max(0, KEPT_MAX // after.fragments - 2)
+    # A run that already has more pins must still be able to change its other settings.
     if len(after.retention.pins) > max(pins_max, len(before.retention.pins)):
         raise UsageError(
             f"a run of {after.fragments} fragments can have {pins_max} pins. Export the merge or "

@@ -1,10 +1,10 @@
 """Accounts for every token that a learner trained, per fragment.
 
 Tokens are numbered by the learner: 1, 2, 3 ... An account keeps unsettled tokens as spans and
-settled ones as totals. The fate of a token is, in this order:
+settled ones as totals. The outcome of a token is, in this order:
 
 - merged, if a merged offer covers it;
-- once its work was overwritten, the fate of the last offer that covered it, or dropped if none did;
+- once its work was overwritten, the outcome of the last offer that covered it, or else dropped;
 - lost, if the incarnation that trained it ended;
 - open.
 """
@@ -26,15 +26,15 @@ TOKEN_OUTCOMES: tuple[TokenOutcome, ...] = (
     "dropped",
     "lost",
 )
-_FATE_INDEX = {fate: place for place, fate in enumerate(TOKEN_OUTCOMES)}
+_OUTCOME_INDEX = {fate: place for place, fate in enumerate(TOKEN_OUTCOMES)}
 
 
 class TokenSpan(Value):
     """Tokens `begin + 1 .. end`, which share the same history.
 
-    `offer` is the position of the pending offer that covers them, or 0. `fate` is that of the last
-    settled offer that covered them, and `by` its position if it is newer than the pending one.
-    `gone` says how their work left the live parameters; empty if it did not.
+    `offer` is the position of the pending offer that covers them, or 0. `fate` is the outcome of
+    the last settled offer that covered them, and `by` its position if it is newer than the pending
+    one. `gone` says how their work left the live parameters; empty if it did not.
     """
 
     begin: int
@@ -46,10 +46,10 @@ class TokenSpan(Value):
 
     @property
     def settled_outcome(self) -> TokenOutcome | None:
-        """The final fate, or None if it can still change."""
+        """The final outcome, or None if it can still change."""
         if self.gone == "merged":
             return "merged"
-        # Work in the live parameters can be offered again, and a pending offer can be merged.
+        # Work in the live parameters can be submitted again, and a pending offer can be merged.
         if self.gone == "" or self.offer:
             return None
         if self.gone == "died":
@@ -74,9 +74,7 @@ class FragmentAccount(Value):
     def with_refusal(self, begin: int, end: int, position: int) -> FragmentAccount:
         """Records a refused offer; a pending offer for the same tokens can still be merged."""
         return self._update_spans(
-            begin,
-            end,
-            lambda span: replace(span, fate="refused", by=position if span.offer else 0),
+            begin, end, lambda span: replace(span, fate="refused", by=position if span.offer else 0)
         )
 
     def settle(self, offer: int, fate: TokenOutcome, learner_step: int = 0) -> FragmentAccount:
@@ -88,7 +86,7 @@ class FragmentAccount(Value):
 
     def with_adoption(self, tokens: int) -> FragmentAccount:
         """Records that a merged version overwrote all work up to this token."""
-        if not self.spans and tokens > self.settled_tokens:  # the common case: nothing was offered
+        if not self.spans and tokens > self.settled_tokens:  # the common case: no offer
             return self._settle_up_to("dropped", tokens, self.merged_step)
         return self._update_spans(
             self.settled_tokens,
@@ -117,12 +115,12 @@ class FragmentAccount(Value):
         return max(self.settled_tokens, *ends) if ends else self.settled_tokens
 
     def totals(self) -> dict[TokenOutcome, int]:
-        """Settled tokens by fate; all other trained tokens are open."""
+        """Settled tokens by outcome; all other trained tokens are open."""
         return dict(zip(TOKEN_OUTCOMES, self.settled_counts, strict=True))
 
     @property
     def settled_counts(self) -> tuple[int, ...]:
-        """Settled tokens by fate, in the order of TOKEN_OUTCOMES."""
+        """Settled tokens by outcome, in the order of TOKEN_OUTCOMES."""
         if len(self.spans) < 2:  # the first span is never settled: it would have been counted
             return self.counts
         return _add_counts(
@@ -135,9 +133,9 @@ class FragmentAccount(Value):
         return self.spans[-1].end if self.spans else self.settled_tokens
 
     def _settle_up_to(self, fate: TokenOutcome, end: int, merged_step: int) -> FragmentAccount:
-        """Settles all unsettled tokens up to `end` with this fate."""
+        """Settles all unsettled tokens up to `end` with this outcome."""
         counts = list(self.counts)
-        counts[_FATE_INDEX[fate]] += end - self.settled_tokens
+        counts[_OUTCOME_INDEX[fate]] += end - self.settled_tokens
         return FragmentAccount(merged_step, end, tuple(counts), ())
 
     def _update_spans(self, begin: int, end: int, paint: SpanUpdate) -> FragmentAccount:
@@ -180,7 +178,7 @@ def _add_counts(counts: Iterable[int], settled: Iterable[TokenSpan]) -> tuple[in
     sums = list(counts)
     for span in settled:
         assert span.settled_outcome is not None
-        sums[_FATE_INDEX[span.settled_outcome]] += span.end - span.begin
+        sums[_OUTCOME_INDEX[span.settled_outcome]] += span.end - span.begin
     return tuple(sums)
 
 
@@ -189,7 +187,7 @@ def _settle_span(span: TokenSpan, offer: int, fate: TokenOutcome) -> TokenSpan:
         return span
     if fate == "merged":
         return replace(span, offer=0, gone="merged")
-    # The last offer decides the fate, and a refused one may be newer than the one settled here.
+    # The last offer decides the outcome, and a refused one may be newer than the one settled here.
     return replace(span, offer=0, fate=fate if offer > span.by else span.fate, by=0)
 
 

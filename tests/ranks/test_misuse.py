@@ -71,7 +71,7 @@ def error_on_one_rank(config, rank):
 MESSAGES = {
     other_ids: "but rank 1 is learner b",
     wrapped_and_unwrapped: "rank 0 passed a DDP model, but rank 1 an unwrapped model",
-    other_model: "was opened with another model",
+    other_model: "was created for another model",
     fsdp1: "ModelUnfit: FSDP1 shards flat buffers",
     optimizer_before_sharding: "build the optimizer after wrapping or sharding the model",
     unsynchronized: "ranks 0, 1 hold different values of embedding.weight",

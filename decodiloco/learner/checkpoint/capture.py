@@ -51,12 +51,18 @@ from decodiloco.store.formats.tensors import (
 )
 from streams.manifest import Manifest
 
-HOST_CLONED_BYTES_MAX = 64  # step counters, which an optimizer keeps on the host
-FREE_MEMORY_SHARE = 0.5  # the most that the pinned copies of a machine's learners take
+# Host tensors up to this size are step counters. Cloning them at once is cheaper than making the
+# next step wait for the spool.
+HOST_CLONED_BYTES_MAX = 64
+# A machine's learners pin at most this fraction of its free memory for checkpoints. Pinned memory
+# cannot be swapped, and the script needs some too.
+FREE_MEMORY_SHARE = 0.5
 
+# Model state up to this size is cloned on its device, which does not synchronize. Larger tensors go
+# to the host, to spare device memory.
 CLONED_BYTES_MAX = 2**20
 MEMORY_BYTES_MAX = 16 * 1024 * 1024
-"""Larger checkpoints go to an unnamed file in TMPDIR."""
+"""Larger checkpoints go to an unnamed file in TMPDIR, so that the state is not in memory twice."""
 
 
 class CapturedState:
@@ -135,14 +141,15 @@ class PinnedReserve:
         self.is_wanted = link.is_async
         self._link, self._pool = link, PinnedPool()
         self._ready: list[HostTensors] = []
-        self._has_room = False  # asked once: later it comes from the pool, which is not free
+        # Checked only once: later, the pool's own memory would no longer count as free.
+        self._has_room = False
 
     def prepare(self, state: Tensors) -> None:
         """Starts the allocation, if the machine has room."""
         on_device = {name: each for name, each in state.items() if each.device == self._link.device}
         formats, size_bytes = formats_of(on_device), sum(x.nbytes for x in on_device.values())
         self.is_wanted = False
-        if not self._link.is_async:  # it has warned
+        if not self._link.is_async:  # the link has already warned that copies block
             return
         if not self._has_room:
             # The launcher hides the other learners' GPUs, and they all ask at about the same time.
@@ -173,7 +180,7 @@ class PinnedReserve:
 
 def _warn_of_pauses(size_bytes: int, why: str) -> None:
     message = (
-        f"checkpoints will pause training: copying the optimizer's state beside it takes "
+        f"checkpoints will pause training: copying the optimizer's state without a pause takes "
         f"{size_bytes / 1e9:.2f} GB of host memory, and {why}; give the job more memory"
     )
     warnings.warn(message, RuntimeWarning, stacklevel=1)
@@ -271,7 +278,7 @@ class StateWriter:
                 self.tensors[part_name(name, part_of(tensor))] = local
         elif self._is_sharded and tensor.ndim:
             raise self._unfit(path, "is a plain tensor for a sharded parameter, not a DTensor")
-        elif self._rank == 0:
+        elif self._rank == 0:  # a plain tensor is the same on all ranks
             self.tensors[name] = local
         return ["tensor", name, dtype, tuple(tensor.shape)]
 
@@ -326,6 +333,7 @@ class Spool:
     def encode(self, extra: Mapping[str, npt.NDArray[Any]]) -> PreparedBlob:
         """The blob that `encode_raw` makes of these arrays and `extra`, with lazy parts."""
         arrays = self._arrays | {name: _in_memory(name, array) for name, array in extra.items()}
+        # Wider dtypes come first, so that every array is aligned without padding.
         names = sorted(arrays, key=lambda name: (-ITEM_BYTES[arrays[name].dtype], name))
         parts = [part for name in names for part in arrays[name].parts]
         header, manifest = build_header(

@@ -39,8 +39,11 @@ MOMENT_PREFIX = "moment/"  # of the arrays that hold optimizer state
 MODEL_PREFIX = "moment//"  # state of the model; older builds skip it like unknown moments
 PART_PREFIX = "part/"
 NOTES = "notes"
+# Notes are decoded in memory, and may come from another learner, so their size needs a limit.
 NOTES_BYTES_MAX = 16 * 1024 * 1024
-NESTING_MAX = 8  # of lists and dicts in an optimizer's state
+NESTING_MAX = 8  # of lists and dicts in an optimizer's state; also stops at a cycle
+# A nested dict takes three levels: its tag, its pairs, and a pair. The rest is for the outer
+# tables.
 NOTES_DEPTH_MAX = 3 * NESTING_MAX + 12
 SCALARS = (type(None), bool, int, float, str, bytes)
 DTYPES = {
@@ -96,6 +99,7 @@ def from_schema_1(notes: Notes, parameters: Mapping[str, torch.Tensor]) -> Notes
     state: Notes = {}
     for name, fields in notes["tensors"].items():
         whole = tuple(parameters[name].shape)
+        # Adafactor's factored moments are the exception: they have one row or one column.
         factors = {"row_var": (*whole[:-1], 1), "col_var": (*whole[:-2], 1, *whole[-1:])}
         for key, (array_name, dtype, shape) in fields.items():
             if shape not in ((), factors.get(key, whole)):

@@ -1,4 +1,4 @@
-"""One rank's share of a learner's inner state: optimizers, untrained state, random states.
+"""One rank's shard of a learner's inner state: optimizers, untrained state, random states.
 
 Nothing here communicates with other ranks.
 
@@ -64,7 +64,9 @@ _MALFORMED_ERRORS = (
 )
 """What torch, numpy and Python raise for a malformed checkpoint."""
 
+# A large tensor is watched through a sample, since a frozen base model is too costly to read whole.
 SAMPLE_ELEMENTS = 4096
+# Tensors up to this size are cheap enough to be hashed whole, and to be stored if they change.
 SMALL_ELEMENTS = 2**18
 _INCOMPLETE = object()
 
@@ -170,6 +172,7 @@ class InnerState:
         for optimizer in self._optimizers:
             optimizer.gate.end_step()
         self._is_hooked = not any(optimizer.gate.is_bypassed for optimizer in self._optimizers)
+        # The next checkpoint reuses the pinned memory of the last, which must be free by then.
         is_due = self._reserve.is_wanted and all(each.is_spooled for each in self._captured)
         if is_due and any(optimizer.state for optimizer in self._optimizers):
             self._reserve.prepare(self._describe()[1].tensors)
@@ -194,6 +197,7 @@ class InnerState:
         # Other devices, such as Apple's, must not be used by two threads.
         shared = {torch.device("cpu"), *([self._link.device] if self._link.is_async else [])}
         is_shared = all(tensor.device in shared for tensor in writer.tensors.values())
+        # The host may read paged state only while no kernel runs (`is_paged`), so it is copied now.
         if writer.has_paged:
             synchronize(self._device)
         if writer.has_paged or not (is_shared and (is_last or self._is_hooked)):
@@ -224,6 +228,8 @@ class InnerState:
                 optimizer.check(states[-1])
             model = self._model.build(reader, first.get("model", {})) if is_own else None
             reader.fill()
+            # Borrowed random states would make two learners draw the same numbers, and the states
+            # of another number of ranks cannot be assigned to ours.
             has_random = is_own and len(opened) == self._ranks
             random = self._read_random(opened[self._rank]) if has_random else None
             extra = _read_extra(opened[0]) if is_own and self._rank == 0 else {}
@@ -345,6 +351,8 @@ class ModelState:
         for name in (name for name in values if name not in large):
             try:
                 described = writer.copy_of(values[name], name)
+                # One entry must not fill the notes, which would make the whole checkpoint
+                # unreadable.
                 if len(pack(described)) > NOTES_BYTES_MAX // 16:
                     raise ValueError("too large")
                 notes[name] = described
@@ -405,7 +413,10 @@ class ModelState:
         return self._joined.get(name) != now
 
     def _is_base(self, name: str, tensor: torch.Tensor) -> bool:
-        """Merging an adapter in and out again rounds a whole base, which must not be stored."""
+        """Whether this is a large frozen parameter, which checkpoints omit even if it changes.
+
+        Merging an adapter in and out again rounds the whole base model, which must not be stored.
+        """
         is_small = tensor.numel() <= SMALL_ELEMENTS or tensor.shape in self._trained.values()
         is_kept = is_small or is_unchecked(name, self._unchecked)
         return isinstance(tensor, nn.Parameter) and not is_kept
@@ -414,7 +425,10 @@ class ModelState:
         return [(name, each) for name, each in self._tensors() if name not in self._changed]
 
     def _tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """A tied one comes once. Quantizers rearrange their own kinds of parameter."""
+        """The untrained tensors, tied ones once.
+
+        Subclasses other than DTensor are skipped, since quantizers rearrange their own parameters.
+        """
         reshard(self._model)
         seen = set(self._trained)
         for prefix, module in unwrapped_modules(self._model):
@@ -442,7 +456,10 @@ class ModelState:
 
 
 def _is_promoted(live: torch.Tensor, stored: torch.Tensor) -> bool:
-    """As `x = 0.9 * x + loss` promotes a buffer of integers. A copy into it would truncate."""
+    """Whether training has widened a buffer's dtype, so that copying into it would truncate.
+
+    For example, `x = 0.9 * x + loss` turns a buffer of integers into floats.
+    """
     is_wider = torch.promote_types(live.dtype, stored.dtype) != live.dtype
     return is_wider and not isinstance(live, nn.Parameter)
 
@@ -454,6 +471,7 @@ def fingerprint(tensor: torch.Tensor) -> tuple[torch.dtype, bytes]:
         return tensor.dtype, b"%d" % tensor._version
     flat = local.reshape(-1)
     if len(flat) > SMALL_ELEMENTS:
+        # An odd stride meets every column of a matrix whose width is a power of two.
         flat = flat[:: len(flat) // SAMPLE_ELEMENTS | 1]
     host = torch.empty(len(flat), dtype=flat.dtype, device="cpu").copy_(flat)
     return tensor.dtype, blake3(host.view(torch.uint8).numpy().data).digest(16)

@@ -27,6 +27,8 @@ FreshState = dict[Any, dict[str, Callable[[], Any]]]
 _HOST_SCALARS = ("step", "mu_product")  # on the CPU, unless the optimizer is fused or capturable
 _SCALARS = (*_HOST_SCALARS, "eta", "mu")  # independent of their parameter's dtype and sharding
 _PAGED_STATE = ("state1", "state2")  # the moments of bitsandbytes
+# State that exists only with an option. A checkpoint written without it would fail in the next
+# step.
 _OPTIONAL_STATE = (
     ((Adam, AdamW), "amsgrad", "max_exp_avg_sq"),
     (RMSprop, "centered", "grad_avg"),
@@ -118,7 +120,7 @@ class StepGate:
         self._releases = [*(each for each in self._releases if each()), WeakMethod(release)]
 
     def open(self) -> None:
-        """Calls them now."""
+        """Calls the methods that were passed to `hold`."""
         while self._releases:
             if release := self._releases.pop()():
                 release()
@@ -281,7 +283,10 @@ class InnerOptimizer:
         self._optimizer.__setstate__({"state": self.state, "param_groups": groups})
 
     def _may_be_graphed(self) -> bool:
-        """A replay calls no hook, and advances nothing but dense tensors."""
+        """Whether a CUDA graph may be replaying the step, so that the state must stay in place.
+
+        A replay calls no hook, and advances nothing but dense tensors.
+        """
         if not (self.gate.is_bypassed and self._is_of_torch):
             return False
         values = (value for fields in self.state.values() for value in fields.values())
@@ -326,6 +331,7 @@ def inner_optimizers(
         seen.add(id(optimizer))
         _check_kind(optimizer)
         pending += _nested(optimizer)
+        # A proxy has the same `state` as the optimizer behind it, which must be stored only once.
         if not any(optimizer.state is other.state for other in found):
             found.append(InnerOptimizer(optimizer, parameters))
     if not any(optimizer.parameters for optimizer in found):
@@ -341,7 +347,7 @@ def _check_kind(optimizer: Optimizer) -> None:
     kind = type(optimizer).__name__
     if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "state")):
         raise ModelUnfit(f"{kind} is not an optimizer; pass a torch.optim.Optimizer or a list")
-    if hasattr(optimizer, "consolidate_state_dict"):
+    if hasattr(optimizer, "consolidate_state_dict"):  # as ZeroRedundancyOptimizer has
         raise ModelUnfit(
             f"optimizer {kind} shards its state without DTensors, so it cannot be checkpointed; "
             "use a plain optimizer, with fully_shard if the state must be sharded"
@@ -406,7 +412,10 @@ def empty_for(
 
 
 def _fresh_state(optimizer: Optimizer) -> FreshState:
-    """Constructors make constants and copies of parameters; any other state stems from steps."""
+    """How to rebuild the state that the constructor made; empty if the optimizer has stepped.
+
+    Constructors make only constants and copies of parameters, so any other value comes from a step.
+    """
     state = {
         held: fields
         for held, fields in optimizer.state.items()

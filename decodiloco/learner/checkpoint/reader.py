@@ -82,6 +82,7 @@ class StateReader:
                 return self._tensor(name, DTYPES[dtype], shape, allocate)
             case ["sparse", shape, is_coalesced, indices, values]:
                 indices, values = self.value(indices, allocate), self.value(values, allocate)
+                # The indices must have their values before torch can check them.
                 self.fill()
                 return torch.sparse_coo_tensor(
                     indices, values, shape, is_coalesced=is_coalesced, check_invariants=True
@@ -141,8 +142,9 @@ def _copy_rows(
         stop = start + len(rows) * row_bytes
         stored = torch.from_numpy(blob.read_bytes(name, start, stop)).view(dtype)
         values = stored.view(-1, *shape[1:])[(slice(None), *wanted.slices[1:])]
-        # The extremes show any NaN or infinity, without the temporaries of `torch.isfinite`.
-        is_moment = not name.removeprefix(PART_PREFIX).startswith(MODEL_PREFIX)  # a mask has them
+        # Only moments must be finite, since a model's buffer may be a mask of -inf. The extremes
+        # show any NaN or infinity, without the temporaries of `torch.isfinite`.
+        is_moment = not name.removeprefix(PART_PREFIX).startswith(MODEL_PREFIX)
         if is_moment and not all(math.isfinite(extreme) for extreme in torch.aminmax(values)):
             raise ValueError(f"{name} is not finite")
         rows.copy_(values)

@@ -28,8 +28,10 @@ from decodiloco.learner.checkpoint.format import NESTING_MAX, SCALARS
 from decodiloco.store.keys import AVERAGE_PREFIX
 from streams.errors import UsageError
 
+# Names under which scripts keep their best result. `save_best` and `min_value` are settings
+# instead.
 BEST_NAME = re.compile(r"(?i)(?<!save_)best|lowest|min_?(val(?!ue)|loss)|loss_min|max_?acc")
-DEPTH_MAX = NESTING_MAX - 2
+DEPTH_MAX = NESTING_MAX - 2  # leaves room for the outer list, and for the dict of a `Path`
 CONSTANTS = (type, Enum, Logger, ModuleType, DataLoader, Dataset)  # that an object may refer to
 KIND = "__class__"  # the key of an object's class name, among those of its members
 PATH = "__path__"  # the only key of a stored `Path`, and the prefix of one that is a key
@@ -62,7 +64,7 @@ class RegisteredState:
         _write([self.entries, self.plateaus], stored)
 
     def addresses(self) -> set[int]:
-        """Of all tensors that come back after a restart."""
+        """The addresses of all tensors that a restart restores."""
         tensors = filter(torch.is_tensor, leaves(self.get_extra_state()))
         return {0, *self.left_out, *map(address, tensors)}
 
@@ -82,7 +84,7 @@ class RegisteredState:
         return {name: pairs for name in self.entries if (pairs := self._pairs(name))}
 
     def averages(self) -> dict[str, torch.Tensor]:
-        """Those copies, and the counters beside them. All learners end with the same."""
+        """The `copies` and the counters beside them, which all learners agree on at the end."""
         found = {}
         for name, pairs in self.copies().items():
             counters = (each for each in self._leaves(name) if _shape(each) == ())
@@ -92,6 +94,8 @@ class RegisteredState:
 
     def _pairs(self, name: str) -> Pairs:
         own = _weights(self._leaves(name))
+        # A single tensor may have a parameter's shape by chance, so it takes two if the model has
+        # two.
         for order in self._orders if len(own) >= min(2, len(self._orders[-1])) else ():
             shapes = [each.shape for each in own[: len(order)]]  # a backup may follow
             for first in range(len(order) - len(shapes) + 1):  # it may be of a part of the model
@@ -103,7 +107,9 @@ class RegisteredState:
         return [*leaves(self._read({name: self.entries[name]}), without=BEST_NAME)]
 
     def _read(self, value: Any, depth: int = 0) -> Any:
-        """As lists and dicts of live tensors and numbers, with None for all else."""
+        """The value as lists and dicts of live tensors and numbers, with None for anything else."""
+        # An EMA may refer to the model, and a scheduler to its optimizer. Both are restored
+        # elsewhere.
         is_joined = value is self._model or (isinstance(value, torch.optim.Optimizer) and depth > 1)
         if depth > DEPTH_MAX or is_joined or isinstance(value, CONSTANTS):
             return None
@@ -111,7 +117,7 @@ class RegisteredState:
             return None if address(value) in self.left_out else value
         if isinstance(value, (*SCALARS, np.generic, np.ndarray)):
             return value.tolist() if isinstance(value, np.generic | np.ndarray) else value
-        if isinstance(value, Path):  # as of the best file
+        if isinstance(value, Path):  # such as the file of the best model
             return {PATH: str(value)}
         members = value.state_dict() if hasattr(value, "load_state_dict") else value
         read = {key: self._read(each, depth + 1) for key, each in _members(members)}
@@ -137,7 +143,7 @@ def _stored_key(key: Any, index: int) -> Any:
 
 
 def leaves(value: Any, without: re.Pattern[str] | None = None) -> Iterator[Any]:
-    """Of nested dicts and lists, `without` those below such a key."""
+    """The leaves of nested dicts and lists, except below keys that match `without`."""
     if not isinstance(value, Mapping | list | tuple):
         yield value
         return
@@ -152,7 +158,7 @@ def largest(pairs: Pairs) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def address(tensor: torch.Tensor) -> int:
-    """Of its memory, which a detached tensor shares; 0 if it has none."""
+    """The address of a tensor's memory, which a detached tensor shares; 0 if it has none."""
     is_plain = tensor.layout is torch.strided and not tensor.is_nested
     return local_tensor(tensor).data_ptr() if is_plain else 0
 
@@ -170,7 +176,7 @@ def _is_object(stored: Any) -> bool:
 
 
 def _write(live: Any, stored: Any) -> Any:
-    """Returns what takes the place of `live`."""
+    """Restores `live`, in place where possible, and returns the value that takes its place."""
     if stored is None:
         return live
     if isinstance(stored, dict) and PATH in stored:

@@ -24,7 +24,11 @@ from decodiloco.store.run.opening import ParentCheckpoint
 from streams.events import CheckpointStored, CheckpointWritten
 from streams.value import replace
 
+# Checkpoint uploads may add a tenth to the traffic of deltas. They are needed only if the disk is
+# lost, and old optimizer state costs little loss (docs/explanation/codecs.md).
 DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
+# A learner trains this many times as long as its last checkpoint took, so that checkpoints cost at
+# most about 5 % of its time, even on a slow disk.
 TIME_PER_WRITING_TIME = 20
 
 
@@ -49,7 +53,7 @@ def inherit(state: LearnerState) -> LearnerState:
 
 
 def is_due(state: LearnerState) -> bool:
-    """Requires a merge since the last checkpoint, so that a stalled run does not pile them up."""
+    """Whether to checkpoint. It takes a new merge, so that a stalled run does not pile them up."""
     if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
         return False
     disk = state.disk
@@ -98,7 +102,7 @@ def on_saved(state: LearnerState, event: local.CheckpointSaved) -> LearnerState:
 
 
 def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
-    """Only one that reached the disk is announced as written."""
+    """Notes a finished write. The checkpoint is announced only if it has reached the disk."""
     record, disk = event.checkpoint, state.disk
     disk = replace(
         disk,
@@ -130,7 +134,7 @@ def drop_unwritten(state: LearnerState) -> LearnerState:
 def on_upload(
     state: LearnerState, event: local.CheckpointUploadStarted | local.CheckpointUploadEnded
 ) -> LearnerState:
-    """An upload that fails is charged in full, so that failures cannot fill the line."""
+    """Tracks an upload. A failed one counts in full, so that failures cannot use up bandwidth."""
     record, disk = event.checkpoint, state.disk
     if isinstance(event, local.CheckpointUploadStarted):
         return replace(state, disk=replace(disk, uploading=record, is_newest_sent=True))
@@ -148,7 +152,7 @@ def on_pruned(state: LearnerState, event: local.DiskPruned) -> LearnerState:
 
 
 def on_leave(state: LearnerState) -> LearnerState:
-    """Gives up the upload of an older checkpoint, which would share the line with the last one."""
+    """Cancels the upload of an older checkpoint, which would take bandwidth from the last one."""
     disk = state.disk
     if disk.uploading is None or (disk.uploading == disk.newest and not state.checkpointing):
         return state
@@ -190,9 +194,12 @@ def _is_upload_due(state: LearnerState) -> bool:
     disk = state.disk
     if disk.newest is None or disk.is_newest_sent or disk.uploading or state.checkpointing:
         return False
+    # A leaving learner may never see its disk again, so only time limits this upload, not the
+    # budget.
     if state.leaving is not None:
         seconds = state.leaving.checkpoint_seconds - disk.write_seconds
         return seconds > 0 and traffic.upload_seconds(state, disk.newest.bytes) <= seconds
+    # Without a disk, a lost learner has no other message to show that it is alive.
     if disk.has_failed and _needs_message(state):
         return True
     own, earlier = state.moved, state.moved_earlier
@@ -204,7 +211,7 @@ def _is_upload_due(state: LearnerState) -> bool:
 
 
 def _needed(state: LearnerState) -> tuple[CheckpointRecord, ...]:
-    """The one on the tape, those on their way to it, and the one being uploaded."""
+    """The checkpoints to keep: on the tape, on their way to it, or being uploaded."""
     disk, message = state.disk, state.in_flight
     drafted = [each.record for each in state.drafted_checkpoints if each.is_on_disk]
     sent = record_of(message) if isinstance(message, CheckpointWritten) else None

@@ -3,14 +3,14 @@
 Only boundary commands touch the live tensors, so training needs no lock on them. Background
 commands work on host copies while the next step runs.
 
-`learners_needed`, `awaited` and `next_action` decide when a learner holds back, because further
-steps would only spend the run. That is before the first round, while the run lacks learners, and
-once it has all its tokens.
+`learners_needed`, `awaited` and `next_action` decide when training waits, because further steps
+would only use up the run's tokens. That is before the first round, while the run lacks learners,
+and once it has trained all its tokens.
 
-`due_offers` says which fragments a learner offers next, and for which rounds. Where the line keeps
-up, these are the open rounds. On a slower one, uploads that queue would all be late. So only a few
-are under way, other rounds are skipped, and a fragment that was skipped twice is offered out of
-turn, to join its next merge. Every fragment thus gets the same share of the line.
+`due_offers` says which fragments a learner submits next, and for which rounds. With enough
+bandwidth, these are the open rounds. On a slower connection, uploads that queue would all be late.
+So only a few are under way, other rounds are skipped, and a fragment that was skipped twice is
+submitted out of turn, to join its next merge. Every fragment thus gets the same bandwidth.
 """
 
 from __future__ import annotations
@@ -39,16 +39,22 @@ from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
 from streams.value import replace
 
-# Copies and waiting versions, beside the anchors. With residuals, a large model takes
-# under 2.2 times its size, and a small one 2.5.
-COPIES_SHARE, SPARE_FRAGMENTS_SHARE = 3 / 8, 1 / 8
-COPIED_ELEMENTS_MIN = 2**26  # less memory is not worth a later offer
-COPIES_MIN = 10  # about so many are under way on a line that just keeps up
-COPY_STEPS_MIN = 4  # from a copy to the adoption of its merge
+# The fractions of all fragments that may be in host memory as copies, and as downloaded versions.
+# Less memory means later deltas when many are due at once. With anchors and residuals, a large
+# model takes under 2.2 times its size, and a small one 2.5.
+COPIES_FRACTION, SPARE_FRAGMENTS_FRACTION = 3 / 8, 1 / 8
+# Copies of this many elements are always allowed: saving less memory is not worth a later delta.
+COPIED_ELEMENTS_MIN = 2**26
+# So are this many copies, about the number under way on a connection that just keeps up.
+COPIES_MIN = 10
+# So are the copies of this many steps, since a copy is kept until its merge has been applied.
+COPY_STEPS_MIN = 4
 
 Awaited = Literal["", "other learners", "last merges"]
 HoldAction = Literal["wait", "copy", "finish", "train"]
 
+# After this many missed windows a fragment is submitted out of turn. Otherwise a slow learner could
+# miss the same fragments in every cycle.
 SKIPPED_MAX = 2
 
 
@@ -57,7 +63,7 @@ def boundary_commands(
 ) -> tuple[BoundaryCommand, ...]:
     """The commands that the training thread runs between two steps, in order.
 
-    Copies come before adoptions, so that work is offered before it is overwritten. `ahead` are
+    Copies come before adoptions, so that work is submitted before it is overwritten. `ahead` are
     the rounds that may open before the next boundary.
     """
     if not state.is_active:
@@ -87,6 +93,7 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
     count = uploads_within_step(state)
     if ready and _is_memory_limited(state):
         kept = sum(map(len, copies_in_use(state, with_boundary=False)))
+        # One copy is always allowed, so that the memory limit cannot stall a round.
         count = min(count, max(1, _fragments_held_max(state) - kept - _versions_held(state)))
         if _copies_max(state) < len(state.fragments):  # the spare room is for versions
             count = min(count, max(1, _copies_max(state) - kept))
@@ -105,7 +112,7 @@ def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
 
 
 def copies_in_use(state: LearnerState, with_boundary: bool = True) -> tuple[frozenset[int], ...]:
-    """Per fragment, the steps of copies that may still be merged or whose merge is not adopted."""
+    """Per fragment, the steps of copies that may still be merged or whose merge is not applied."""
     steps: list[set[int]] = [
         {fragment.merged_step}
         if fragment.merged_step_since_anchor(fragment.newest) is not None
@@ -168,7 +175,7 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
         yield Leave()
         return
     # Also with no fragments, which frees the last copies. Work that a refresh will overwrite is not
-    # offered.
+    # submitted.
     yield CopyFragments(() if state.refresh or state.closed else fragments_to_copy(state, ahead))
     versions = adoptable_versions(state)
     if versions:
@@ -184,6 +191,7 @@ def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
 
 
 def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
+    # During an evaluation, a newer version would replace the one that is to be shown.
     if state.pinned:
         missing = missing_pinned(state)
         yield from (each for each in missing if state.fragments[each.fragment].fetching < 0)
@@ -206,18 +214,18 @@ def _is_memory_limited(state: LearnerState) -> bool:
 
 def _copies_max(state: LearnerState) -> int:
     count = len(state.fragments)
-    shares = (
-        COPIES_SHARE,
+    fractions = (
+        COPIES_FRACTION,
         COPIED_ELEMENTS_MIN / max(1, state.opening.layout.total_elements),
         COPY_STEPS_MIN / state.settings.inner_steps,
     )
-    return min(count, max(COPIES_MIN, math.ceil(count * max(shares))))
+    return min(count, max(COPIES_MIN, math.ceil(count * max(fractions))))
 
 
 def _fragments_held_max(state: LearnerState) -> int:
-    """Of copies and waiting versions together. A refresh needs all versions at once."""
+    """The limit on copies and waiting versions together. A refresh needs all versions at once."""
     count = len(state.fragments)
-    spare = math.ceil(count * SPARE_FRAGMENTS_SHARE)
+    spare = math.ceil(count * SPARE_FRAGMENTS_FRACTION)
     return (count if state.refresh else _copies_max(state)) + spare
 
 
@@ -249,6 +257,7 @@ def _offers(state: LearnerState) -> Iterator[OfferDelta]:
 
 
 def _is_too_stale(state: LearnerState, fragment: FragmentState, base_version: int) -> bool:
+    """Predicts the syncer's staleness gate, to save an upload that would be refused."""
     run, stale = state.opening.run, fragment.newest - base_version
     is_beyond_usual = stale > run.merge.staleness_versions_max
     if not (is_beyond_usual and rules_of(state.rules).fits_bandwidth):
@@ -269,11 +278,12 @@ def learners_needed(state: LearnerState) -> int:
 
 
 def awaited(state: LearnerState) -> Awaited:
-    """What the learner holds back for; empty if it trains."""
+    """What training waits for; empty if it may go on."""
     if not state.is_active or state.final or state.refresh == "heal":
         return ""
     has_all_tokens = state.end.tokens is not None and state.run_tokens >= state.end.tokens
     if not (state.round or state.closing) and learners_needed(state) > 1:
+        # The first H steps are not wasted, since they make up the first deltas.
         has_period = state.learner_step >= state.settings.inner_steps
         return "other learners" if has_period or has_all_tokens else ""
     return "last merges" if has_all_tokens else ""
@@ -288,6 +298,7 @@ def next_action(state: LearnerState, adopted: Collection[int]) -> HoldAction:
         return "train"
     if state.closed:  # the final versions need the memory of the copies
         return "finish" if adoptable_versions(state) else "copy" if state.copies_held else "wait"
+    # Pending uploads must take their copies before new copies replace them.
     if background_commands(state):
         return "wait"
     if any(state.fragments[index].copy is None for index in to_copy(state, adopted)):
@@ -326,6 +337,8 @@ def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
             continue  # that offer joins the merge; a newer one would come too late to replace it
         if is_out_of_turn:
             number = state.round - (state.round - 1 - index) % count  # its last round
+        # A round without its quorum blocks the run, so it comes first. Then come fragments with no
+        # offer under way, those skipped most often, and the oldest rounds.
         urgency = not is_stalled, index in under_way, -fragment.skipped, not number, number
         ranked.append((urgency, index, number))
     return [(index, number) for _, index, number in sorted(ranked)]
@@ -339,7 +352,10 @@ def uploads_free(state: LearnerState) -> int:
 
 
 def uploads_within_step(state: LearnerState) -> int:
-    """How many uploads may begin before the next boundary, generously: more copies are wasted."""
+    """A generous estimate of the uploads that can begin before the next boundary.
+
+    Copies beyond that number would be replaced before they are used.
+    """
     step_seconds, upload_seconds = state.step_seconds or 0.0, state.upload_seconds or 0.0
     count = len(state.fragments)
     if not rules_of(state.rules).fits_bandwidth or step_seconds >= count * upload_seconds:
@@ -348,7 +364,7 @@ def uploads_within_step(state: LearnerState) -> int:
 
 
 def pacing_step_seconds(state: LearnerState) -> float:
-    """The step time that the pace of the newest round counts in."""
+    """The step time of the learner that sets the pace, as implied by the newest round."""
     return state.pace_seconds * len(state.fragments) / state.settings.inner_steps
 
 
@@ -365,15 +381,19 @@ def unanswered_round(fragment: FragmentState) -> int:
 
 
 def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
-    """Whether the window waits for this learner. One that is not open yet counts as a pace long."""
+    """Whether a new delta would reach the window in time.
+
+    A window that is not open yet is assumed to last as long as the time between two rounds.
+    """
     seconds = fragment.round.grace_seconds if fragment.round else state.pace_seconds
-    line, step = traffic.bandwidth_to_report(state), pacing_step_seconds(state)
-    is_awaited = state.closing or keeps_up(line, state.opening.layout, state.settings, step)
+    link, step = traffic.bandwidth_to_report(state), pacing_step_seconds(state)
+    is_awaited = state.closing or keeps_up(link, state.opening.layout, state.settings, step)
     return is_awaited and (state.upload_seconds or 0.0) <= seconds
 
 
 def _is_stalled(state: LearnerState, fragment: FragmentState) -> bool:
     """Whether a round is open well beyond its grace, and so lacks its quorum."""
     assert fragment.round is not None
+    # The round opened during a step, so that step does not count.
     steps = state.learner_step - fragment.round.opened_step - 1
     return steps * (state.step_seconds or 0.0) > 2 * fragment.round.grace_seconds

@@ -97,7 +97,7 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             assert state.leaving and not isinstance(state.in_flight, events.LearnerLeft)
             return replace(checkpoints.on_released(state), in_flight=None)
         case local.LeaveRequested():
-            # The first reason stands. Uploads are given up, but stored deltas are still offered.
+            # The first reason stands. Uploads are given up, but stored deltas are still submitted.
             if state.leaving is not None:
                 return state
             return checkpoints.on_leave(
@@ -171,7 +171,7 @@ def _count_copies(state: LearnerState) -> LearnerState:
 
 def _on_downloaded(state: LearnerState, event: local.Downloaded) -> LearnerState:
     size_bytes = event.patch_bytes + event.version_bytes
-    rates = traffic.with_rate(state.down_rates, size_bytes, event.line_seconds)
+    rates = traffic.with_rate(state.down_rates, size_bytes, event.busy_seconds)
     return traffic.add(
         replace(state, down_rates=rates),
         patches_down=event.patch_bytes,
@@ -191,7 +191,8 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
     is_long = average is not None and event.step_seconds > PAUSE_STEPS_MIN * average
     is_pause = is_long and state.steady_steps >= state.opening.run.inner_steps
     run = settings_at(state.opening.run, state.changes, state.clock.round)
-    earlier, current = state.rate_shares
+    earlier, current = state.lr_fractions
+    # Two buckets keep the highest learning rate of at least H steps, which a delta spans.
     if state.learner_step % run.inner_steps == 0:
         earlier, current = current, 0.0
     return replace(
@@ -201,7 +202,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         cursor=event.cursor,
         loss=event.loss,
         cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.rate_share),
-        rate_shares=(earlier, max(current, event.rate_share)),
+        lr_fractions=(earlier, max(current, event.rate_share)),
         adam_rate=event.adam_rate,
         work=event.work,
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),

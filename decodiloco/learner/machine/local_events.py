@@ -79,15 +79,15 @@ class OfferStarted(Value):
 class OfferStored(Value):
     """The delta is durable; `upload_seconds` includes its computation.
 
-    `line_seconds` is its share of the time in which the line was busy, and `movement` the root mean
-    square of its active elements; each is 0 if unknown.
+    `busy_seconds` is its part of the time in which the connection was busy, and `movement` the
+    root mean square of its active elements; each is 0 if unknown.
     """
 
     round: int
     copy: FragmentCopy
     manifest: Manifest
     upload_seconds: float
-    line_seconds: float = 0.0
+    busy_seconds: float = 0.0
     movement: float = 0.0
 
 
@@ -158,7 +158,7 @@ class CheckpointUploadStarted(Value):
 
 
 class CheckpointUploadEnded(Value):
-    """That checkpoint is durable in the store, or was given up."""
+    """The upload of a checkpoint has succeeded, or was given up."""
 
     checkpoint: CheckpointRecord
     is_stored: bool
@@ -171,19 +171,19 @@ class DiskPruned(Value):
 
 
 class LatencyMeasured(Value):
-    """The time of a request without bytes, which `line_seconds` leaves out; 0 if unknown."""
+    """The time of a request without bytes, which `busy_seconds` leaves out; 0 if unknown."""
 
     up_seconds: float
     down_seconds: float
 
 
 class Downloaded(Value):
-    """So many bytes came from the store; `line_seconds` as in `OfferStored`."""
+    """So many bytes came from the store; `busy_seconds` as in `OfferStored`."""
 
     patch_bytes: int = 0
     version_bytes: int = 0
     checkpoint_bytes: int = 0
-    line_seconds: float = 0.0
+    busy_seconds: float = 0.0
 
 
 class MessageSent(Value):

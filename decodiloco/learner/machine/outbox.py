@@ -25,7 +25,7 @@ from streams.events import (
 )
 from streams.value import replace
 
-ADOPTIONS_MAX = 64  # in one field of a message
+ADOPTIONS_MAX = 64  # the limit of `adopted` and `held` in an event
 
 
 def has_message(state: LearnerState) -> bool:
@@ -168,7 +168,7 @@ def _reportable_adoptions(state: LearnerState, draft: DraftOffer) -> tuple[Adopt
     """The adoptions that an offer reports, in order; if too many, those of its fragment first.
 
     An adoption waits for offers of the same fragment that were copied before it, sent or not yet
-    made: otherwise the tape would have their steps overwritten before they are offered. It also
+    made: otherwise the tape would have their steps overwritten before they are submitted. It also
     waits if it was made after this offer's copy: the next incarnation continues from the cursor of
     the newest reported step, and this offer has the cursor of its copy.
     """
@@ -188,20 +188,23 @@ def _reportable_adoptions(state: LearnerState, draft: DraftOffer) -> tuple[Adopt
     ]
     if len(free) <= ADOPTIONS_MAX:
         return tuple(free)
+    # The syncer checks the offer's base against this fragment's adoptions, so those must be
+    # included.
     free.sort(key=lambda adoption: adoption.fragment != copy.fragment)
     chosen = free[:ADOPTIONS_MAX]
     return tuple(adoption for adoption in state.adoptions if adoption in chosen)
 
 
 def _low_rate(state: LearnerState, movement: float, steps: int) -> float:
-    """See DeltaOffered. A share, rate or movement of 0 is unknown, or has moved nothing.
+    """A factor below 1 if the delta is short for a tiny learning rate or vanishing gradients.
 
-    Under Adam, even noise moves an element by about rate * √steps, unless the gradients are below
-    epsilon. As a reference, such a delta would have all later work left out for its length.
+    Under Adam, even noise moves an element by about lr * √steps, unless the gradients are below
+    epsilon. If the merge took such a delta as its reference, it would exclude all later ones as too
+    long. A learning rate or movement of 0 may be unknown, and is ignored.
     """
     if not rules_of(state.rules).compares_like_work:
         return 1.0
     walk = state.adam_rate * math.sqrt(steps)
-    shares = max(state.rate_shares), movement / walk if walk else 0.0
-    low = [each / RATE_FLOOR for each in shares if 0 < each < RATE_FLOOR]
+    fractions = max(state.lr_fractions), movement / walk if walk else 0.0
+    low = [each / RATE_FLOOR for each in fractions if 0 < each < RATE_FLOOR]
     return max(LOW_RATE_MIN, math.prod(low, start=1.0))

@@ -1,7 +1,7 @@
 """Tracks a learner's residuals for error feedback, and which deltas include them.
 
-A residual is the coding error of an offer, identified by the offer's position. It exists from the
-merge of that offer until an offer that includes it is merged.
+A residual is the quantization error of an offer, identified by the offer's position. It exists from
+the merge of that offer until an offer that includes it is merged.
 
 `ResidualStore` has the tensors, encoded (`residual_codec`) to keep memory and checkpoints small.
 The functions on the state decide which residual is added to which later delta.
@@ -25,7 +25,7 @@ from streams.event_parts import KEPT_MAX, RESIDUALS_MAX
 from streams.events import DeltaOffered, FragmentMerged
 from streams.value import replace
 
-EncodedResidual = Mapping[str, bytes | memoryview]  # the coded elements of each tensor
+EncodedResidual = Mapping[str, bytes | memoryview]  # the encoded elements of each tensor
 
 RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoint
 
@@ -102,6 +102,7 @@ def apply_merge(state: LearnerState, event: FragmentMerged) -> LearnerState:
     ours = [entry for entry in state.sent if entry.position in contributions]
     applied = [position for entry in (*earlier, *ours) for position in entry.residuals]
     merged = [*ours, *(() if state.incarnation else earlier)]
+    # A delta that is merged alone has the full weight, however stale it is.
     if event.weighting == "staleness" and len(contributions) > 1:
         merged = [entry for entry in merged if event.version - 1 - entry.base_version < 2]
     found = [entry for entry in state.residuals if entry.position not in applied]
@@ -137,7 +138,10 @@ def decode_residual(payload: bytes | memoryview, codec: str, elements: int) -> F
 
 
 def _flip_signs(values: Floats, codec: str) -> Floats:
-    """Changes the rotation. Under their own, errors have heavy tails, which q4 would cut off."""
+    """Flips fixed signs, so that q4 rotates a residual differently from its delta.
+
+    Under the delta's own rotation the errors have heavy tails, which q4 would cut off.
+    """
     if residual_codec(codec) != "q4":
         return values
     rows = pad_to_blocks(values, BLOCK)

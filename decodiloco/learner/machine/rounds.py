@@ -44,7 +44,9 @@ from streams.events import (
 )
 from streams.value import replace
 
-REFUSALS_PER_ROUND_MAX = 3  # then the learner waits H steps before it offers the fragment again
+# After this many refusals the learner waits H steps before it submits the fragment again. Otherwise
+# a lasting cause would cost an upload and an event at every step.
+REFUSALS_PER_ROUND_MAX = 3
 UNREPORTED_ADOPTIONS_MAX = 64  # bounds the state while no message is admitted
 
 
@@ -68,7 +70,7 @@ def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerS
 
 
 def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFailed) -> LearnerState:
-    """The end of an upload that was given up only counts its bytes."""
+    """Tracks a delta's upload. If it was cancelled meanwhile, only its bytes are counted."""
     copy = event.copy
     fragment = state.fragments[copy.fragment]
     if isinstance(event, OfferStarted):
@@ -80,7 +82,7 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
         )
         return state.with_fragment(copy.fragment, fragment)
     if isinstance(event, OfferStored):
-        rates = traffic.with_rate(state.up_rates, event.manifest.bytes, event.line_seconds)
+        rates = traffic.with_rate(state.up_rates, event.manifest.bytes, event.busy_seconds)
         state = traffic.add(replace(state, up_rates=rates), deltas_up=event.manifest.bytes)
     if copy not in state.making:
         return state
@@ -136,6 +138,8 @@ def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
         refusals=0,
         wait_steps=1,
     )
+    # The round's total has only the tokens that this learner has reported, so only those are taken
+    # off.
     own = state.offered_tokens if state.incarnation else state.tokens_trained
     others = state.others.after_round(event.tokens - own, state.tokens_trained)
     state = replace(state, round=event.round, pace_seconds=event.pace_seconds, others=others)
@@ -164,7 +168,7 @@ def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
 
 
 def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerState:
-    """A fragment has a new version. Steps that it contains must not be offered again."""
+    """A fragment has a new version. Steps that it contains must not be submitted again."""
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
     fragment = replace(
@@ -243,7 +247,7 @@ def _drop_left_out(
 def needs_healing(rules: int, reason: str, is_abandoned: bool = False) -> bool:
     """Whether this verdict makes a learner reload the model and reset its optimizer.
 
-    After an abandoned merge no new version overwrites the bad work, which would be offered again.
+    After an abandoned merge no new version overwrites the bad work, which would be submitted again.
     """
     if not rules_of(rules).heals_finite_deltas:
         return reason.startswith(NOT_FINITE)
@@ -273,10 +277,7 @@ def on_fetch(
             fragment = replace(fragment, fetching=-1)
         case FetchCompleted():
             fragment = replace(
-                fragment,
-                fetching=-1,
-                fetched=event.version,
-                fetch_seconds=event.fetch_seconds,
+                fragment, fetching=-1, fetched=event.version, fetch_seconds=event.fetch_seconds
             )
     return state.with_fragment(event.fragment, fragment)
 
@@ -305,7 +306,7 @@ def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerS
             anchor=_anchor(state, fragment, version, event.refresh),
             # A newer version may have arrived while this one was written.
             fetched=-1 if fragment.fetched <= version else fragment.fetched,
-            # Except after a refresh, the overwritten work can still be offered from the copy.
+            # Except after a refresh, the overwritten work can still be submitted from the copy.
             copy=None if event.refresh else fragment.copy,
         )
         state = state.with_fragment(index, fragment)
@@ -321,7 +322,7 @@ def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerS
 
 
 def start_healing(state: LearnerState) -> LearnerState:
-    """Stops offering until all live parameters are overwritten."""
+    """Stops submitting until all live parameters are overwritten."""
     if state.refresh or state.leaving:
         return state
     fragments = tuple(replace(fragment, copy=None, answered=0) for fragment in state.fragments)

@@ -40,7 +40,7 @@ class RunClock:
 
 
 class OthersTokens(Value):
-    """What all other learners and a parent run have trained, as the openings of rounds tell it."""
+    """The tokens of all other learners and of a parent run, as `RoundOpened` events give them."""
 
     reported: int = 0
     gains: tuple[int, int] = (0, 0)  # by the last two rounds
@@ -51,9 +51,10 @@ class OthersTokens(Value):
         return OthersTokens(self.reported + gain, (self.gains[1], gain), (self.own[1], own))
 
     def estimate(self, own: int) -> int:
-        """Their reports date from the round before, and they have trained on like this learner.
+        """The others' tokens by now, given this learner's `own`.
 
-        It assumes at most two rounds, so it errs little if the others have stopped.
+        Their reports are a round old, and they are assumed to have trained on like this learner. It
+        extrapolates at most two rounds, so it errs little if they have stopped.
         """
         before, last = self.own
         rounds = 1 + min(1.0, (own - last) / (last - before)) if last > before else 1
@@ -132,7 +133,7 @@ class SentOffer(Value):
 
 
 class Residual(Value):
-    """The coding error of a merged offer, until a later merge includes it."""
+    """The quantization error of a merged offer, until a later merge includes it."""
 
     position: int
     fragment: int
@@ -159,10 +160,10 @@ class FragmentState(Value):
     answered: int = 0  # the last round that was answered; reset to 0 to answer it again
     skipped: int = 0  # windows in a row that closed without any offer of this learner under way
     refusals: int = 0  # in this round; limits how often a refused offer is repeated
-    offered_step: int = -1  # of the newest offered copy, so that no copy is offered twice
+    offered_step: int = -1  # of the newest submitted copy, so that no copy is submitted twice
     wait_steps: int = 1  # from `offered_step` to the next copy; H after too many refusals
     # This learner's last merged offer, and the version that contains it. Until that version is
-    # adopted, a new delta would repeat merged steps.
+    # applied, a new delta would repeat merged steps.
     merged_step: int = -1
     merged_tokens: int = 0
     merged_version: int = -1
@@ -189,7 +190,7 @@ class DraftOffer(Value):
 
 
 class DraftCheckpoint(Value):
-    """The same for a checkpoint. One that `is_on_disk` also has `tokens_trained`."""
+    """A checkpoint to announce in its turn. One that `is_on_disk` also has `tokens_trained`."""
 
     record: CheckpointRecord
     is_on_disk: bool = False
@@ -221,7 +222,7 @@ class CheckpointRecord:
 
     @property
     def bytes(self) -> int:
-        """Of the blobs of all ranks."""
+        """The size of the blobs of all ranks."""
         return sum(manifest.bytes for manifest in (self.manifest, *self.parts))
 
 
@@ -259,9 +260,10 @@ class LearnerState(Value):
     tokens_trained: int = 0
     cursor: bytes = b""
     loss: float = 0.0
-    cooldown: float = 1.0  # of the outer rate, as of the last step
-    rate_shares: tuple[float, float] = (0.0, 0.0)  # the highest in the last H steps, and since
-    adam_rate: float = 0.0  # of the last step
+    cooldown: float = 1.0  # the factor on the outer learning rate, as of the last step
+    # The highest learning rate, as a fraction of its peak, in the last full H steps and since then.
+    lr_fractions: tuple[float, float] = (0.0, 0.0)
+    adam_rate: float = 0.0  # Adam's learning rate in the last step; 0 under other optimizers
     step_seconds: float | None = None
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None
@@ -272,7 +274,7 @@ class LearnerState(Value):
     changes: tuple[SettingsChange, ...] = ()
     moved: Traffic = NO_TRAFFIC  # by this process
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
-    said: int = 0  # number of the last message sent
+    said: int = 0  # sequence number of the last message sent
     making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its offer
     copies_held: int = 0  # in memory under *carry*, as of the last boundary
     drafts: tuple[DraftOffer | DraftCheckpoint, ...] = ()  # blobs are durable; sent in this order
@@ -288,7 +290,7 @@ class LearnerState(Value):
     pace_seconds: float = 0.0
     offered_tokens: int = 0  # how many of `tokens_trained` the tape has
     others: OthersTokens = NO_OTHERS
-    shares: Shares = ()  # of the newest round that named any
+    shares: Shares = ()  # the learners' relative speeds, from the newest round that has them
     work: ScriptWork | None = None  # as of the last step, perhaps of an earlier incarnation
     buffers: BuffersStored | None = None  # the first of the newest merge that has any
     # One version of each fragment, to be evaluated. Meanwhile no newer one is fetched.
@@ -308,7 +310,7 @@ class LearnerState(Value):
     # The newest of every learner: one that joins without its own borrows another's.
     checkpoints: Mapping[str, CheckpointRecord] = {}
     disk: DiskState = DiskState()
-    residuals: tuple[Residual, ...] = ()  # error feedback: coding errors that no merge contains yet
+    residuals: tuple[Residual, ...] = ()  # quantization errors that no merge contains yet
     restored: tuple[int, ...] = ()  # positions of those whose tensors the checkpoint had
     earlier: tuple[SentOffer, ...] = ()  # offers of past incarnations, which may still be merged
 
@@ -349,7 +351,7 @@ class LearnerState(Value):
 
     @property
     def unsent_copies(self) -> tuple[FragmentCopy, ...]:
-        """Those of the offers that are being uploaded, or wait for their turn."""
+        """The copies whose deltas are being uploaded, or wait to be announced."""
         return *self.making, *(each.copy for each in self.drafts if isinstance(each, DraftOffer))
 
     @property
@@ -381,7 +383,7 @@ class AdoptVersions(Value):
 
 
 class OfferDelta(Value):
-    """Compute the delta of a copy, store it, and offer it for this round."""
+    """Compute the delta of a copy, store it, and submit it for this round."""
 
     round: int
     copy: FragmentCopy
@@ -404,7 +406,7 @@ class StoreCheckpoint(Value):
 
 
 class UploadCheckpoint(Value):
-    """Copy a checkpoint from the disk to the store, whenever no delta needs the line."""
+    """Copy a checkpoint from the disk to the store, whenever no delta needs the connection."""
 
     checkpoint: CheckpointRecord
 

@@ -1,4 +1,4 @@
-"""Counts the bytes of blobs that a learner id moves, and measures the rates of its line."""
+"""Counts the bytes of blobs that a learner id transfers, and estimates its bandwidth."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from decodiloco.rules_versions import rules_of
 from streams.event_parts import LineRates, Traffic
 from streams.value import replace
 
-# For round trips in the upload of a delta; then: the rest counts as the line's time, by which
-# a leaving learner judges if a checkpoint fits.
+# For round trips in the upload of a delta; then: the rest counts as transfer time, by which a
+# leaving learner judges if a checkpoint fits.
 UPLOAD_OVERHEAD_SECONDS = 0.4
-RATES_KEPT = 7  # their median passes over a stall that hit all transfers under way
+# The bandwidth is the median of this many transfers. That ignores a stall which hits the few
+# transfers under way, and still follows a lasting change soon.
+RATES_KEPT = 7
+# In bytes per second. A transfer that takes almost no time must still give a number for an event.
 RATE_MAX = 2**40
 
 
@@ -23,12 +26,12 @@ def add(state: LearnerState, **counts: int) -> LearnerState:
 
 
 def total(state: LearnerState) -> Traffic:
-    """Of earlier incarnations and this one."""
+    """The traffic of this incarnation and all earlier ones."""
     return plus(state.moved_earlier, **state.moved.__dict__)
 
 
 def to_report(state: LearnerState) -> Traffic | None:
-    """What a message says. A checkpoint counts after its `CheckpointStored`.
+    """The traffic to report in a message. A checkpoint counts after its `CheckpointStored`.
 
     So the next incarnation can add those that follow the last report, and none counts twice.
     """
@@ -38,15 +41,15 @@ def to_report(state: LearnerState) -> Traffic | None:
     return plus(total(state), checkpoints_up=-sum(each.bytes for each in unsent))
 
 
-def with_rate(rates: tuple[float, ...], size_bytes: int, line_seconds: float) -> tuple[float, ...]:
-    """The last rates after one more transfer."""
-    if not (size_bytes and line_seconds > 0.0):
+def with_rate(rates: tuple[float, ...], size_bytes: int, busy_seconds: float) -> tuple[float, ...]:
+    """The recent bandwidth samples after one more transfer."""
+    if not (size_bytes and busy_seconds > 0.0):
         return rates
-    return (*rates, size_bytes / line_seconds)[-RATES_KEPT:]
+    return (*rates, size_bytes / busy_seconds)[-RATES_KEPT:]
 
 
 def bandwidth_to_report(state: LearnerState) -> LineRates | None:
-    """The medians of the last rates, and the latencies; None before the first rate."""
+    """The median bandwidths and the latencies; None before an upload has been measured."""
     if not (state.up_rates and rules_of(state.rules).fits_bandwidth):
         return None
     up, down = (
@@ -60,15 +63,15 @@ def bandwidth_to_report(state: LearnerState) -> LineRates | None:
 
 
 def upload_seconds(state: LearnerState, size_bytes: int) -> float:
-    """How long an upload takes at the rate of the last deltas; 0 if these do not tell.
+    """How long an upload takes at the bandwidth of the last deltas; 0 if that is unknown.
 
-    A checkpoint is as large as hundreds of deltas. If their encoding or round trips counted as the
-    line's time, none would ever fit a notice, even on a fast line.
+    A checkpoint is as large as hundreds of deltas. If their encoding or round trips counted as
+    transfer time, none would ever fit into a preemption notice, even on a fast connection.
     """
     if not (state.upload_bytes and state.up_rates):
         return 0.0
-    line_seconds = max(0.0, state.upload_bytes / median(state.up_rates) - UPLOAD_OVERHEAD_SECONDS)
-    return size_bytes * line_seconds / state.upload_bytes
+    busy_seconds = max(0.0, state.upload_bytes / median(state.up_rates) - UPLOAD_OVERHEAD_SECONDS)
+    return size_bytes * busy_seconds / state.upload_bytes
 
 
 def plus(traffic: Traffic, **counts: int) -> Traffic:

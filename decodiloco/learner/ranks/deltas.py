@@ -1,7 +1,8 @@
-"""A delta of several ranks: each codes its own blocks, and rank 0 joins the coded bytes.
+"""A delta of several ranks: each encodes its own blocks, and rank 0 joins the encoded bytes.
 
-Only *loose* blocks pass between ranks as float32, and rank 0 codes them: those in which a share
-ends, and all of a tensor that is sharded by columns. A residual stays where its blocks were coded.
+Only *loose* blocks pass between ranks as float32, and rank 0 encodes them: those in which a shard
+ends, and all of a tensor that is sharded by columns. A residual stays where its blocks were
+encoded.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import share
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import (
-    Coded,
+    Difference,
+    Encoded,
     Growth,
-    Uncoded,
     add_growth,
-    code_differences,
     delta_blob,
+    encode_differences,
     measure_growth,
 )
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
@@ -50,22 +51,22 @@ class _Encoder:
         self._shapes, self._threads = tensors.shapes, tensors.threads
 
     def _spans(self, rank: int, fragment: int) -> list[Span]:
-        shares = self._sharding.of_rank[rank]
-        spans = ((name, shares[name].coded) for name in self._shapes[fragment] if name in shares)
+        shards = self._sharding.of_rank[rank]
+        spans = ((name, shards[name].blocks) for name in self._shapes[fragment] if name in shards)
         return [span for span in spans if span[1]]
 
     def _codecs(self, fragment: int, codec: str) -> dict[str, str]:
         return {name: tensor_codec(codec, shape) for name, shape in self._shapes[fragment].items()}
 
-    def _code_own(
+    def _encode_own(
         self, fragment: int, copy: HostCopy, codec: str, residuals: Sequence[Residual] | None
-    ) -> dict[Span, Coded]:
+    ) -> dict[Span, Encoded]:
         spans, codecs = self._spans(self._sharding.rank, fragment), self._codecs(fragment, codec)
         differences = [
-            Uncoded(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
+            Difference(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
             for span in spans
         ]
-        return dict(zip(spans, code_differences(differences, self._threads), strict=True))
+        return dict(zip(spans, encode_differences(differences, self._threads), strict=True))
 
     def _own_difference(self, copy: HostCopy, span: Span) -> tuple[Floats, Growth]:
         base, live = (each.float().numpy() for each in self._own_elements(copy, span))
@@ -77,8 +78,8 @@ class _Encoder:
         return base[indices.start : indices.stop], live[indices.start : indices.stop]
 
 
-class SharedResidual(Mapping[str, memoryview]):
-    """A `EncodedResidual` that lies on all ranks. Reading a tensor gathers it."""
+class ShardedResidual(Mapping[str, memoryview]):
+    """An `EncodedResidual` that lies on all ranks. Reading a tensor gathers it."""
 
     def __init__(
         self, own: Handle[Residual], names: Sequence[str], gather: Callable[[str], memoryview]
@@ -116,45 +117,45 @@ class RootDeltas(_Encoder):
         lost: Handle[Residual] = self._handles.new({})
         codecs = self._codecs(fragment, codec)
         with self._lock:
-            shared = [self._share_out(fragment, codec, each) for each in residuals or ()]
+            shared = [self._scatter(fragment, codec, each) for each in residuals or ()]
             numbers = None if residuals is None else [each.number for each in shared]
             held = None if residuals is None else [each.value for each in shared]
             request = requests.EncodeDelta(lost.number, copy.number, fragment, codec, numbers)
             send_request(self._wire, self._wire.peers, request)
-            coded = self._code_own(fragment, copy.value, codec, held)
-            theirs = self._receive_coded(fragment, codecs)
+            encoded = self._encode_own(fragment, copy.value, codec, held)
+            theirs = self._receive_encoded(fragment, codecs)
             for span in self._loose_spans(fragment):
-                coded[span] = self._code_loose(copy, span, codecs[span[0]], _at(held, span))
-        lost.value.update({span: each.residual.data for span, each in coded.items()})
-        pieces: dict[str, list[Coded]] = {name: [] for name in codecs}
-        for (name, _), each in sorted((coded | theirs).items(), key=lambda item: item[0][1].start):
+                encoded[span] = self._encode_loose(copy, span, codecs[span[0]], _at(held, span))
+        lost.value.update({span: each.residual.data for span, each in encoded.items()})
+        pieces: dict[str, list[Encoded]] = {name: [] for name in codecs}
+        for (name, _), each in sorted((encoded | theirs).items(), key=lambda x: x[0][1].start):
             pieces[name].append(each)
         blob = delta_blob(self._shapes[fragment], pieces, codec, with_activity)
         gather = partial(self._gather_residual, lost, fragment, codecs)
-        return blob, None if residuals is None else SharedResidual(lost, list(codecs), gather)
+        return blob, None if residuals is None else ShardedResidual(lost, list(codecs), gather)
 
-    def _receive_coded(self, fragment: int, codecs: Mapping[str, str]) -> dict[Span, Coded]:
+    def _receive_encoded(self, fragment: int, codecs: Mapping[str, str]) -> dict[Span, Encoded]:
         wire, found = self._wire, {}
         for rank in wire.peers:
             [sums] = wire.receive(Channel.DELTAS, [rank])
             for span, (squares, growth) in zip(self._spans(rank, fragment), sums, strict=True):
                 size = encoded_bytes(len(span[1]), codecs[span[0]])
                 payload = wire.receive_array(Channel.DELTAS, rank, size)
-                found[span] = Coded(payload, np.frombuffer(squares), payload[:0], Growth(*growth))
+                found[span] = Encoded(payload, np.frombuffer(squares), payload[:0], Growth(*growth))
         return found
 
     def _loose_spans(self, fragment: int) -> Iterator[Span]:
         for name, shape in self._shapes[fragment].items():
-            coded = [each[name].coded for each in self._sharding.of_rank if name in each]
+            encoded = [each[name].blocks for each in self._sharding.of_rank if name in each]
             done, end = 0, math.prod(shape)
-            for start, stop in [*sorted((x.start, x.stop) for x in coded if x), (end, end)]:
+            for start, stop in [*sorted((x.start, x.stop) for x in encoded if x), (end, end)]:
                 for slab in share.split_range(range(done, start), share.SLAB_ELEMENTS):
                     yield name, slab
                 done = stop
 
-    def _code_loose(
+    def _encode_loose(
         self, copy: Handle[HostCopy], span: Span, codec: str, residuals: Sequence[Part] | None
-    ) -> Coded:
+    ) -> Encoded:
         (name, positions), wire, own = span, self._wire, self._sharding.own.get(span[0])
         peers = {r: x for r, x in self._sharding.peers_with(name).items() if x.indices(positions)}
         request = requests.SendDifference(copy.number, name, positions.start, positions.stop)
@@ -169,14 +170,16 @@ class RootDeltas(_Encoder):
             size = len(theirs.indices(positions))
             taken = wire.receive_array(Channel.DELTAS, rank, size, np.float32)
             theirs.put(values, positions.start, taken)
+        # The values are already differences, so zeros are subtracted, and the growth is the ranks'
+        # own.
         pair = torch.from_numpy(values), torch.from_numpy(np.zeros_like(values))
-        [coded] = code_differences([Uncoded(*pair, codec, residuals)], self._threads)
-        coded.growth = add_growth(growth)
-        return coded
+        [encoded] = encode_differences([Difference(*pair, codec, residuals)], self._threads)
+        encoded.growth = add_growth(growth)
+        return encoded
 
-    def _share_out(self, fragment: int, codec: str, residual: EncodedResidual) -> Handle[Residual]:
-        """A residual from a checkpoint is whole."""
-        if isinstance(residual, SharedResidual):
+    def _scatter(self, fragment: int, codec: str, residual: EncodedResidual) -> Handle[Residual]:
+        """Distributes a residual over the ranks, if it came whole from a checkpoint."""
+        if isinstance(residual, ShardedResidual):
             return residual.own
         codecs = self._codecs(fragment, codec)
 
@@ -203,9 +206,9 @@ class RootDeltas(_Encoder):
             if tensor == name:
                 whole[byte_range(positions, codec)] = np.frombuffer(payload, np.uint8)
         places = {
-            rank: torch.from_numpy(whole[byte_range(each.coded, codec)])
+            rank: torch.from_numpy(whole[byte_range(each.blocks, codec)])
             for rank, each in self._sharding.peers_with(name).items()
-            if each.coded
+            if each.blocks
         }
         with self._lock:
             send_request(self._wire, places, requests.SendResidual(own.number, name))
@@ -227,11 +230,11 @@ class PeerDeltas(_Encoder):
         match request:
             case requests.EncodeDelta(number, copy, fragment, codec, residuals):
                 held = None if residuals is None else [handles.get(each) for each in residuals]
-                coded = self._code_own(fragment, handles.get(copy), codec, held)
-                handles.put(number, {span: each.residual.data for span, each in coded.items()})
-                sums = ((each.squares.tobytes(), tuple(each.growth)) for each in coded.values())
+                encoded = self._encode_own(fragment, handles.get(copy), codec, held)
+                handles.put(number, {span: each.residual.data for span, each in encoded.items()})
+                sums = ((each.squares.tobytes(), tuple(each.growth)) for each in encoded.values())
                 wire.send(Channel.DELTAS, [0], *sums)
-                for each in coded.values():
+                for each in encoded.values():
                     wire.send_array(Channel.DELTAS, 0, each.payload)
             case requests.SendDifference(copy, name, start, stop):
                 values, growth = self._own_difference(handles.get(copy), (name, range(start, stop)))
@@ -244,7 +247,7 @@ class PeerDeltas(_Encoder):
                     residual[name, positions] = wire.receive_array(Channel.DELTAS, 0, size).data
                 handles.put(number, residual)
             case requests.SendResidual(number, name):
-                payload = handles.get(number)[name, self._sharding.own[name].coded]
+                payload = handles.get(number)[name, self._sharding.own[name].blocks]
                 wire.send_array(Channel.DELTAS, 0, np.frombuffer(payload, np.uint8))
             case _:
                 assert_never(request)

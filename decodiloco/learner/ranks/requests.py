@@ -92,7 +92,7 @@ class Restore(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Then the peer sends its share of this entry."""
+    """Then the peer sends its shard of this entry."""
 
     name: str
 
@@ -108,7 +108,7 @@ StepRequest = Resume | _FragmentRequest | WriteStatistics | ResetOptimizers | Ca
 
 
 class EncodeDelta(NamedTuple):
-    """Then the peer sends what it has coded of a copy, and keeps its new residual as `number`."""
+    """Then the peer sends what it has encoded of a copy, and keeps its new residual as `number`."""
 
     number: int
     copy: int
@@ -268,6 +268,7 @@ def awaiting_replies(wire: Wire, channel: Channel) -> Iterator[list[Any]]:
     results: list[Any] = []
     try:
         yield results
+    # The replies are read even if rank 0 has failed, or the next request would get them.
     finally:
         replies = wire.receive(channel, wire.peers)
     for error, result in replies:
@@ -277,7 +278,7 @@ def awaiting_replies(wire: Wire, channel: Channel) -> Iterator[list[Any]]:
 
 
 def reply(wire: Wire, channel: Channel, work: Callable[[], Any]) -> None:
-    """Rank 0 raises a failure as its own, and so retries it or passes the checkpoint over."""
+    """Sends the result or error of the work to rank 0, which handles an error like its own."""
     group, error, result = wire.group, None, None
     try:
         result = work()
@@ -311,12 +312,12 @@ class RootHandles:
         return _drain(self._released)
 
     def take_released_copies(self) -> list[int]:
-        """Those that they may forget at once, to have room for a version."""
+        """The copies that the other ranks may free at once, to have room for a version."""
         return _drain(self._released_copies)
 
 
 class PeerHandles:
-    """For any thread."""
+    """A peer's values by their numbers. Any thread may use it."""
 
     def __init__(self, seconds_max: float) -> None:
         self._seconds_max = seconds_max
@@ -326,7 +327,7 @@ class PeerHandles:
         self._values.setdefault(number, Future()).set_result(value)
 
     def get(self, number: int) -> Any:
-        """Rank 0 may ask for a copy that this rank's training thread is still making."""
+        """Waits for the value: rank 0 may ask for a copy that this rank is still making."""
         return self._values.setdefault(number, Future()).result(self._seconds_max)
 
     def pop(self, number: int) -> Any:

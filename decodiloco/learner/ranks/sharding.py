@@ -1,7 +1,7 @@
-"""Which rank has which share of each tensor, and how shares are gathered and spread.
+"""Which rank has which shard of each tensor, and how shards are gathered and spread.
 
 Ranks that hold the same part, as under DDP or HSDP, divide it by rows. So every element has one
-anchor in the whole learner, and is coded and patched once.
+anchor in the whole learner, and is encoded and patched once.
 """
 
 from __future__ import annotations
@@ -36,21 +36,23 @@ from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.ranks.wire import Channel, RankGroup, Wire
 from decodiloco.learner.tensors.share import Share
 
-SHARE_ELEMENTS_MIN = 2**16  # of a replica; fewer are not worth a message
+# Replicas divide a tensor only if each gets this many elements. Fewer are not worth a message.
+SHARE_ELEMENTS_MIN = 2**16
 
 
 class _Replicated(NamedTuple):
-    """A part that several ranks hold, and its shares by owner, counted from its start."""
+    """A part that several ranks hold, and its shards by owner, counted from its start."""
 
     holders: tuple[int, ...]
-    shares: dict[int, Part]
+    shards: dict[int, Part]
 
 
 class Sharding:
-    """The shares of all ranks, which construct it together.
+    """The shards of all ranks, which construct it together.
 
-    It has the layout's `entries`. Without those it has the model's tensors, and the first replica
-    has all. Raises ModelUnfit unless the distinct parts of every tensor cover it exactly once.
+    It divides the layout's `entries`. Without those, as at run creation, it describes the model's
+    tensors, and the first replica owns all. Raises ModelUnfit unless the distinct parts of every
+    tensor cover it exactly once.
     """
 
     def __init__(
@@ -78,19 +80,19 @@ class Sharding:
         return {rank: self.of_rank[rank][name] for rank in peers if name in self.of_rank[rank]}
 
     def gather(self, name: str, read_own: Callable[[str], Floats]) -> Floats:
-        """A whole tensor, from rank 0's share and those that `peers_with` it send."""
+        """A whole tensor, from rank 0's shard and those that `peers_with` it send."""
         if not (peers := self.peers_with(name)):
             return read_own(name)
         whole = np.empty(next(iter(peers.values())).shape, np.float32)
         if name in self.own:
             whole[self.own[name].part.slices] = read_own(name)
-        for rank, share in peers.items():
-            values = self._wire.receive_array(Channel.STEP, rank, share.part.elements, np.float32)
-            whole[share.part.slices] = values.reshape(share.part.shape)
+        for rank, shard in peers.items():
+            values = self._wire.receive_array(Channel.STEP, rank, shard.part.elements, np.float32)
+            whole[shard.part.slices] = values.reshape(shard.part.shape)
         return whole
 
     def spread(self, held: Mapping[str, torch.Tensor]) -> None:
-        """Gives replicas each other's shares of these tensors. All ranks call it.
+        """Gives replicas each other's shards of these tensors. All ranks call it.
 
         Between devices that takes the process groups of the training, which are as fast as its
         gradients' exchange, and for which the host does not wait.
@@ -99,57 +101,58 @@ class Sharding:
             for part in self._replicated.get(name, ()):
                 buffer = tensor.contiguous()
                 if tensor.device.type == "cpu":
-                    self._send_shares(buffer, part)
+                    self._send_shards(buffer, part)
                 elif part.holders not in self._grouped:
-                    self._broadcast_shares(buffer, part)
+                    self._broadcast_shards(buffer, part)
                 elif self.rank in part.holders:
-                    self._gather_shares(buffer, part)
+                    self._gather_shards(buffer, part)
                 if buffer is not tensor:
                     tensor.copy_(buffer)
 
-    def _gather_shares(self, tensor: torch.Tensor, part: _Replicated) -> None:
-        """In place: the equal shares in one call, and the last owner's further rows in another."""
+    def _gather_shards(self, tensor: torch.Tensor, part: _Replicated) -> None:
+        """In place: the equal shards in one call, and the last owner's further rows in another."""
         group, rest = self._groups[part.holders], tensor
-        if len(part.shares) > 1:
-            rows = part.shares[part.holders[0]].shape[0]
-            equal, rest = tensor[: rows * len(part.shares)], tensor[rows * len(part.shares) :]
+        if len(part.shards) > 1:
+            rows = part.shards[part.holders[0]].shape[0]
+            equal, rest = tensor[: rows * len(part.shards)], tensor[rows * len(part.shards) :]
             # Newer releases of torch have the first name, and warn of the second.
             gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-            gather(equal, tensor[part.shares[self.rank].slices][:rows], group)
+            gather(equal, tensor[part.shards[self.rank].slices][:rows], group)
         if rest.numel():
-            dist.broadcast(rest, self._wire.group.global_ranks[max(part.shares)], group)
+            dist.broadcast(rest, self._wire.group.global_ranks[max(part.shards)], group)
 
-    def _broadcast_shares(self, tensor: torch.Tensor, part: _Replicated) -> None:
-        """Over all ranks, for holders that are no process group, as along two axes of a mesh."""
+    def _broadcast_shards(self, tensor: torch.Tensor, part: _Replicated) -> None:
+        """Broadcasts to all ranks, if the holders form no process group, as along two mesh axes."""
         group, is_holder = self._wire.group, self.rank in part.holders
-        for owner, share in part.shares.items():
-            target = tensor[share.slices] if is_holder else tensor.new_empty(share.shape)
+        for owner, shard in part.shards.items():
+            target = tensor[shard.slices] if is_holder else tensor.new_empty(shard.shape)
             dist.broadcast(target, group.global_ranks[owner], group.members)
 
-    def _send_shares(self, tensor: torch.Tensor, part: _Replicated) -> None:
-        """Over our own connections, since NCCL takes no tensor of the host."""
+    def _send_shards(self, tensor: torch.Tensor, part: _Replicated) -> None:
+        """Exchanges CPU tensors over our own gloo connections, since NCCL does not take them."""
         others = [rank for rank in part.holders if rank != self.rank]
-        for owner, share in part.shares.items() if self.rank in part.holders else ():
+        for owner, shard in part.shards.items() if self.rank in part.holders else ():
             if self.rank == owner:
-                self._wire.send_tensors(Channel.STEP, dict.fromkeys(others, tensor[share.slices]))
+                self._wire.send_tensors(Channel.STEP, dict.fromkeys(others, tensor[shard.slices]))
             else:
-                self._wire.receive_tensors(Channel.STEP, {owner: tensor[share.slices]})
+                self._wire.receive_tensors(Channel.STEP, {owner: tensor[shard.slices]})
 
     def _assign(
         self, name: str, shape: tuple[int, ...], held: list[Part], may_divide: bool
     ) -> None:
+        # No rank holds any element of an empty tensor, but deltas and versions must still list it.
         if not math.prod(shape):
             self.of_rank[0][name] = Share.whole(shape)
         for part, replicas in _holders(held).items():
             pieces, owners = _divide(part, len(replicas)) if may_divide else [part], replicas
             if len(pieces) == 1:
                 owners = [min(replicas, key=self._load.__getitem__) if may_divide else replicas[0]]
-            shares = {}
+            shards = {}
             for owner, piece in zip(owners, pieces, strict=True):
-                self.of_rank[owner][name], shares[owner] = Share(shape, piece), piece.within(part)
+                self.of_rank[owner][name], shards[owner] = Share(shape, piece), piece.within(part)
                 self._load[owner] += piece.elements
             if len(replicas) > 1:
-                self._replicated.setdefault(name, []).append(_Replicated(tuple(replicas), shares))
+                self._replicated.setdefault(name, []).append(_Replicated(tuple(replicas), shards))
 
 
 def _divide(part: Part, count: int) -> list[Part]:
@@ -160,6 +163,8 @@ def _divide(part: Part, count: int) -> list[Part]:
     rows = part.shape[0] if part.shape else 0
     if part.elements < count * SHARE_ELEMENTS_MIN or rows % count > rows // count:
         return [part]
+    # A shard of a multiple of `unit` rows ends with a block, so no float32 has to go to rank 0 for
+    # it. That is given up if it would make the last shard over a quarter larger.
     unit = BLOCK_ELEMENTS // math.gcd(BLOCK_ELEMENTS, part.elements // rows)
     unit = unit if 4 * (rows % (unit * count)) <= rows // count else 1
     borders = [*(rows // count // unit * unit * index for index in range(count)), rows]
@@ -181,7 +186,10 @@ def _holders(parts: Sequence[Part]) -> dict[Part, list[int]]:
 def _process_groups(
     learner: RankGroup, parameters: Mapping[str, torch.Tensor]
 ) -> dict[tuple[int, ...], Any]:
-    """This rank's, by their ranks in the learner. A new one would need every rank of the job."""
+    """This rank's existing process groups, keyed by their ranks within the learner.
+
+    Creating a new group would need every rank of the job, including those of other learners.
+    """
     found = {tuple(range(len(learner.global_ranks))): learner.members}
     for mesh in dict.fromkeys(each.device_mesh for each in parameters.values() if is_dtensor(each)):
         for group in mesh.get_all_groups():
@@ -266,6 +274,8 @@ def open_on_root(
     with wire.collective("open_run", RANK_LOAD_SECONDS_MAX):
         sharding = Sharding(wire, trained.tensors)
         if wire.group.rank:
+            # Rank 0 sends a tensor's name, None for the untrained tensors, or nothing when it is
+            # done.
             while request := wire.receive(Channel.STEP, [0])[0]:
                 if request[0] is None:
                     send_untrained(wire, trained.module, unchecked)

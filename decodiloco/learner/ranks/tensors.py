@@ -46,7 +46,9 @@ from decodiloco.store.formats.tensors import Floats, PreparedBlob, RangeReader
 from decodiloco.store.run.opening import Opening, decode_opening, encode_opening
 from streams.manifest import Manifest
 
-REPLICA_CHECKS = (1, 16)  # at these copies; each waits for the device once
+# Replicas are compared at the first copy, and once more when they have had time to drift apart.
+# Each check waits for the device, so it is not repeated after that.
+REPLICA_CHECKS = (1, 16)
 
 
 class RootTensors(LearnerTensors):
@@ -95,8 +97,9 @@ class RootTensors(LearnerTensors):
         super().show_own()
 
     def write_statistics(self, values: Mapping[str, bytes]) -> None:
+        # A tensor that is too large for a message is written only on rank 0, which saves the model.
         for name in (name for name in values if len(values[name]) < MESSAGE_BYTES_MAX // 2):
-            self._request(requests.WriteStatistics({name: values[name]}))  # rank 0 saves the rest
+            self._request(requests.WriteStatistics({name: values[name]}))
         super().write_statistics(values)
 
     def reset_optimizers(self) -> None:
@@ -185,7 +188,7 @@ class RootTensors(LearnerTensors):
         send_request(self._wire, self._wire.peers, request)
 
     def _check_replicas(self) -> None:
-        """Replicas that train apart would lose their work, since each is read only in part."""
+        """Raises ModelUnfit if replicas differ: each is read only in part, which loses work."""
         if any(map(is_dtensor, self.parameters.values())):
             return  # under tensor parallelism, replicas may differ in their last bits
         name = max(self.parameters, key=lambda name: self.parameters[name].numel())

@@ -1,4 +1,4 @@
-"""A version for several ranks: rank 0 downloads, and each rank patches and keeps its own shares.
+"""A version for several ranks: rank 0 downloads, and each rank patches and keeps its own shards.
 
 Patches pass between ranks in their codec. Only a whole version, as on joining, passes as float32.
 
@@ -40,7 +40,7 @@ from decodiloco.store.formats.codecs import byte_range, decode, encoded_bytes, t
 from decodiloco.store.formats.tensors import RangeReader
 from streams.errors import Corrupt
 
-UNSOUND = -1  # a peer's reply in place of a checksum
+UNSOUND = -1  # a peer's reply in place of a checksum, if its base or a patch is corrupt
 
 Range = tuple[str, int, int]
 
@@ -48,7 +48,7 @@ Range = tuple[str, int, int]
 class RootVersions:
     """Rank 0's side, for any thread; see the methods of these names in `LearnerTensors`.
 
-    A version counts as fetched when every rank has staged its shares.
+    A version counts as fetched when every rank has staged its shards.
     """
 
     def __init__(
@@ -79,8 +79,8 @@ class RootVersions:
                 send_request(wire, [rank], request)
                 for patch in patches:
                     for name, at in _places(self._sharding, rank, patch.names, patch.codec).items():
-                        coded = patch.read_bytes(name, at.start, at.stop)
-                        wire.send_array(Channel.VERSIONS, rank, coded)
+                        encoded = patch.read_bytes(name, at.start, at.stop)
+                        wire.send_array(Channel.VERSIONS, rank, encoded)
             base, patches = bases[0]
             with requests.awaiting_replies(wire, Channel.VERSIONS) as checksums:
                 steps = [patch.read_elements for patch in patches]
@@ -108,8 +108,8 @@ class RootVersions:
                 part = self._tensors.begin_version(fragment, version, disk)
         slabs = read_slabs(store, version, self._tensors.shapes[fragment], share.SLAB_ELEMENTS)
         for name, slab, values in slabs:
-            if name in part.shares:
-                part.put(name, slab, part.shares[name].take(values, slab.start))
+            if name in part.shards:
+                part.put(name, slab, part.shards[name].take(values, slab.start))
             request = requests.TakeSlab(staged.number, name, slab.start, slab.stop)
             for rank, theirs in self._sharding.peers_with(name).items():
                 if theirs.indices(slab):
@@ -153,7 +153,7 @@ class PeerVersions:
                 answer(lambda: handles.put(number, begin(fragment, version, cleared)))
             case requests.TakeSlab(number, name, start, stop):
                 part, slab = handles.get(number), range(start, stop)
-                size = len(part.shares[name].indices(slab))
+                size = len(part.shards[name].indices(slab))
                 part.put(
                     name, slab, self._wire.receive_array(Channel.VERSIONS, 0, size, np.float32)
                 )
@@ -164,15 +164,15 @@ class PeerVersions:
                 assert_never(request)
 
     def _patch(self, request: requests.ApplyPatches) -> int | None:
-        """The checksum of this rank's shares."""
+        """The checksum of this rank's shards."""
         shapes, patches = self._tensors.shapes[request.fragment], []
         for codec in request.codecs:
             places = _places(self._sharding, self._sharding.rank, sorted(shapes), codec)
-            coded = {
+            encoded = {
                 name: (at.start, self._wire.receive_array(Channel.VERSIONS, 0, at.stop - at.start))
                 for name, at in places.items()
             }
-            patches.append(partial(_decode, shapes, codec, coded))
+            patches.append(partial(_decode, shapes, codec, encoded))
         disk = self._disk_named(request.disk)
         own = self._tensors.patch_own(
             disk, request.fragment, request.base, patches, request.version
@@ -197,13 +197,13 @@ def _places(sharding: Sharding, rank: int, names: Sequence[str], codec: str) -> 
 def _decode(
     shapes: Mapping[str, tuple[int, ...]],
     codec: str,
-    coded: Mapping[str, tuple[int, Bytes]],
+    encoded: Mapping[str, tuple[int, Bytes]],
     name: str,
     first: int,
     stop: int,
 ) -> Floats:
     """A `Patch`, from each tensor's bytes and their offset."""
-    codec, (offset, payload) = tensor_codec(codec, shapes[name]), coded[name]
+    codec, (offset, payload) = tensor_codec(codec, shapes[name]), encoded[name]
     start, end = (encoded_bytes(at, codec) - offset for at in (first, stop))
     try:
         return decode(payload[start:end].data, codec, stop - first)

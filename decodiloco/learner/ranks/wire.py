@@ -55,18 +55,19 @@ RANKS_JOIN_SECONDS_MAX = 45.0
 RANK_CLOSE_SECONDS = 0.001  # for a message that no rank sends; then: gloo closes its connections
 RANK_WAIT_LOG_SECONDS = 30.0  # for another rank; then: the log names that rank
 FRAME_BYTES = 2048  # gloo needs the size in advance; the rest of a longer message follows
-LENGTH_BYTES = 4
+LENGTH_BYTES = 4  # each message begins with its length
+# Bounds what a rank decodes. Large messages are the run's manifest and chunks of checkpoints.
 MESSAGE_BYTES_MAX = 128 * 1024 * 1024
 _NEVER = timedelta(days=3650)  # a time-out of gloo closes all connections before a cause is stored
-_PROBE_TAG = 99
+_PROBE_TAG = 99  # not a `Channel`, so no message ever answers a probe
 
 RANKS_MAX = PARTS_MAX  # each has a blob in the learner's checkpoint
-ARRIVAL_BYTES_MAX = 4096
+ARRIVAL_BYTES_MAX = 4096  # ample for a rank's label, kind of model and token count
 PLAIN, DDP, SHARDED = "an unwrapped model", "a DDP model", "a sharded model"
 
 EncodedError = tuple[str, str]
 
-MESSAGE_LENGTH_MAX = 2000
+MESSAGE_LENGTH_MAX = 2000  # of an error's text, which goes through the group's store to all ranks
 _RESTART_VARIABLE = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 
 
@@ -250,6 +251,7 @@ class Wire:
                 self.fail(RankFailed(text))
             elif seconds > RANK_WAIT_LOG_SECONDS and not wait.is_logged:
                 wait.is_logged = True
+                # Loading a large model takes long, so this wait is no reason for a warning.
                 if self.group.rank and self._seconds_max == RANK_LOAD_SECONDS_MAX:
                     self.log.info("waits while rank 0 moves the model", call=self._call)
                 else:
@@ -341,6 +343,8 @@ def find_group(
     found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
     found.store.set(f"arrived/{found.rank}", pack([label, kind, np.asarray(tokens).item()]))
     log, began_seconds = host.logger("learner"), host.monotonic()
+    # An unwrapped model may be one of several independent learners in a job, or one whose script
+    # averages gradients by itself. Only a second rank with the same label tells them apart.
     may_be_alone = group is None and len(training_ranks) < 2
     first_seconds = RANKS_JOIN_SECONDS_MAX if may_be_alone else RANK_WAIT_LOG_SECONDS
     first_seconds = min(first_seconds, RANKS_MEET_SECONDS_MAX)
@@ -375,7 +379,7 @@ def prefixed(prefix: str, store: Any) -> Any:
 
 
 def _store_of_call(call: str, members: dist.ProcessGroup) -> Any:
-    """Keys of their own for the nth call of every rank."""
+    """A separate key prefix for each rank's nth call, so that it sees no earlier arrivals."""
     store = dist.distributed_c10d._get_process_group_store(members)
     number = store.add(f"decodiloco/{call}/calls/{members.rank()}", 1)
     return prefixed(f"decodiloco/{call}/{number}", store)

@@ -1,4 +1,4 @@
-"""The tensors of a learner's anchors and offered copies, independent of the protocol.
+"""The tensors of a learner's anchors and submitted copies, independent of the protocol.
 
 Call `load` for every fragment on joining, then `copy` and `adopt` at each step boundary, all on the
 training thread. Arithmetic runs on the model's device, so nothing here waits for an accelerator.
@@ -58,11 +58,12 @@ class Anchors:
 
     def allocate(self, live: Formats) -> HostTensors:
         """Memory for a version for `load` or `adopt`, which the device can read. For any thread."""
+        # Blending computes in float32, so the version must not be rounded to the live dtype first.
         wide = {name: (shape, torch.float32) for name, (shape, _) in live.items()}
         return self._link.allocate(wide if self._alpha else live)
 
     def stage(self, arrays: Arrays, live: Formats) -> HostTensors:
-        """Such a version with these values. On the CPU it may share their memory."""
+        """Like `allocate`, but with these values. On the CPU it may share their memory."""
         staged = self.allocate({name: live[name] for name in arrays})
         for name, array in arrays.items():
             if array.shape != staged[name].shape:
@@ -153,11 +154,14 @@ def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
 
 
 def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:
-    """Temporaries that fit the CPU's cache are several times faster, and a GPU has little room."""
+    """Splits tensors alike into tiles, to keep temporaries small.
+
+    Temporaries that fit the CPU's cache are several times faster, and a GPU has little room.
+    """
     first, has_host = tensors[0], any(each.device.type == "cpu" for each in tensors)
     elements = TILE_ELEMENTS if has_host and not first.is_mps else DEVICE_TILE_ELEMENTS
     if first.numel() <= elements:
         return [tensors]
-    if not (rows := elements * len(first) // first.numel()):  # as of stacked experts
+    if not (rows := elements * len(first) // first.numel()):  # one row exceeds a tile
         return (tile for row in zip(*tensors, strict=True) for tile in _tiles(*row))
     return zip(*(torch.split(tensor, rows) for tensor in tensors), strict=True)

@@ -4,8 +4,8 @@
     C(x)                              the payload, and the sum of squares of what it decodes to
     R(x - C(x))                       the new residual; R errs by about a tenth of it with 4 bits
 
-Whole blocks are coded independently, so neither threads nor ranks change a bit. `_code_tile` is the
-definition; `rotated_kernels.code_differences` gives the same bits.
+Whole blocks are encoded independently, so neither threads nor ranks change a bit. `_encode_tile` is
+the definition; `rotated_kernels.code_differences` gives the same bits.
 
 `active_elements` estimates how many elements of a tensor had a gradient, from its values before and
 after. Weight decay only shrinks elements, while a gradient moves about half of them away from zero.
@@ -52,13 +52,19 @@ from streams.value import Value
 
 Shapes = Mapping[str, tuple[int, ...]]
 
-ROUNDING = np.float32(1 + 2**-18)  # less growth is rounding, or a rate of nearly zero
-ACTIVE_PER_GROWN = 3  # more than 2, so that a dense gradient counts as all elements
-GROWTH_SHARE_MIN = 1 / 8  # carried decay grows the few elements whose sign a merge has changed
+# An element has grown only beyond this factor. Less is rounding, or a learning rate of nearly zero.
+ROUNDING = np.float32(1 + 2**-18)
+# A gradient grows about half of the elements. A factor above 2 lets a dense one count as all of
+# them.
+ACTIVE_PER_GROWN = 3
+# A tensor is idle if its largest growth is at most this fraction of its largest shrinkage. It is
+# not 0, since weight decay that is carried over grows the few elements whose sign a merge has
+# changed.
+GROWTH_FRACTION_MIN = 1 / 8
 
 
-class Uncoded(Value):
-    """Flat elements of one tensor from the start of a block on, and what to code them with."""
+class Difference(Value):
+    """Flat elements of one tensor, from the start of a block on, and how to encode them."""
 
     base: torch.Tensor
     live: torch.Tensor
@@ -67,8 +73,8 @@ class Uncoded(Value):
 
 
 @dataclass(slots=True)
-class Coded:
-    """Such elements in their codec."""
+class Encoded:
+    """The encoded form of a `Difference`."""
 
     payload: Bytes
     squares: Doubles  # of each block
@@ -76,7 +82,7 @@ class Coded:
     growth: Growth
 
     @classmethod
-    def allocate(cls, elements: int, codec: str, residual: Bytes) -> Coded:
+    def allocate(cls, elements: int, codec: str, residual: Bytes) -> Encoded:
         return cls(
             allocate_bytes(encoded_bytes(elements, codec)),
             np.empty(-(-elements // BLOCK_ELEMENTS)),
@@ -99,29 +105,30 @@ def encode_delta(
     """
     shapes = {name: tuple(tensor.shape) for name, tensor in copy.live.items()}
     differences = [
-        Uncoded(
+        Difference(
             *copy.flat(name),
             tensor_codec(codec, shape),
             None if residuals is None else [residual[name] for residual in residuals],
         )
         for name, shape in shapes.items()
     ]
-    coded = dict(zip(shapes, code_differences(differences, threads), strict=True))
-    blob = delta_blob(shapes, {name: [each] for name, each in coded.items()}, codec, with_activity)
-    lost = {name: each.residual.data for name, each in coded.items()}
+    encoded = dict(zip(shapes, encode_differences(differences, threads), strict=True))
+    blob = delta_blob(shapes, {name: [encoded[name]] for name in shapes}, codec, with_activity)
+    lost = {name: each.residual.data for name, each in encoded.items()}
     return blob, None if residuals is None else lost
 
 
-def code_differences(differences: Sequence[Uncoded], threads: int) -> list[Coded]:
-    """Tile by tile, on up to so many threads."""
+def encode_differences(differences: Sequence[Difference], threads: int) -> list[Encoded]:
+    """Encodes the differences tile by tile, on up to so many threads."""
     sizes = [
         encoded_bytes(len(each.live) * (each.residuals is not None), residual_codec(each.codec))
         for each in differences
     ]
-    # Residuals live for a cycle. Small ones of their own would pin down each thread's heap.
+    # Residuals live for a cycle. They get one allocation, since many small long-lived ones would
+    # keep each thread's heap from shrinking.
     residuals, places = allocate_bytes(sum(sizes)), pairwise(accumulate(sizes, initial=0))
     results = [
-        Coded.allocate(len(each.live), each.codec, residuals[start:stop])
+        Encoded.allocate(len(each.live), each.codec, residuals[start:stop])
         for each, (start, stop) in zip(differences, places, strict=True)
     ]
     tiles = [
@@ -130,14 +137,14 @@ def code_differences(differences: Sequence[Uncoded], threads: int) -> list[Coded
         for tile in split_range(range(len(difference.live)), TILE_ELEMENTS)
     ]
     threads = min(threads, sum(len(each.live) for each in differences) // THREAD_ELEMENTS_MIN)
-    growths = run_tasks([partial(_code, *each) for each in tiles], threads)
+    growths = run_tasks([partial(_encode, *each) for each in tiles], threads)
     for (_, result, _), growth in zip(tiles, growths, strict=True):
         result.growth = add_growth([result.growth, growth])
     return results
 
 
 def delta_blob(
-    shapes: Shapes, pieces: Mapping[str, Sequence[Coded]], codec: str, with_activity: bool
+    shapes: Shapes, pieces: Mapping[str, Sequence[Encoded]], codec: str, with_activity: bool
 ) -> PreparedBlob:
     """`pieces` has all elements of each tensor, in their order."""
     encoded, sums, active = [], [], []
@@ -157,11 +164,11 @@ def movement_of(delta: PreparedBlob) -> float:
     return math.sqrt(sum(header.squares or ()) / active) if active else 0.0
 
 
-def _code(difference: Uncoded, result: Coded, tile: range) -> Growth:
+def _encode(difference: Difference, result: Encoded, tile: range) -> Growth:
     codec, held_codec = difference.codec, residual_codec(difference.codec)
     base, live = _floats(difference.base, tile), _floats(difference.live, tile)
     held = [each[byte_range(tile, held_codec)] for each in difference.residuals or ()]
-    out = Coded(
+    out = Encoded(
         result.payload[byte_range(tile, codec)],
         result.squares[tile.start // BLOCK_ELEMENTS : -(-tile.stop // BLOCK_ELEMENTS)],
         result.residual[byte_range(tile, held_codec)],
@@ -183,7 +190,7 @@ def _code(difference: Uncoded, result: Coded, tile: range) -> Growth:
         )
         return Growth(*growth)
     with np.errstate(all="ignore"):  # the merge detects and records non-finite values
-        _code_tile(base - live, held, codec, out)
+        _encode_tile(base - live, held, codec, out)
     return measure_growth(base, live)
 
 
@@ -193,7 +200,7 @@ def _floats(flat: torch.Tensor, tile: range) -> Floats:
     return flat[tile.start : tile.stop].float().numpy()
 
 
-def _code_tile(values: Floats, residuals: Sequence[Part], codec: str, out: Coded) -> None:
+def _encode_tile(values: Floats, residuals: Sequence[Part], codec: str, out: Encoded) -> None:
     for residual in residuals:
         values += decode_residual(residual, codec, values.size)
     out.payload[:] = encoded_view(values, codec)
@@ -213,7 +220,7 @@ class Growth(NamedTuple):
 
 
 def measure_growth(base: Floats, live: Floats) -> Growth:
-    """Of some elements of a tensor. Those that are not a number count as unchanged."""
+    """The growth from `base` to `live`. Elements that are NaN count as unchanged."""
     with np.errstate(all="ignore"):
         before, change = np.abs(base), np.abs(live)
         change -= np.multiply(before, ROUNDING, out=before)
@@ -222,14 +229,14 @@ def measure_growth(base: Floats, live: Floats) -> Growth:
 
 
 def add_growth(parts: Iterable[Growth]) -> Growth:
-    """That of all these elements together."""
+    """The combined growth of several parts of a tensor."""
     grown, gains, losses = zip(Growth(), *parts, strict=True)
     return Growth(sum(grown), max(gains), max(losses))
 
 
 def active_elements(shape: tuple[int, ...], growth: Growth) -> int:
     """0 for an idle tensor. A vector is idle or active as a whole: most of it may well shrink."""
-    if growth.gain <= GROWTH_SHARE_MIN * growth.loss:
+    if growth.gain <= GROWTH_FRACTION_MIN * growth.loss:
         return 0
     elements = math.prod(shape)
     return min(elements, ACTIVE_PER_GROWN * growth.grown) if len(shape) > 1 else elements

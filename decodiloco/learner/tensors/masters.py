@@ -1,6 +1,6 @@
 """Master weights: an optimizer's own copies of the parameters, usually in float32.
 
-Each optimizer step overwrites a parameter with its master, so a version must be adopted into both.
+Each optimizer step overwrites a parameter with its master, so a version must be written into both.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from decodiloco.fragments.part import local_tensor, part_of
 from decodiloco.learner.checkpoint.registered import address, largest
 from decodiloco.learner.tensors.user_model import UserModel
 
-SAMPLE_ELEMENTS = 4096
+SAMPLE_ELEMENTS = 4096  # enough to tell a copy from another tensor, and cheap to read from a GPU
+# Reaches masters in the state or groups of a wrapped optimizer, without walking all that it refers
+# to.
 SEARCH_DEPTH_MAX = 6
 WATCHED_STEPS_MAX = 8  # reading a sample waits for the device, so only the first adoptions do
 
@@ -77,9 +79,10 @@ def keeping_masters(model: UserModel) -> Iterator[None]:
 class RegisteredCopies:
     """Keeps the copies of the weights in `state` in step with what the run writes.
 
-    One that an optimizer holds, such as the slow weights of Lookahead, moves with each merge, which
-    it would undo. One of the script's initial weights takes the run's once it is seen to change:
-    until then it may be a frozen reference.
+    A copy that an optimizer holds, such as the slow weights of Lookahead, is moved along with each
+    merge, because it would otherwise undo the merge. A copy of the script's initial weights, such
+    as a new EMA, is set to the run's weights once it is seen to change. Until then it may be a
+    frozen reference model.
     """
 
     def __init__(self, model: UserModel) -> None:
@@ -93,8 +96,9 @@ class RegisteredCopies:
 
     def after_step(self) -> None:
         self._steps += 1
+        # Sampling waits for the device, so it is done only after steps 1, 2, 4, 8 and so on.
         if self._steps.bit_count() > 1 or self._state.is_restored or not self._was_replaced:
-            return  # a look waits for the device
+            return
         for name, pairs in self._state.copies().items():
             if name in self._initial and not sample_of(largest(pairs)[0]).equal(
                 self._initial[name]
@@ -180,6 +184,7 @@ class HiddenMasterWatch:
 def sample_of(tensor: torch.Tensor) -> torch.Tensor:
     """A few thousand elements from all over this rank's part, on the host."""
     flat = local_tensor(tensor).reshape(-1)
+    # An odd stride meets every column of a matrix whose width is a power of two.
     stride = (flat.numel() // SAMPLE_ELEMENTS) | 1
     return flat[::stride].to("cpu", torch.float32, copy=True)
 

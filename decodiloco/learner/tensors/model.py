@@ -1,6 +1,6 @@
 """Everything that a learner does to the tensors of one process. Knows nothing of the tape.
 
-Under several ranks each has one of these for its shares, and `ranks.tensors` drives them all.
+Under several ranks each has one of these for its shards, and `ranks.tensors` drives them all.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from decodiloco.learner.tensors.masters import (
     optimized_tensors,
     optimizer_keys,
 )
-from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Share, Shares, encoding_threads
+from decodiloco.learner.tensors.share import SLAB_ELEMENTS, Shards, Share, encoding_threads
 from decodiloco.learner.tensors.user_model import AdoptedParameters, ParameterGuard, UserModel
 from decodiloco.learner.tensors.version_part import (
     PartLayout,
@@ -64,20 +64,23 @@ class Handle(Generic[T]):
 
 
 class LearnerTensors:
-    """The live parameters, their anchors and the optimizers' state. Without `shares`, all."""
+    """The live parameters, their anchors and the optimizers' state.
 
-    def __init__(self, opening: Opening, model: UserModel, shares: Shares | None = None) -> None:
+    Without `shards`, this process owns every tensor whole.
+    """
+
+    def __init__(self, opening: Opening, model: UserModel, shards: Shards | None = None) -> None:
         self.opening = opening
-        rank, self.ranks = (0, 1) if shares is None else (shares.rank, shares.ranks)
+        rank, self.ranks = (0, 1) if shards is None else (shards.rank, shards.ranks)
         self.threads = encoding_threads(usable_cores(), self.ranks)
         self.parameters = model.parameters_in(opening)
         self.shapes = [
             {tensor.name: tensor.shape for tensor in opening.layout.tensors_of(fragment)}
             for fragment in range(opening.layout.fragments)
         ]
-        self._shares = shares
+        self._shards = shards
         whole = {entry.name: Share.whole(entry.shape) for entry in opening.layout.tensors}
-        own = whole if shares is None else shares.own
+        own = whole if shards is None else shards.own
         self.parts = [
             PartLayout({name: own[name] for name in shapes if name in own}, shapes)
             for shapes in self.shapes
@@ -85,7 +88,7 @@ class LearnerTensors:
         self.model = model
         model.warn_of_split_rows(opening.layout)
         self._entries = {entry.name: entry for entry in opening.layout.tensors}
-        self._indices = {name: self._index_of(name, share) for name, share in own.items()}
+        self._indices = {name: self._index_of(name, shard) for name, shard in own.items()}
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
         devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
@@ -170,7 +173,7 @@ class LearnerTensors:
         return running_statistics(self.model.module) | averages
 
     def write_statistics(self, values: Mapping[str, bytes]) -> None:
-        """From float32."""
+        """Sets running statistics and averages from their float32 bytes."""
         live = self.statistics(with_averages=True)
         for name, each in values.items():
             live[name].copy_(torch.tensor(np.frombuffer(each, np.float32)).view(live[name].shape))
@@ -192,7 +195,7 @@ class LearnerTensors:
             self._call_on_adopt(fragment)
 
     def read(self, name: str) -> Floats:
-        """A copy of this rank's share of one entry of the layout."""
+        """A copy of this rank's shard of one entry of the layout."""
         entry = self._entries[name]
         held = local_piece(self.parameters[entry.model_name], entry)
         return read_local(self._own_of({name: held})[name])
@@ -220,7 +223,7 @@ class LearnerTensors:
     def patch(
         self, disk: Disk, fragment: int, bases: Bases, version: Version
     ) -> Handle[HostTensors] | None:
-        """The version, ready to be adopted; None if a base or a patch is bad."""
+        """The version, ready to be applied; None if a base or a patch is bad."""
         [(base, patches)] = bases
         staged = self.patch_own(disk, fragment, base, [x.read_elements for x in patches], version)
         return None if staged is None else Handle(staged)
@@ -229,7 +232,7 @@ class LearnerTensors:
         self, disk: Disk, fragment: int, base: Version, patches: Sequence[Patch], version: Version
     ) -> HostTensors | None:
         """See `VersionPart.patch`."""
-        if not self.parts[fragment].shares:
+        if not self.parts[fragment].shards:
             return HostTensors()
         anchor = self._anchors.holding(fragment, base.key)
         if anchor is not None and not patches:  # a healing and the run's end ask for all again
@@ -272,6 +275,7 @@ class LearnerTensors:
             return (captured.value.store(place, key_of, extra),), True
         encoded = captured.value.encode(extra, is_brief=True)
         is_durable = place.put(key_of(encoded.manifest), encoded.parts)
+        # It may be held for long, so it is spooled, which frees the pinned memory.
         if not is_durable:
             place.hold(key_of(encoded.manifest), captured.value.encode(extra).parts)
         return (encoded.manifest,), is_durable
@@ -304,14 +308,14 @@ class LearnerTensors:
         self._spread(shown)
 
     def _spread(self, held: Tensors) -> None:
-        if self._shares is not None:
-            self._shares.spread(held)
+        if self._shards is not None:
+            self._shards.spread(held)
 
-    def _index_of(self, name: str, share: Share) -> tuple[slice, ...]:
-        """Selects a share from the part that this rank holds; empty if it is all of that."""
+    def _index_of(self, name: str, shard: Share) -> tuple[slice, ...]:
+        """Selects a shard from the part that this rank holds; empty if it is all of that."""
         entry = self._entries[name]
         held = part_in_piece(part_of(self.parameters[entry.model_name]), entry)
-        return () if share.part == held else share.part.within(held).slices
+        return () if shard.part == held else shard.part.within(held).slices
 
     def _own_of(self, held: Tensors) -> Tensors:
         indices = ((name, self._indices[name]) for name in held if name in self._indices)

@@ -1,7 +1,7 @@
 """The elements of a tensor for which one rank keeps anchors, computes deltas and applies patches.
 
-A *position* counts within the flattened tensor, an *index* within the flattened share. Both rise
-together, so the share's elements of any range of positions are a range of indices.
+A *position* counts within the flattened tensor, an *index* within the flattened shard. Both rise
+together, so the shard's elements of any range of positions are a range of indices.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from decodiloco.fragments.part import Part
 
 THREAD_ELEMENTS_MIN = 2**21  # less work is not worth a thread
 ENCODING_THREADS_MAX = 8  # of one transfer; more would wait for the disk or the memory
-SLAB_ELEMENTS = 2**20  # so many float32 values of other ranks pass through rank 0 at a time
+# Rank 0 relays this many float32 values (4 MiB) at a time, so it never holds others' whole shards.
+SLAB_ELEMENTS = 2**20
 
 
 @dataclass(frozen=True)
@@ -35,8 +36,8 @@ class Share:
         return cls(shape, Part((0,) * len(shape), shape))
 
     @cached_property
-    def coded(self) -> range:
-        """The positions that this rank codes by itself: its whole blocks, if it is contiguous.
+    def blocks(self) -> range:
+        """The positions that this rank encodes by itself: its whole blocks, if it is contiguous.
 
         A block is that of the sum of squares, and so a multiple of those of all codecs.
         """
@@ -50,7 +51,7 @@ class Share:
         return range(first, stop) if first < stop else range(0)
 
     def position_of(self, index: Any) -> Any:
-        """Of one index, or of an array of them."""
+        """The position of one index, or the positions of an array of them."""
         position, stride = 0 * index, 1
         for size, start, held in reversed(self._axes):
             index, offset = divmod(index, held)
@@ -65,7 +66,7 @@ class Share:
         return range(self.position_of(indices.start), self.position_of(indices.stop - 1) + 1)
 
     def take(self, values: Floats, first: int) -> Floats:
-        """The share's elements among the tensor's `values` from position `first` on."""
+        """The shard's elements among the tensor's `values` from position `first` on."""
         runs = [values[run] for run in self._runs(first, len(values))]
         return runs[0] if len(runs) == 1 else np.concatenate([values[:0], *runs])
 
@@ -82,7 +83,7 @@ class Share:
 
     @cached_property
     def _run_elements(self) -> int:
-        """How many consecutive elements the share has between two gaps."""
+        """How many consecutive elements the shard has between two gaps."""
         cut = [axis for axis, (size, _, held) in enumerate(self._axes) if held < size]
         return math.prod(self.part.shape[max(cut, default=0) :])
 
@@ -109,7 +110,7 @@ class Share:
         return count
 
 
-class Shares(Protocol):
+class Shards(Protocol):
     """How the ranks of a learner divide the layout's entries; see `ranks.sharding`."""
 
     rank: int
@@ -120,7 +121,10 @@ class Shares(Protocol):
 
 
 def encoding_threads(cores: int, ranks: int) -> int:
-    """Of each rank. Ranks on several hosts count as if on one, since their shares are small."""
+    """The threads of each rank.
+
+    Ranks on several hosts count as if they were on one, since their shards are small.
+    """
     return min(ENCODING_THREADS_MAX, max(1, cores // ranks))
 
 

@@ -42,13 +42,16 @@ from decodiloco.learner.checkpoint.registered import RegisteredState, address
 from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
 
-FROZEN_STEPS_MIN = 20  # shorter pauses are normal where two optimizers take turns
+# A parameter is reported as frozen after this many steps. Shorter pauses are normal where two
+# optimizers take turns.
+FROZEN_STEPS_MIN = 20
 
 OnAdopt = Callable[[Mapping[str, nn.Parameter]], None]
 ReadUntrained = Callable[[nn.Module, Sequence[str]], Sequence[UntrainedTensor]]
 Masters = Mapping[torch.Tensor, torch.Tensor]
 
-STEPS_FACTOR = 8  # it looks after steps 1, 8, 64, ...; each look may wait for the device
+# `OutsideWatch` looks only after steps 1, 8, 64 and so on, since each look may wait for the device.
+STEPS_FACTOR = 8
 NAMES_PER_LOOK = 4  # finding a name takes several passes over all objects
 
 _KEPT: WeakKeyDictionary[nn.Module, set[int]] = WeakKeyDictionary()
@@ -95,10 +98,12 @@ class UserModel:
         difference = layout_difference(trained.layout(opening.run), opening.layout)
         if difference is None:
             return trained.tensors
+        # Runs of older releases have the prefixes of DDP and activation checkpointing in their
+        # names.
         trained = trained_tensors(self.module, unwrap=False)
         if layout_difference(trained.layout(opening.run), opening.layout) is None:
             return trained.tensors
-        raise LayoutDiffers(f"run {opening.run.name} was opened with another model: {difference}")
+        raise LayoutDiffers(f"run {opening.run.name} was created for another model: {difference}")
 
     def check_untrained(self, opening: Opening, read: ReadUntrained) -> None:
         """Raises LayoutDiffers for another frozen parameter, or other settings of the adapter.
@@ -112,9 +117,9 @@ class UserModel:
         if setting := setting or setting_difference(adapter_configs(self.module), opening.adapters):
             raise LayoutDiffers(
                 f"run {run}: the adapter's {setting}, so the same tensors would be another model; "
-                "use the run's value, or open a new run"
+                "use the run's value, or create a new run"
             )
-        way_out = "open a new run with its name in run.unchecked_tensors"
+        way_out = "create a new run with its name in run.unchecked_tensors"
         frozen = differences(opening.untrained, ours)
         shared = {each.name for each in opening.untrained} & frozen.keys()
         copies = [frozen.pop(name) for name in self._copies_of_trained(shared)]
@@ -128,19 +133,22 @@ class UserModel:
         if copies:
             _warn(
                 f"run {run}: frozen parameter {copies[0]} ({len(copies)} in all). It is a copy of "
-                "this process's initial weights; if it is a reference, seed or load those alike"
+                "this process's initial weights; if it is a reference, use one seed or file for all"
             )
         if found := [*differences(opening.untrained, ours, of_buffers=True).values()]:
             _warn(
                 f"run {run}: buffer {found[0]} ({len(found)} in all), and buffers are not merged. "
-                f"If it is a constant, seed or load it alike; otherwise {way_out}"
+                f"If it is a constant, use one seed or file for all learners; otherwise {way_out}"
             )
         config = opening.model_config
         if config and (setting := setting_difference(transformers_config(self.module), config)):
-            _warn(f"run {run}: the model's {setting}, whose value exports get; use that one")
+            _warn(f"run {run}: the model's {setting}; use the run's value, as exports do")
 
     def _copies_of_trained(self, names: Collection[str]) -> list[str]:
-        """Of these frozen parameters. A constant one, such as a new bias, proves nothing."""
+        """Those of these frozen parameters that equal a trained one.
+
+        A constant tensor, such as a new bias of zeros, is equal by chance and does not count.
+        """
         named = dict(unwrapped_parameters(self.module))
         trained = [local_tensor(each) for each in named.values() if each.requires_grad]
         frozen = {name: local_tensor(named[name]) for name in sorted(names) if name in named}
@@ -194,7 +202,10 @@ class ParameterGuard:
         self._warn_of_frozen()
 
     def _check_unfrozen(self) -> None:
-        """A copy of the model, such as an EMA, has `requires_grad` and is not trained."""
+        """Raises ModelUnfit if a parameter that the run does not merge is being trained.
+
+        `requires_grad` alone proves nothing, since a copy of the model, such as an EMA, has it too.
+        """
         if not (unfrozen := [(name, each) for name, each in self._others if each.requires_grad]):
             return
         groups = (group for each in self._optimizers for group in each.param_groups)
@@ -203,7 +214,7 @@ class ParameterGuard:
             if parameter.grad is not None or id(parameter) in optimized:
                 raise ModelUnfit(
                     f"parameter {name} became trainable after the join, but the run does not merge "
-                    "it; keep it frozen, or open a run in which it is trainable from the start"
+                    "it; keep it frozen, or create a run in which it is trainable from the start"
                 )
 
     def _warn_of_frozen(self) -> None:
@@ -212,7 +223,7 @@ class ParameterGuard:
         if late := [name for name in frozen if self._frozen_steps[name] == FROZEN_STEPS_MIN]:
             _warn(
                 f"parameter {late[0]} ({len(late)} in all) was frozen after the join, but the run "
-                "still merges and changes it; to keep its values, open a run with it frozen"
+                "still merges and changes it; to keep its values, create a run with it frozen"
             )
 
     def _is_unchanged(self) -> bool:
@@ -286,7 +297,7 @@ class OutsideWatch:
             self._name(tensor, id(tensor) in held)
 
     def _name(self, tensor: torch.Tensor, is_optimized: bool) -> None:
-        """By its outermost module that does not hold a joined model too."""
+        """Warns of a tensor, naming its outermost module that holds no joined model."""
         root, what = None, f"a tensor of shape {tuple(tensor.shape)} in the optimizer"
         while (parent := _parent(tensor if root is None else root)) is not None:
             if any(each in _KEPT for each in parent.modules()):
@@ -308,7 +319,7 @@ class OutsideWatch:
 
 
 def _has_memory(tensor: torch.Tensor) -> bool:
-    """FSDP2 keeps its gathered parameters, and frees their storage."""
+    """False for the gathered parameters that FSDP2 keeps after freeing their storage."""
     try:
         local = local_tensor(tensor)
     except RuntimeError:  # undefined: `gc` also finds what another thread is building or freeing

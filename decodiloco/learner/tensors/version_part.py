@@ -1,6 +1,6 @@
 """One rank's part of a merged version: staged for adoption, and kept on the learner's disk.
 
-On the disk it is a float32 blob of the rank's shares. If these are the whole fragment, it is the
+On the disk it is a float32 blob of the rank's shards. If these are the whole fragment, it is the
 version's own blob under its own key, and is checked against the tape. Otherwise the ranks add up
 their checksums. Patches are added as the merge has done, in one pass:
 
@@ -33,7 +33,7 @@ from decodiloco.store.formats.tensors import RangeReader, TensorBlob, build_head
 from streams.errors import Corrupt
 from streams.manifest import DIGEST_BYTES, Manifest
 
-CHUNK_ELEMENTS = CHUNK_BYTES // 4
+CHUNK_ELEMENTS = CHUNK_BYTES // 4  # of float32
 
 Patch = Callable[[str, int, int], Floats]
 """Decodes a tensor from one position to another; see `TensorBlob.read_elements`."""
@@ -49,15 +49,15 @@ class Version(NamedTuple):
 
 
 class PartLayout:
-    """How a rank's shares of one fragment lie in a blob."""
+    """How a rank's shards of one fragment lie in a blob."""
 
-    def __init__(self, shares: Mapping[str, Share], shapes: Mapping[str, tuple[int, ...]]) -> None:
-        self.shares = dict(sorted(shares.items()))
-        self.is_whole = self.shares == {name: Share.whole(each) for name, each in shapes.items()}
+    def __init__(self, shards: Mapping[str, Share], shapes: Mapping[str, tuple[int, ...]]) -> None:
+        self.shards = dict(sorted(shards.items()))
+        self.is_whole = self.shards == {name: Share.whole(each) for name, each in shapes.items()}
         self.chunks: list[list[tuple[str, range]]] = []
         done = 0
-        for name, share in self.shares.items():
-            rest = range(share.part.elements)
+        for name, shard in self.shards.items():
+            rest = range(shard.part.elements)
             while rest:
                 if not done % CHUNK_ELEMENTS:
                     self.chunks.append([])
@@ -66,7 +66,9 @@ class PartLayout:
                 rest, done = rest[size:], done + size
         self.elements = done
         self.header_bytes = len(self.header([bytes(DIGEST_BYTES)] * len(self.chunks))[0])
-        places = [(name, each.part.start, each.part.shape) for name, each in self.shares.items()]
+        places = [(name, each.part.start, each.part.shape) for name, each in self.shards.items()]
+        # The folder depends on the sharding, so that a restart with another one reads no wrong
+        # rows.
         self._folder = (
             "" if self.is_whole else f"part-{blake3(repr(places).encode()).hexdigest(8)}/"
         )
@@ -75,23 +77,27 @@ class PartLayout:
         return folder_of(version.key) + self._folder + version.key.rpartition("/")[2]
 
     def header(self, digests: Sequence[bytes]) -> tuple[bytes, Manifest]:
-        specs = [(name, "F32", share.part.shape) for name, share in self.shares.items()]
+        specs = [(name, "F32", shard.part.shape) for name, shard in self.shards.items()]
         return build_header(specs, tuple(digests), LOSSLESS)
 
     def age_on(self, disk: Disk, versions: Sequence[Version]) -> int | None:
         """The index of the first of these versions that the disk has."""
-        found = (not self.shares or disk.has(self.key_of(each)) for each in versions)
+        found = (not self.shards or disk.has(self.key_of(each)) for each in versions)
         return next((age for age, is_there in enumerate(found) if is_there), None)
 
     def open(self, disk: Disk, version: Version) -> TensorBlob:
-        """No event names a part. But any damage to its header makes a digest or a shape differ."""
+        """Opens this rank's part of a version on the disk.
+
+        The tape has no digest for a part, so its header is trusted. Any damage to the header still
+        shows, as a wrong chunk digest or shape.
+        """
         key, manifest = self.key_of(version), version.manifest
         if not self.is_whole:
             digest = blake3(disk.read(key, 0, self.header_bytes)).digest()
             size_bytes = self.header_bytes + 4 * self.elements
             manifest = Manifest(bytes=size_bytes, digest=digest, codec=LOSSLESS)
         blob = open_tensors(disk, key, manifest)
-        check_shapes(blob, {name: share.part.shape for name, share in self.shares.items()})
+        check_shapes(blob, {name: shard.part.shape for name, shard in self.shards.items()})
         return blob
 
     def read_unchecked(self, disk: Disk, version: Version, index: int) -> Part:
@@ -112,7 +118,7 @@ class VersionPart:
     def __init__(
         self, layout: PartLayout, version: Version, staged: HostTensors, threads: int
     ) -> None:
-        self.shares = layout.shares
+        self.shards = layout.shards
         self._layout, self._version, self._staged = layout, version, staged
         self._threads = min(threads, layout.elements // THREAD_ELEMENTS_MIN)
         self._checksums: list[int] = []
@@ -125,7 +131,7 @@ class VersionPart:
 
     def put(self, name: str, positions: range, values: Floats) -> None:
         """`values` are the elements of this rank among these."""
-        indices = self.shares[name].indices(positions)
+        indices = self.shards[name].indices(positions)
         self._arrays[name][indices.start : indices.stop] = values
 
     def patch(
@@ -160,6 +166,7 @@ class VersionPart:
                 run_tasks(tasks, self._threads)
             return self.finish()
         except Corrupt as error:
+            # Checking the base by itself tells whether the disk or the patch is at fault.
             try:
                 blob = layout.open(disk, base)
                 for index in range(blob.chunk_count):
@@ -172,7 +179,7 @@ class VersionPart:
 
     def finish(self, disk: Disk | None = None) -> HostTensors:
         """Keeps the part on this disk, and rounds it to the staged dtypes."""
-        if disk is not None and self.shares:
+        if disk is not None and self.shards:
             self._write(disk, self._hash)
         tasks = [
             partial(tensor.view(-1).copy_, torch.from_numpy(self._arrays.pop(name)))
@@ -208,6 +215,7 @@ class VersionPart:
         if disk.put_or_copy(key, LazyParts([(layout.header_bytes, header), *tiles]), spent):
             disk.keep_only(folder_of(key), [key])
         else:
+            # Nothing was stored, but all chunks must still be computed and their digest checked.
             header()
 
     def _copy(self, source: Source, index: int) -> None:
@@ -219,11 +227,11 @@ class VersionPart:
         for (name, tile), total, out in zip(
             tiles, source(index), self._results(index), strict=True
         ):
-            share = self.shares[name]
-            blocks = whole_blocks(share, tile)
-            first = tile.start - share.indices(blocks).start
+            shard = self.shards[name]
+            blocks = whole_blocks(shard, tile)
+            first = tile.start - shard.indices(blocks).start
             for patch in patches:
-                step = share.take(patch(name, blocks.start, blocks.stop), blocks.start)
+                step = shard.take(patch(name, blocks.start, blocks.stop), blocks.start)
                 with np.errstate(all="ignore"):  # a wrong patch shows in the digest
                     total = np.add(total, step[first : first + len(tile)], out=out)
             hasher.update(out.data.cast("B"))
@@ -245,10 +253,10 @@ def folder_of(key: str) -> str:
     return key.rpartition("/")[0] + "/"
 
 
-def whole_blocks(share: Share, indices: range) -> range:
-    """The positions that a patch must be decoded at, for these elements of a share."""
-    first, stop = (positions := share.positions(indices)).start, positions.stop
-    return range(first - first % BLOCK, min(stop + -stop % BLOCK, math.prod(share.shape)))
+def whole_blocks(shard: Share, indices: range) -> range:
+    """The positions that a patch must be decoded at, for these elements of a shard."""
+    first, stop = (positions := shard.positions(indices)).start, positions.stop
+    return range(first - first % BLOCK, min(stop + -stop % BLOCK, math.prod(shard.shape)))
 
 
 def read_slabs(

@@ -46,7 +46,7 @@ class OuterStep:
 
 
 def stored_name(state: str, tensor: str) -> str:
-    """The momentum has its tensor's name, as in every release."""
+    """The name of a state array. The momentum has its tensor's, so older runs stay readable."""
     return tensor if state == MOMENTUM else f"{STATE_PREFIX}{state}/{tensor}"
 
 
@@ -61,7 +61,7 @@ class MergeWindow:
     """The merged offers, with their learners, steps, tokens and staleness."""
 
     attendance: float = 1.0
-    """The share of the cluster's tokens per second that these learners train."""
+    """The participation: the fraction of the run's throughput that these learners provide."""
 
     usual_steps: float = 0.0
     """The median of `steps` over the last versions. It exceeds H where merges are slow."""
@@ -73,17 +73,18 @@ class MergeWindow:
 
     @property
     def work(self) -> float:
-        """1 if all learners offer H steps; 0.5 if half of them do, or all offer half as many."""
+        """1 if all learners bring H steps; 0.5 if half of them do, or all bring half as many."""
         usual = max(self.contributions[0].cycle_steps, self.usual_steps)
         return self.steps / usual if usual else self.attendance
 
     @cached_property
     def cooldown(self) -> float:
-        """The factor on the outer rate that the offers ask for, averaged by their weights."""
+        """The weighted mean of the factors on the outer learning rate that the offers ask for."""
         return self._mean([each.cooldown for each in self.contributions])
 
     def _mean(self, values: Sequence[float]) -> float:
-        if min(values) == max(values):  # as a rule; fractions are slow
+        # Usually all values are equal, which saves the slow exact fractions.
+        if min(values) == max(values):
             return float(values[0])
         weights = [each.weight for each in self.contributions]
         return float(sum(map(mul, weights, map(Fraction, values))) / sum(weights))

@@ -7,15 +7,14 @@ mean eigenvalue, and
     w(λ) = p f(λ) / max(1, ‖f(G) X‖ / ‖X‖) + (1 - p) s,    f(λ) = λ² / (λ + ε)³ + t.
 
 The singular values √λ f(λ) are nearly level from λ = ε on. Unlike 1 / √λ, f falls below ε, where
-the coding noise is, and needs one inverse in place of an iteration. t rises while the gradient
-keeps its direction, since nothing overshoots then. p is 0 if a gap separates a low rank from the
-noise, and otherwise warms up to 1. s is the setting `plain_scale`, which also multiplies all other
-tensors.
+the quantization noise is, and needs one inverse in place of an iteration. t rises while the
+gradient keeps its direction, since nothing overshoots then. p is 0 if a gap separates a low rank
+from the noise, and otherwise warms up to 1. s is the setting `plain_scale`, which also multiplies
+all other tensors.
 
-The deltas after an outage have gone as far as their directions lead. So of a window with k > 1.25
-times the usual work, only the share √(1.25 / k) is treated like this, and the rest is averaged.
-
-Matrix products are of integers whose sums fit into float64, so any BLAS gives the same bits.
+After an outage, deltas hold so many steps that extrapolating them would overshoot. So if a window
+has k > 1.25 times the usual work, only the fraction √(1.25 / k) is treated like this, and the rest
+is averaged. docs/explanation/outer-step.md explains the constants.
 
 `product` and `inverse` give the same bits on any CPU, BLAS and number of threads. A BLAS adds in an
 order of its own. Integers in float64 are exact up to 2^53, so the order does not matter if both
@@ -35,23 +34,35 @@ import numpy as np
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats, to_float32, tree_sum
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
-from decodiloco.merge.outer_steps.nesterov import WORK_SLACK, gradient_share, step_by_work
+from decodiloco.merge.outer_steps.nesterov import WORK_SLACK, gradient_scale, step_by_work
 
-EPSILON = 1 / 64  # about the eigenvalues of the coding error of q4
-FLOOR = 1.6  # t √rows: what remains of the largest possible singular value, √rows
-COSINE_MIN, FLOOR_PER_COSINE = 0.25, 3.0  # at a well-tuned inner rate, the cosine is below 0.1
-WARMUP_ROWS = 16  # p = 1 - 16 / (rows · version): flattened early, LoRA's factors overshoot
-LOW_RANK_BAND = 1 / 8  # with q4, a quarter of the full rank has about 0.1, a real delta 0.5
+# ε is about the size of the eigenvalues of q4's quantization error, which must not be amplified.
+EPSILON = 1 / 64
+# t = FLOOR / √rows. The largest possible singular value is √rows, and is reduced to about FLOOR.
+FLOOR = 1.6
+# t rises once the cosine of gradient and momentum exceeds COSINE_MIN. That indicates a low inner
+# learning rate, at which the steep directions are useful; at a well-tuned one it is below 0.1.
+COSINE_MIN, FLOOR_PER_COSINE = 0.25, 3.0
+# p is scaled by 1 - 16 / (rows · version), since LoRA's thin factors overshoot if flattened early.
+WARMUP_ROWS = 16
+# Below this `band` a strip has a low rank, and flattening would only amplify noise. With q4, a
+# matrix of a quarter of the full rank has about 0.1, and a real delta about 0.5.
+LOW_RANK_BAND = 1 / 8
 AVERAGED_SCALE = 0.5  # times η (1 + μ) this is about 1: the model moves to the learners' mean
 
-STRIP_ROWS = 64  # and fewer than twice as many
-NARROW_ROWS = 4096  # the same for a matrix of few columns, such as LoRA's B
-COLUMNS_MAX = 2**16  # a strip of such rows takes up to 170 MB
-STACKED_COLUMNS_MIN = 32  # a shorter last axis of three is the kernel of a convolution
+# A strip has 64 to 127 rows. More rows would flatten more directions together, but the cost per
+# element grows with them, and WEIGHT_BITS allows at most 128.
+STRIP_ROWS = 64
+# A matrix of few columns, such as LoRA's B, has a small Gram matrix, so its strips can be taller.
+NARROW_ROWS = 4096
+COLUMNS_MAX = 2**16  # wider matrices are not flattened: a strip this wide takes up to 170 MB
+# A tensor with three axes holds stacked experts, unless its last axis is shorter than this. Then it
+# is a convolution's kernel.
+STACKED_COLUMNS_MIN = 32
 STRIP_BITS = 18  # a sum of 2^17 products of two such integers is exact
-WEIGHT_BITS = 28  # and so is one of 2^7 products of those with these
+WEIGHT_BITS = 28  # a sum of 2^7 products of such a weight and a strip's integer is exact
 
-FLOAT64_BITS = 53
+FLOAT64_BITS = 53  # float64 holds integers of this many bits exactly
 PANEL_COLUMNS = 1024  # of a product at a time, so that its result stays in the cache
 
 
@@ -73,7 +84,7 @@ def _apply(update: TensorUpdate) -> None:
     stepped = math.sqrt(min(1.0, WORK_SLACK / update.window.work))
     averaged = (1 - stepped) * AVERAGED_SCALE * update.mean_share
     # The mean is over all learners, since the absent ones will bring the same progress again.
-    averaged *= update.window.attendance / gradient_share(update.window)
+    averaged *= update.window.attendance / gradient_scale(update.window)
     if update.tensor.is_hidden and rows > 1 and 1 < columns <= COLUMNS_MAX:
         cosine = 0.0
         if (momentum := update.state[MOMENTUM]) is not None:
@@ -124,7 +135,8 @@ def _weights(gram: Doubles, how: Flattening) -> Doubles:
     falling = product(squared, resolvent, how.has_kernels)  # f(λ) - t
     cubed = squared - EPSILON * falling
     sixth = product(cubed, cubed, how.has_kernels)
-    # λ¹⁴ / (λ + ε)¹⁵ peaks between the coding noise and the mean, where a low rank has nothing.
+    # λ¹⁴ / (λ + ε)¹⁵ peaks between the quantization noise and the mean, where a low rank has
+    # nothing.
     band = _mean_of_product(product(sixth, falling, how.has_kernels), sixth)
     share = min(1.0, max(0.0, band / LOW_RANK_BAND - 1))
     share *= max(0.0, 1 - WARMUP_ROWS / (len(gram) * how.version))
@@ -195,7 +207,7 @@ def product(left: Doubles, right: Doubles, has_kernels: bool = False) -> Doubles
 
 
 def inverse(matrix: Doubles, has_kernels: bool = False) -> Doubles:
-    """Of a positive definite matrix, by Gauss-Jordan elimination: elementwise, without pivoting."""
+    """Inverts by elementwise Gauss-Jordan steps. A positive definite matrix needs no pivoting."""
     table = matrix.copy()
     if has_kernels:
         from decodiloco.merge.kernels import invert

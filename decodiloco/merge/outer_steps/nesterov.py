@@ -1,7 +1,7 @@
 """The paper's outer step: SGD with Nesterov momentum, as `decodiloco.merge.outer` defines it.
 
 `step_by_work` is Nesterov's step for a window that holds only a part of the usual work. With the
-attendance a and the work w of the window, w at most 1:
+participation a and the work w of the window, w at most 1:
 
     g  = √min(1, 1.25 a, 1.25 w) Δ
     b' = (1 - w (1 - μ)) b + g
@@ -24,7 +24,8 @@ from decodiloco.merge import tensor_compiled, tensor_numpy
 from decodiloco.merge.outer_steps.interface import MOMENTUM, MergeWindow, OuterStep, TensorUpdate
 
 WORK_SLACK = 1.25  # within this factor a window counts as usual, as after a short pause
-SPENT_MIN = 2.0**-40  # of the momentum; its inverse must leave room in float32
+# `step_by_work` scales the momentum by about the inverse of `spent`, which must fit into float32.
+SPENT_MIN = 2.0**-40
 
 
 def _apply(update: TensorUpdate) -> None:
@@ -45,20 +46,22 @@ NESTEROV = OuterStep(
 )
 
 
-def gradient_share(window: MergeWindow) -> float:
-    """g / Δ."""
+def gradient_scale(window: MergeWindow) -> float:
+    """The factor g / Δ of the formula above."""
     return math.sqrt(min(1.0, WORK_SLACK * min(window.attendance, window.work)))
 
 
 def step_by_work(update: TensorUpdate) -> None:
-    """Runs the kernels of `nesterov`, with the rates and the multiple of b that give the above."""
+    """Takes the step of the formula above, with the kernels of the plain Nesterov step."""
     window, momentum = update.window, update.state[MOMENTUM]
     lr, mu = update.settings["lr"] * window.cooldown, update.settings["momentum"]
     kept, spent = 1 - window.work * (1 - mu), max(SPENT_MIN, window.work * mu * mu)
+    # The plain step with momentum `ahead`, on `multiple` times b, keeps `kept` of b and moves the
+    # parameters by η `spent` b. So a partial window needs no kernel of its own.
     if window.work < 1 and momentum is not None and kept > spent:
         ahead = spent / (kept * (1 + mu) - spent)
         lr, mu, multiple = lr * (1 + mu) / (1 + ahead), ahead, np.float32(kept / ahead)
         momentum = (multiple * tile for tile in momentum)
-    factor = to_float32(update.factor * gradient_share(window))
+    factor = to_float32(update.factor * gradient_scale(window))
     settings = {"lr": lr, "momentum": mu}
     NESTEROV.apply(replace(update, settings=settings, state={MOMENTUM: momentum}, factor=factor))

@@ -10,6 +10,8 @@ from decodiloco.merge.outer_steps.interface import OuterStep
 
 OUTER_STEPS = [nesterov.NESTEROV, isotropic.ISOTROPIC]
 
+# A high momentum lengthens the step. A config that sets one but no `lr` gets a lower default for
+# it.
 HIGH_MOMENTUM_MIN, HIGH_MOMENTUM_LR_MAX = 0.8, 0.4
 
 
@@ -45,5 +47,5 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
 
 
 def check_outer(run: RunConfig) -> None:
-    """Raises ConfigInvalid for an unknown step or option, as opening the run would."""
+    """Raises ConfigInvalid for an unknown step or option, as creating the run would."""
     with_chosen_outer(with_preset(run))

@@ -19,7 +19,7 @@ def refusal(offer: DeltaOffered, reason: str) -> DeltaRefused:
 
 
 class LearnerDriver:
-    upload_seconds, line_seconds = 0.5, 0.0  # of each delta
+    upload_seconds, busy_seconds = 0.5, 0.0  # of each delta
 
     def __init__(self, **settings):
         self.state = begin(opening_of(4, **settings), "a")
@@ -57,7 +57,7 @@ class LearnerDriver:
 
     def upload(self, round_, copy):
         self.apply(local.OfferStarted(round_, copy))
-        self.apply(local.OfferStored(round_, copy, DELTA, self.upload_seconds, self.line_seconds))
+        self.apply(local.OfferStored(round_, copy, DELTA, self.upload_seconds, self.busy_seconds))
 
     def send(self, kind):
         message = next_message(self.state)

@@ -122,7 +122,7 @@ def test_a_leaving_learner_uploads_only_what_fits_at_the_rate_of_its_deltas(
 ):
     learner = driver().join()
     learner.upload_seconds = encoding_seconds + 0.5
-    learner.line_seconds = 0.5  # 0.4 s of which count as round trips
+    learner.busy_seconds = 0.5  # 0.4 s of which count as round trips
     learner.record(learner.offer(1))
     keep(learner, deltas * DELTA.bytes)
     learner.apply(local.LeaveRequested(Leaving("preempted", checkpoint_seconds=10.0)))

@@ -42,7 +42,7 @@ def test_a_learner_that_has_not_trained_claims_no_checkpoint(cluster):
     with capture_logs() as lines:
         assert cluster.join().session.leave("preempted")
     (line,) = [line for line in lines if line["event"] == "leaves"]
-    assert line["checkpoint"] == "it had no inner state to store since it joined"
+    assert line["checkpoint"] == "it had no optimizer state to store since it joined"
 
 
 def test_without_a_syncer_the_last_messages_wait_in_the_inbox(short_waits):

@@ -127,6 +127,6 @@ def test_a_corrupt_own_checkpoint_is_logged_and_another_is_borrowed():
     assert (passed.learner, passed.learner_step) == ("a", 3)
     assert key in passed.reason or "digest" in passed.reason
     assert loop.optimizer.state
-    (line,) = [line for line in lines if line["event"] == "passed over a checkpoint"]
+    (line,) = [line for line in lines if line["event"] == "skipped an unusable checkpoint"]
     assert (line["of"], line["reason"]) == ("a", passed.reason)
     assert isinstance(passed, PassedOver)

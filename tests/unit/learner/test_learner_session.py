@@ -76,7 +76,7 @@ def test_a_final_model_with_another_digest_raises_disagreement():
     cluster = MemoryCluster()
     cluster.append(closing())
     cluster.append(closed(step=0, versions=(0, 0), digest=digest("another")))
-    with pytest.raises(Disagreement, match="learner a holds a model of digest"):
+    with pytest.raises(Disagreement, match="learner a ended with model digest"):
         cluster.join()
 
 
@@ -120,7 +120,7 @@ def test_a_quarantine_ends_the_session_with_its_reason(cluster, why):
 
 def test_a_second_opening_and_another_config_are_refused():
     cluster = MemoryCluster()
-    with pytest.raises(StreamExists, match="is open already"):
+    with pytest.raises(StreamExists, match="already exists"):
         decodiloco.open_run(cluster.config, small_model(), cluster.backends)
     cluster.config = MemoryCluster(inner_steps=9).config
     with pytest.raises(ConfigDiffers, match=r"run\.inner_steps is 9 here and 2 in the run"):

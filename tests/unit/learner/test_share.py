@@ -33,7 +33,7 @@ def test_any_box_takes_and_puts_its_elements_of_any_range(dimensions):
 
 
 @pytest.mark.parametrize(
-    ("start", "shape", "coded"),
+    ("start", "shape", "blocks"),
     [
         ((0, 0), (100, 1000), range(100_000)),
         ((10, 0), (50, 1000), range(BLOCK_ELEMENTS, 3 * BLOCK_ELEMENTS)),
@@ -42,5 +42,5 @@ def test_any_box_takes_and_puts_its_elements_of_any_range(dimensions):
         ((0, 0), (100, 500), range(0)),
     ],
 )
-def test_a_rank_codes_the_whole_blocks_of_its_rows(start, shape, coded):
-    assert Share((100, 1000), Part(start, shape)).coded == coded
+def test_a_rank_codes_the_whole_blocks_of_its_rows(start, shape, blocks):
+    assert Share((100, 1000), Part(start, shape)).blocks == blocks

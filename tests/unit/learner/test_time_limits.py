@@ -122,9 +122,9 @@ def test_a_join_that_gets_nowhere_fails(seconds, moves, message, ends):
 @pytest.mark.parametrize(
     ("policy", "cause", "expected"),
     [
-        (retries.WHILE_WANTED, "trouble", ("retry", 100)),
+        (retries.WHILE_WANTED, "transient", ("retry", 100)),
         (retries.WHILE_WANTED, "corrupt", ("fail", 3)),
-        (retries.CHECKPOINT, "trouble", ("give up", 8)),
+        (retries.CHECKPOINT, "transient", ("give up", 8)),
         (retries.JOIN, "withheld", ("fail", 3)),
         (retries.JOIN_FROM_DISK, "corrupt", ("fail", 1)),
     ],

@@ -86,7 +86,7 @@ def test_a_learner_reports_the_median_rates_of_its_last_transfers():
     copy = learner.pending(OfferDelta)[0].copy
     for seconds in (2.0, 2.0, 900.0):
         learner.apply(local.OfferStored(1, copy, DELTA, seconds, seconds))
-        learner.apply(local.Downloaded(patch_bytes=1000, line_seconds=seconds))
+        learner.apply(local.Downloaded(patch_bytes=1000, busy_seconds=seconds))
     assert bandwidth_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
 
 

@@ -8,7 +8,7 @@ import pytest
 from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
 from decodiloco.merge import direction
 from decodiloco.merge.direction import (
-    DOUBT_SHARE,
+    SUSPECT_FRACTION,
     DirectionSummer,
     DirectionSums,
     add_tensors,
@@ -133,7 +133,7 @@ def test_a_random_delta_is_doubted_and_left_out_only_if_distrusted():
     deltas = [*HONEST[:3], RANDOM]
     assert find_suspects(agreements_of(deltas), 4, ELEMENTS) == (3,)
     assert outlier_of(deltas) is None
-    assert find_outlier(agreements_of(deltas), [FLIP, FLIP, FLIP, DOUBT_SHARE], ELEMENTS) == 3
+    assert find_outlier(agreements_of(deltas), [FLIP, FLIP, FLIP, SUSPECT_FRACTION], ELEMENTS) == 3
     assert find_suspects(agreements_of(HONEST), 4, ELEMENTS) == ()
 
 
