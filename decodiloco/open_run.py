@@ -96,7 +96,7 @@ def open_run(
                 raise
 
     is_sharded = any(map(is_dtensor, trained.tensors.values()))
-    label = f"the opener of run {config.run.name}"
+    label = f"the creator of run {config.run.name}"
     if is_sharded and (ranks := find_group("open_run", label, model, group, REAL_HOST)):
         open_on_root(Wire(ranks, REAL_HOST), trained, config.run.unchecked_tensors, open_with)
     else:
@@ -227,7 +227,7 @@ async def _opened_config(config: Config, tape: Tape, store: BlobStore) -> RunCon
 
 
 def _exists_error(config: Config) -> StreamExists:
-    return StreamExists(f"run {config.run.name} is open already; learners may join it")
+    return StreamExists(f"run {config.run.name} already exists; learners may join it")
 
 
 def store_opening(
@@ -293,8 +293,8 @@ def _warn_if_zeros_fill(run: RunConfig, tensor: LayoutTensor, array: Floats) -> 
         return False
     warnings.warn(
         f"decodiloco: run {run.name}: tensor {tensor.model_name} looks pruned, and "
-        f"{' and '.join(causes)} will fill its zeros; to keep them, mask the gradients and open a "
-        f"new run with {', '.join(KEEP_ZEROS)}",
+        f"{' and '.join(causes)} will fill its zeros; to keep them, mask the gradients and create "
+        f"a new run with {', '.join(KEEP_ZEROS)}",
         RuntimeWarning,
         stacklevel=1,
     )

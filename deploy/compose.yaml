@@ -1,5 +1,5 @@
 # A whole run in containers: three NATS servers, an object store, two syncers, four learners, an
-# evaluator, an archive, the run's page and optionally a merger. See README.md; .env.example lists
+# evaluator, an archive, the dashboard and optionally a merger. See README.md; .env.example lists
 # the variables.
 name: decodiloco
 
@@ -97,7 +97,7 @@ services:
       timeout: 2s
       retries: 30
 
-  # Opens the run unless it is open already. The other roles wait for that by themselves.
+  # Creates the run unless it already exists. The other roles wait for that by themselves.
   open:
     <<: *role
     build:
@@ -157,7 +157,7 @@ services:
     <<: *role
     command: ["archive", "/etc/decodiloco/run.toml"]
 
-  # docker compose logs page: the address of the run's page, with its token.
+  # docker compose logs page: the address of the dashboard, with its token.
   page:
     <<: *role
     restart: unless-stopped

@@ -28,7 +28,7 @@ def compare(path, build_model, draw_batch):
     with local_run(path, model) as config:
         steps, curve = train_learners(config, model, lambda: draw_batch(BATCH, generator), held_out)
     optimizer, tokens = torch.optim.AdamW(model.parameters(), LEARNING_RATE), 0
-    print("   tokens  two learners   plain   (held-out loss)")
+    print("   tokens  two learners   plain   (validation loss)")
     for step, batches in enumerate(steps, 1):
         inputs, targets = map(torch.cat, zip(*batches, strict=True))
         train_step(model, optimizer, inputs, targets)
@@ -38,7 +38,7 @@ def compare(path, build_model, draw_batch):
 
 
 def train_learners(config, initial, next_batch, held_out):
-    """The batches of each step, and the held-out loss at some steps."""
+    """The batches of each step, and the validation loss at some steps."""
     learners, steps, curve = {}, [], {}
     with ExitStack() as stack:
         for name in "ab":

@@ -1,6 +1,6 @@
 """A custom model with a tied weight and a bf16 layer, trained in a plain loop.
 
-Start a NATS server, then the first learner, which opens the run; then a syncer:
+Start a NATS server, then the first learner, which creates the run; then a syncer:
 python examples/plain_loop.py examples/plain_loop.toml a        (b, c, ... from other terminals)
 decodiloco syncer examples/plain_loop.toml --id s
 """

@@ -29,7 +29,7 @@ class VisionTransformer(nn.Module):
 
 
 def draw_batch(size, generator, is_held_out=False):
-    """Every image is new, so all are held out."""
+    """Every image is new, so any can be used for validation."""
     targets = torch.randint(DIRECTIONS, (size,), generator=generator)
     angle = (targets * torch.pi / DIRECTIONS).view(size, 1, 1, 1)
     frequency, phase = torch.rand(2, size, 1, 1, 1, generator=generator)

@@ -88,7 +88,7 @@ def _redacted_server(server: str, url: str) -> str:
         parts, port = urlsplit(""), None
     if parts.scheme not in DEFAULT_PORTS or not parts.hostname or parts.path.strip("/"):
         raise UsageError(  # redact the whole address: a password may contain a comma
-            f"{strip_credentials(url)!r} is no NATS address: write nats://host:port"
+            f"{strip_credentials(url)!r} is not a NATS address: write nats://host:port"
         )
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     return f"{parts.scheme}://{host}:{DEFAULT_PORTS[parts.scheme] if port is None else port}"

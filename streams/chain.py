@@ -11,10 +11,7 @@ from streams.envelope import Envelope, genesis_digest
 from streams.errors import ChainBroken
 from streams.value import Value
 
-RECOVERY_HINT = (
-    "nothing is written to it; stop the run's processes and see docs/how-to/restore.md "
-    "(`decodiloco restore`)"
-)
+RECOVERY_HINT = "nothing is written to it; stop the run's processes and use `decodiloco restore`"
 
 
 class Chain(Value):

@@ -44,7 +44,7 @@ _LORA_TABLE = f"""
 {_LORA_HEAD}  # without this table, the whole model is trained
 # rank = 16
 # alpha = 32
-# targets = ["q_proj", "v_proj"]  # left out: every linear layer but the head
+# targets = ["q_proj", "v_proj"]  # default: every linear layer but the head
 # load_in_4bit = true  # QLoRA: hold the frozen model in 4 bits
 """
 
@@ -56,7 +56,7 @@ def init(
         typer.Option(
             metavar="NAME",
             help="Fine-tune this Hugging Face model or adapter, by name or folder. Default: train "
-            "a small byte decoder.",
+            "a small byte-level GPT.",
         ),
     ] = None,
     data: Annotated[
@@ -210,13 +210,15 @@ def _survey(path: Path) -> Survey:
     if left_out := [f"{name} ({reason})" for name, reason in survey.left_out_files.items()]:
         names = sanitize(", ".join(left_out[:NAMES_SHOWN]))
         count = f"{len(left_out):,} files are" if left_out[1:] else "1 file is"
-        lines.insert(0, f"{count} left out: {names}")
+        lines.insert(0, f"{count} skipped: {names}")
     if survey.unused_fields:
         lines.append(unused_warning(survey.unused_fields, survey.checked_records))
     for line in lines:
         typer.echo(f"WARNING: {line}", err=True)
     if lines:
-        typer.echo(f"after a change of {path}, `decodiloco init` in its folder sets the end again")
+        typer.echo(
+            f"after editing {path}, run `decodiloco init` in its folder to update end.tokens"
+        )
     return survey
 
 
@@ -277,8 +279,8 @@ def _lines(survey: Survey) -> Iterator[str]:
     rows = {
         "subset": [survey.subset] * bool(survey.subset),
         "trained on": survey.files,
-        "held out": survey.validation_files or [f"{100 * survey.held_out_share:g} % of that"],
-        "left out": [f"{name} ({reason})" for name, reason in survey.left_out_files.items()],
+        "validation": survey.validation_files or [f"{100 * survey.held_out_share:g} % of that"],
+        "skipped": [f"{name} ({reason})" for name, reason in survey.left_out_files.items()],
     }
     for label, names in rows.items():
         more = [f"and {len(names) - NAMES_SHOWN:,} more"] if len(names) > NAMES_SHOWN else []

@@ -33,14 +33,14 @@ def invite(
     run: ConfigArgument = None,
     folder: RunFolder = None,
     viewer: Annotated[
-        bool, typer.Option("--viewer", help="It may read and verify the run, but not train.")
+        bool, typer.Option("--viewer", help="Read-only access: watch and verify, but not train.")
     ] = False,
     output: Annotated[
         Path | None, typer.Option("-o", "--output", help="Default: NAME.invite.")
     ] = None,
     store_profile: Annotated[
         str | None,
-        typer.Option(help="With your own bucket: the AWS profile whose keys it shall have."),
+        typer.Option(help="With your own bucket: the AWS profile whose keys to include."),
     ] = None,
 ) -> None:
     """Write an invitation to a run of `up --listen`: one secret file, valid at once.
@@ -81,10 +81,12 @@ def join(
 
     command = given_command(context)
     if MARK.decode() in str(path):
-        raise UsageError("save the invitation in a file and name that; others can see arguments")
+        raise UsageError(
+            "save the invitation to a file and pass its path; arguments are not private"
+        )
     invitation = read_invitation(path)
     if invitation is None:
-        raise UsageError(f"{path} is no readable invitation; `decodiloco invite` writes one")
+        raise UsageError(f"{path} is not a readable invitation; `decodiloco invite` writes one")
     if invitation.role != "learner":
         raise UsageError(f"{path} invites a viewer, who cannot train: `decodiloco watch {path}`")
     if path.stat().st_mode & OTHER_USERS_MODE:

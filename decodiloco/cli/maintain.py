@@ -117,14 +117,14 @@ def retain(
     run: RunArgument = DEFAULT_RUN,
     *,
     budget_mb: Annotated[
-        int | None, typer.Option(min=1, help="Keep as many merges and states as fit into this.")
+        int | None, typer.Option(min=1, help="Storage budget in MB; keeps as many merges as fit.")
     ] = None,
     keep_merges: Annotated[
         int | None,
-        typer.Option(min=0, help="Keep the blobs of at least this many merges; 0 keeps all."),
+        typer.Option(min=0, help="Keep the data of at least this many merges; 0 keeps all."),
     ] = None,
     apply: Annotated[
-        bool, typer.Option("--apply", help="Send either option to the syncer.")
+        bool, typer.Option("--apply", help="Apply the limit; default: a dry run.")
     ] = False,
     pin: Annotated[
         list[int] | None,
@@ -136,7 +136,7 @@ def retain(
     shrink: Annotated[
         bool,
         typer.Option(
-            "--shrink", help="Of a finished run folder, keep the final, best and pinned states."
+            "--shrink", help="Keep only the final, best and pinned states of a finished run."
         ),
     ] = False,
     as_json: AsJson = False,
@@ -157,7 +157,7 @@ def retain(
         from decodiloco.operate.shrink import shrink_folder
 
         if not is_unchanged or pin or unpin:
-            raise UsageError("--shrink decides what is kept; leave out the other options")
+            raise UsageError("--shrink decides what is kept; omit the other options")
         shrunk = shrink_folder(Path(run).parent if run.endswith(".toml") else Path(run))
         typer.echo(to_json(shrunk._asdict()) if as_json else str(shrunk))
         return
@@ -190,7 +190,7 @@ def keys(
     ] = None,
     apply: Annotated[
         bool,
-        typer.Option("--apply", help="Create the learners' NATS consumers; the run must be open."),
+        typer.Option("--apply", help="Create the learners' NATS consumers; the run must exist."),
     ] = False,
     s3_policies: Annotated[
         bool, typer.Option("--s3-policies", help="Print an S3 policy for each key, as JSON.")
@@ -236,9 +236,9 @@ def set_(
     assignments: Annotated[
         list[str] | None, typer.Argument(metavar="KEY=VALUE...", help="Such as training.lr=1e-3.")
     ] = None,
-    reason: Annotated[str | None, typer.Option(help="Why; it is recorded too.")] = None,
+    reason: Annotated[str | None, typer.Option(help="A note for the run's tape.")] = None,
     by: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Who; default your login name.")
+        str | None, typer.Option(metavar="NAME", help="Author; default: your login.")
     ] = None,
     as_json: AsJson = False,
     store_endpoint: StoreEndpoint = None,

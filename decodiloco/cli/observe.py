@@ -38,7 +38,7 @@ def status(
             metavar="SECONDS",
             min=0.1,
             max=600,
-            help="How long the store may be silent before only what NATS knows is reported.",
+            help="Seconds to wait for the store before reporting only what NATS knows.",
         ),
     ] = None,
 ) -> None:
@@ -174,7 +174,7 @@ def doctor(
     step_seconds: Annotated[
         float | None,
         typer.Option(
-            min=1e-6, max=1e6, help="A learner's step time, unless the run's tape has one."
+            min=1e-6, max=1e6, help="Seconds per training step, if the run has not recorded it."
         ),
     ] = None,
     steps: Annotated[
@@ -191,11 +191,13 @@ def doctor(
         typer.Option(help="Size this model offline: a name, a folder, or parameters, such as 7e9."),
     ] = None,
     dtype: Annotated[
-        WeightsDtype, typer.Option(help="Of a new run's weights.")
+        WeightsDtype, typer.Option(help="Dtype of the weights.")
     ] = WeightsDtype.float32,
-    learners: Annotated[int | None, _count("Learners to size for; default: the run's.")] = None,
-    ranks: Annotated[int, _count("Ranks of a learner.")] = 1,
-    cores: Annotated[int | None, _count("Cores of each host; default: here.")] = None,
+    learners: Annotated[
+        int | None, _count("How many learners (model replicas) to plan for.")
+    ] = None,
+    ranks: Annotated[int, _count("GPUs per learner.")] = 1,
+    cores: Annotated[int | None, _count("CPU cores per host; default: as here.")] = None,
     device: Annotated[
         bool,
         typer.Option("--device", help="Check this machine's GPUs instead, for --model if given."),
@@ -214,7 +216,7 @@ def doctor(
     if device:
         if run or config or settings or step_seconds or steps or offline or cores:
             raise typer.BadParameter(
-                "it takes no run; give the model by --model and --dtype", param_hint="--device"
+                "it takes no run; use --model and --dtype", param_hint="--device"
             )
         from decodiloco.operate.device_check import check_devices
         from decodiloco.operate.doctor import print_report

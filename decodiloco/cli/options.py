@@ -34,7 +34,7 @@ RunArgument = Annotated[str, run_argument("A run folder, a run.toml or nats://ho
 WaitForOpen = Annotated[
     float,
     typer.Option(
-        "--wait-for-open", min=0, metavar="SECONDS", help="How long to wait for the run to open."
+        "--wait-for-open", min=0, metavar="SECONDS", help="Seconds to wait for the run's creation."
     ),
 ]
 

@@ -71,14 +71,14 @@ _add(
     "data run.toml --set training.data=chats.jsonl --all",
 )  # fmt: skip
 _add(
-    "Start", "up", start.up, "Run a whole cluster for your script or config here.",
+    "Start", "up", start.up, "Train your script or config on this machine.",
     "up --learners 2 -- python train.py --lr 3e-4",
     "up --learners 2 --syncers 1 --set end.merges=50",
     "up run.toml --learners 2 --mergers 1 --spot nights.csv",
     "up --listen rented.example --learners 1",
 )  # fmt: skip
 _add(
-    "Start", "open", start.open_, "Open a run with the model of its config.",
+    "Start", "open", start.open_, "Create a run with the model of its config.",
     "open",
     "open run.toml --set name=second",
 )  # fmt: skip
@@ -89,7 +89,7 @@ _add(
     "invite laptop runs/first --viewer",
 )  # fmt: skip
 _add(
-    "Other machines", "join", invite.join, "Train in the run of an invitation.",
+    "Other machines", "join", invite.join, "Join a run from another machine, by invitation.",
     "join home.invite",
     "join home.invite -- torchrun --nproc-per-node 2 train.py",
     "join home.invite --set here.device=cuda",
@@ -101,7 +101,7 @@ _add(
 )  # fmt: skip
 
 _add(
-    "Roles", "syncer", roles.syncer, "Run a syncer, as leader or standby.",
+    "Roles", "syncer", roles.syncer, "Run a syncer, which merges the learners' updates.",
     "syncer --id syncer-1",
     "syncer run.toml --id syncer-2 --set here.nats=nats://10.0.0.5:4222",
 )  # fmt: skip
@@ -132,13 +132,13 @@ _add(
     "status runs/demo --json",
 )  # fmt: skip
 _add(
-    "Observe", "watch", observe.run_replay, "Show a run in a browser; the same as `replay watch`.",
+    "Observe", "watch", observe.run_replay, "Show a run's dashboard in a browser.",
     "watch",
     "watch runs/two runs/one",
     "watch runs/demo -o run.html",
 )  # fmt: skip
 _add(
-    "Observe", "verify", observe.run_replay, "Recompute every merge; the same as `replay verify`.",
+    "Observe", "verify", observe.run_replay, "Check a run by recomputing its merges.",
     "verify",
     "verify runs/demo --follow",
 )  # fmt: skip
@@ -165,29 +165,29 @@ _add(
     "set run.toml end.merges=4000 outer.momentum=0.7",
 )  # fmt: skip
 _add(
-    "Steer", "fork", observe.run_replay, "Extend or roll back a run; the same as `replay fork`.",
+    "Steer", "fork", observe.run_replay, "Extend or roll back a run, as a new run.",
     "fork runs/demo --name longer --set end.merges=300",
     "fork runs/demo --name back --at-merge 96 --skip-data-until 120",
 )  # fmt: skip
 
 _add(
-    "Maintain", "export", observe.run_replay, "Write the model; the same as `replay export`.",
+    "Maintain", "export", observe.run_replay, "Write the merged model to a folder.",
     "export -o model",
     "export runs/demo -o model --merge 100",
 )  # fmt: skip
 _add(
-    "Maintain", "close", maintain.close, "Close a run after one last round for each fragment.",
+    "Maintain", "close", maintain.close, "End a run after merging the last updates.",
     "close runs/demo",
     "close nats://127.0.0.1:4222/demo",
 )  # fmt: skip
 _add(
-    "Maintain", "retain", maintain.retain, "Show what is kept, pin a state, or keep less.",
+    "Maintain", "retain", maintain.retain, "Show or limit a run's storage, or pin a state.",
     "retain runs/demo",
     "retain runs/demo --pin 120",
     "retain nats://127.0.0.1:4222/demo --budget-mb 50000 --apply",
 )  # fmt: skip
 _add(
-    "Maintain", "archive", maintain.archive, "Copy the tape to the object store.",
+    "Maintain", "archive", maintain.archive, "Back up the tape (event log) to the object store.",
     "archive runs/demo",
     "archive runs/demo --once",
 )  # fmt: skip

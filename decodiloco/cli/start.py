@@ -37,7 +37,7 @@ Syncers = Annotated[
     int | None,
     typer.Option(
         help="Number of syncers: a leader and standbys. Default 2; with a command, the second "
-        "starts only if the first falls silent."
+        "starts only if the first stops responding."
     ),
 ]
 SpotTrace = Annotated[
@@ -50,7 +50,7 @@ _DECODER_KEYS = ("model.layers", "model.width", "model.heads", "model.tied")
 
 
 def demo(
-    learners: Annotated[int, typer.Option(help="Number of learners.")] = 3,
+    learners: Annotated[int, typer.Option(help="Number of learners (model replicas).")] = 3,
     kill: Annotated[
         list[str] | None,
         typer.Option(
@@ -75,7 +75,9 @@ def demo(
     as_json: AsJson = False,
     model: Annotated[
         str | None,
-        typer.Option(help="A Hugging Face model, by name or folder; default a small byte decoder."),
+        typer.Option(
+            help="A Hugging Face model, by name or folder; default a small byte-level GPT."
+        ),
     ] = None,
     settings: Settings = None,
     page: WithPage = True,
@@ -100,7 +102,8 @@ def up(
     run: ConfigArgument = None,
     config: ConfigOption = None,
     learners: Annotated[
-        int | None, typer.Option(help="Number of learners; default 3, or 1 with a command.")
+        int | None,
+        typer.Option(help="Number of learners (model replicas); default 3, or 1 with a command."),
     ] = None,
     syncers: Syncers = None,
     mergers: Annotated[
@@ -119,7 +122,7 @@ def up(
         str | None,
         typer.Option(
             metavar="HOST[:PORT]",
-            help="Take invited machines, which reach this one here; default port 8443.",
+            help="Accept invited machines at this public address; default port 8443.",
         ),
     ] = None,
     bind: Annotated[
@@ -213,10 +216,10 @@ def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
         opened = stored_settings(config, CONFIG_STORE_SECONDS_MAX)
     except Failure as failure:
         reason = sanitize_lines(redacted_text(str(failure)))
-        return None, f"its opening, if any, was not read: {reason}"
+        return None, f"its manifest, if any, was not read: {reason}"
     if opened is None:
-        return None, '"auto" is chosen at opening; these are the settings for a new run'
-    return opened, "its opening was read from the store"
+        return None, '"auto" is chosen at run creation; these are the settings for a new run'
+    return opened, "its manifest was read from the store"
 
 
 def _lines(settings: Sequence[Setting], has_source: bool) -> Iterator[str]:
@@ -244,7 +247,7 @@ def open_(
     config: ConfigOption = None,
     settings: Settings = None,
     exist_ok: Annotated[
-        bool, typer.Option("--exist-ok", help="Succeed if the run is open with the same config.")
+        bool, typer.Option("--exist-ok", help="Succeed if the run exists with the same config.")
     ] = False,
 ) -> None:
     """Open a run: store the config's model as version 0 and write the first event. Run it once."""
@@ -252,4 +255,4 @@ def open_(
     from decodiloco.training.opening import open_built_in_run
 
     open_built_in_run(loaded, exist_ok)
-    typer.echo(f"run {loaded.run.name} is open; learners may join")
+    typer.echo(f"run {loaded.run.name} is ready; learners may join")

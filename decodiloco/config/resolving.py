@@ -43,7 +43,7 @@ def resolve_config(config: Config, opened: RunConfig) -> Config:
 def first_difference(ours: RunConfig, opened: RunConfig) -> str | None:
     """A message about the first setting that we give and the run has otherwise, or None."""
     for key, here, there in _differences(ours, opened):
-        advice = "set it back or leave it out, or open a run of another name"
+        advice = "set it back or leave it out, or create a run with another name"
         if key == "regions":
             advice = "every config of a run must list its regions"
         elif key == "retention.keep_merges":

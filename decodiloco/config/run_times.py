@@ -21,11 +21,11 @@ class TimesConfig(ConfigTable):
     )
     orphan_seconds_max: Positive = Field(
         600.0,
-        description="A learner that hears nothing of the run for this long stops. So does a "
-        "process that the store denies access for this long.",
+        description="A learner stops after this long without contact with the run. Any process "
+        "stops after the store has denied it access for this long.",
     )
     fetch_seconds_max: Positive = Field(
-        30.0, description="A delta that cannot be fetched for this long is left out of its merge."
+        30.0, description="A delta that cannot be fetched for this long is excluded from its merge."
     )
 
     @model_validator(mode="after")

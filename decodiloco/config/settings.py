@@ -34,7 +34,9 @@ MergeRuleName = Literal["radial", "mean", "trimmed", "median"]
 class WindowConfig(ConfigTable):
     """When a round is opened, and how long it waits for learners (paper section 3.2, Eq. 3)."""
 
-    gamma: Share = Field(0.8, description="Fraction of the slack that the grace window may use.")
+    gamma: Share = Field(
+        0.8, description="Fraction of a round's spare time that is spent waiting for stragglers."
+    )
     overlap: Literal["auto"] | WholePositive = Field(
         "auto",
         description="Maximum number of unmerged rounds; `auto` is the smallest that leaves one "
@@ -63,7 +65,7 @@ class MergeConfig(ConfigTable):
     )
     embedding_rule: MergeRuleName = Field(
         "mean",
-        description="Merge rule for embeddings (tensors that are looked up by row). Left out, it "
+        description="Merge rule for embeddings (tensors that are looked up by row). By default, it "
         "is `radial` with the isotropic outer step and the radial rule.",
     )
     norm_clip: Positive | Literal["none"] = Field(
@@ -72,10 +74,10 @@ class MergeConfig(ConfigTable):
         "round, or of the round and the last 8 versions; `none` disables clipping.",
     )
     staleness_versions_max: int = Field(
-        1, ge=0, le=16, description="How many versions an offer's base may be behind."
+        1, ge=0, le=16, description="How many versions out of date a delta may be."
     )
     tokens_per_step_max: int = Field(
-        2**24, ge=1, le=2**31, description="Offers that claim more tokens per step are refused."
+        2**24, ge=1, le=2**31, description="Deltas that claim more tokens per step are rejected."
     )
 
 
@@ -84,21 +86,21 @@ class GatesConfig(ConfigTable):
 
     direction: Share | Literal["none"] = Field(
         0.5,
-        description="A delta is left out if it opposes the others by more than this fraction of "
+        description="A delta is excluded if it opposes the others by more than this fraction of "
         "their agreement with each other; `none` disables the check.",
     )
     norm_extreme: Positive | Literal["none"] = Field(
         100.0,
-        description="A delta is left out if its norm per step exceeds this multiple of the "
-        "median; `none` disables the check.",
+        description="A delta is excluded if its norm per step exceeds this multiple of the median; "
+        "`none` disables the check.",
     )
     strikes: int = Field(
         3,
         ge=0,
         le=100,
-        description="A learner is quarantined after this many strikes. Deltas that are left out "
-        "give at most one strike per stretch of inner_steps; merged deltas reduce the count. "
-        "0 disables quarantine.",
+        description="A learner is quarantined after this many strikes. Deltas that are excluded "
+        "give at most one strike per stretch of inner_steps; merged deltas reduce the count. 0 "
+        "disables quarantine.",
     )
 
 
@@ -107,21 +109,21 @@ class OuterConfig(ConfigTable):
 
     method: Name = Field(
         "auto",
-        description="The outer step. `nesterov` is the paper's. `isotropic` first "
-        "flattens the singular values of hidden matrices. `auto` is `isotropic`, but `nesterov` "
-        "beside a number for `lr` or `momentum`, or another `merge.rule` than `radial`.",
+        description="The outer optimizer. `nesterov` is the paper's. `isotropic` first flattens "
+        "the singular values of hidden matrices. `auto` is `isotropic`, or `nesterov` if you set "
+        "`lr` or `momentum` to a number, or `merge.rule` is not `radial`.",
     )
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] | Literal["auto"] = Field(
-        "auto", description="Outer learning rate; `auto` is the default of the step."
+        "auto", description="Outer learning rate; `auto` is the default of `method`."
     )
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = Field(
         "auto",
-        description="Outer momentum; `auto` is the default of the step. 0.9 harms short runs.",
+        description="Outer momentum; `auto` is the default of `method`. 0.9 harms short runs.",
     )
     options: dict[str, Annotated[float, Field(ge=0, le=OUTER_OPTION_MAX)]] = Field(
         {},
         max_length=16,
-        description="Further settings of the step. `isotropic` has `plain_scale`, the factor for "
+        description="Further settings of `method`. `isotropic` has `plain_scale`, the factor for "
         "outer gradients that it does not flatten.",
     )
 
@@ -176,7 +178,7 @@ class AdoptionConfig(ConfigTable):
     carry: bool = Field(
         True,
         description="Keep the training steps made since the merged copy was taken, instead of "
-        "overwriting them. Left out, it is false if `alpha` is set. Requires alpha = 0.",
+        "overwriting them. By default, it is false if `alpha` is set. Requires alpha = 0.",
     )
 
     @model_validator(mode="after")
@@ -197,9 +199,8 @@ class RetentionConfig(ConfigTable):
         None,
         ge=1,
         le=10**12,
-        description="The most that the store takes with `learners_min` learners; it chooses those "
-        "of the next three settings that are left out. Default: fitted to the model and to the "
-        "store's free space.",
+        description="Storage budget in MB, for `learners_min` learners. It sets the defaults of "
+        "the next three settings. Default: based on the model's size and the store's free space.",
     )
     keep_merges: int = Field(
         500,
@@ -221,8 +222,8 @@ class RetentionConfig(ConfigTable):
         None,
         ge=0,
         le=10**12,
-        description="Room for older states to fork from or export: the best by held-out loss, and "
-        "a series that thins out with age. Default: what 8 states take, or less in a "
+        description="Space in MB for older states to fork from or export: the best by validation "
+        "loss, and a series that thins out with age. Default: what 8 states take, or less in a "
         "tight budget.",
     )
     pins: tuple[Annotated[int, Field(ge=0, le=2**53)], ...] = Field(
@@ -250,18 +251,18 @@ class CodecsConfig(ConfigTable):
 
     delta: Literal["q4", "q2", "fp32", "bf16", "int8", "int4"] = Field(
         "q4",
-        description="Codec of the learners' deltas. Left out, it is that of `fragment`, and bf16 "
-        "beside fp32.",
+        description="Compression of the deltas that learners upload; q4 and q2 are 4 and 2 bits "
+        "per parameter. Default: the same as `fragment`, or bf16 if that is fp32.",
     )
     fragment: Literal["q4", "q2", "fp32"] = Field(
         "q4",
-        description="How learners get merged versions: as patches in q4 or q2, or whole in fp32. "
-        "Left out, it is that of `delta` if that is q4 or q2, and otherwise fp32.",
+        description="How learners download merged weights: as differences in q4 or q2, or whole in "
+        "fp32. Default: the same as `delta` if that is q4 or q2, otherwise fp32.",
     )
     feedback: bool | None = Field(
         None,
-        description="Error feedback: a learner adds the coding error of its last merged delta to "
-        "the next one. Default: only with q4, q2 and int4.",
+        description="Error feedback: a learner adds the quantization error of its last merged "
+        "delta to the next one. Default: only with q4, q2 and int4.",
     )
 
     @property
@@ -291,22 +292,23 @@ class AdaptConfig(ConfigTable):
 
     codecs: bool | None = Field(
         None,
-        description="Whether q4 may become q2, for each direction apart. Default: unless "
-        "`[run.codecs]` sets anything.",
+        description="Whether a slow upload or download may switch from 4 to 2 bits per parameter. "
+        "Default: true, unless `[run.codecs]` sets anything.",
     )
     inner_steps_max: int | None = Field(
         None,
         ge=1,
         le=INNER_STEPS_MAX,
-        description="H may rise to this, and with `end.tokens` to a 32nd of a learner's steps at "
-        "most. Default: 4 times H; H itself if `inner_steps` is set, or `end.merges` without "
-        "`training.recipe`. For a script: a tenth, and 384.",
+        description="On a slow connection, `inner_steps` may rise to this, and with `end.tokens` "
+        "to at most 1/32 of a learner's steps (1/10 for a script). Default: 4 times `inner_steps` "
+        "(384 for a script); no rise if you set `inner_steps`, or `end.merges` without "
+        "`training.recipe`.",
     )
     staleness_versions_max: int | None = Field(
         None,
         ge=0,
         le=16,
-        description="How many versions an offer's base may be behind if its learner's step and "
+        description="How many versions out of date a delta may be if its learner's step and "
         "transfer times explain that. Default: 16, or `merge.staleness_versions_max` if set.",
     )
 
@@ -330,7 +332,7 @@ class ScriptConfig(ConfigTable):
     )
     passes: float = Field(0.0, allow_inf_nan=False, description="Its epochs.")
     data: tuple[float, ...] = Field((), description="The fingerprint of its data.")
-    has_average: bool = Field(False, description="Whether its `state` has one of the weights.")
+    has_average: bool = Field(False, description="Whether its `state` has a weight average.")
     schedules: tuple[int, ...] = Field((), description="The steps that its schedulers had made.")
 
 
@@ -340,8 +342,8 @@ class RunConfig(ConfigTable):
     name: Name = Field(description="Name of the run: 1 to 48 characters of a-z, 0-9 and -.")
     preset: Literal["none", "paper"] = Field(
         "none",
-        description="`paper` gives the settings that are left out the values of the paper: its "
-        "outer step and merge rules, a fixed H of 24, overwriting, bf16, no clipping and no gates.",
+        description="`paper` takes the defaults from the paper: its outer step and merge rules, a "
+        "fixed `inner_steps` of 24, overwriting, bf16, no clipping and no outlier checks.",
     )
     regions: tuple[Name, ...] = Field(
         ("home",), min_length=1, max_length=16, description="Regions; each has its own inbox."
@@ -353,14 +355,14 @@ class RunConfig(ConfigTable):
         24,
         ge=1,
         le=1024,
-        description="P: number of fragments that the parameters are split into. If it is left "
-        "out, a model that is too small for 24 gets as many as it allows.",
+        description="Number of fragments that the parameters are split into (the paper's P). By "
+        "default, a model that is too small for 24 gets as many as it allows.",
     )
     inner_steps: int = Field(
         24,
         ge=1,
         le=INNER_STEPS_MAX,
-        description="H: inner steps between two versions of a fragment.",
+        description="Training steps between two merges of a fragment (the paper's H).",
     )
     partition: Literal["balanced", "layer", "tensor"] = Field(
         "balanced", description="How tensors are assigned to fragments (paper section C)."
@@ -369,8 +371,8 @@ class RunConfig(ConfigTable):
         1,
         ge=1,
         le=1024,
-        description="K: distinct learners that a merge requires. It falls while quarantines leave "
-        "fewer live learners.",
+        description="Number of learners that a merge requires (the paper's K). It is lowered while "
+        "quarantines leave fewer live learners.",
     )
     learners_min: int = Field(
         1, ge=1, le=1024, description="The first round opens when this many learners have joined."
@@ -382,24 +384,24 @@ class RunConfig(ConfigTable):
         "takes the whole batch, and fewer steps.",
     )
     snapshot_merges: WholePositive | None = Field(
-        None, description="Merges between two snapshots of the syncer's state; default P."
+        None, description="Merges between two snapshots of the syncer's state; default `fragments`."
     )
     unchecked_tensors: tuple[str, ...] = Field(
         (),
         max_length=100,
         description="Frozen parameters and buffers that may differ between learners, as patterns "
-        'such as `"ema.*"`. All others are compared with those of the opening.',
+        'such as `"ema.*"`. All others are compared with the run\'s initial model.',
     )
     reference_digest: str | None = Field(
         None,
         max_length=64,
-        description="Set by a script of TRL that opens the run: a digest of its reference model. "
-        "A learner with another one gets a warning.",
+        description="Set by a TRL script that creates the run: a digest of its reference model. A "
+        "learner with another one gets a warning.",
     )
     evaluates_reward: bool = Field(
         False,
-        description="The held-out loss is minus a score or a reward, so a spike must stand out of "
-        "its noise. Set by a script with `greater_is_better`, or of GRPO.",
+        description="The validation loss is a negated score or reward, so a spike must stand out "
+        "from its noise. Set by a script with `greater_is_better`, or of GRPO.",
     )
     window: WindowConfig = Field(default_factory=WindowConfig)
     merge: MergeConfig = Field(default_factory=MergeConfig)
@@ -509,12 +511,12 @@ class HereConfig(ConfigTable):
         1,
         ge=1,
         le=1024,
-        description="Threads of torch, or of each merge of a syncer or merger. Left out, a merge "
+        description="Threads of torch, or of each merge of a syncer or merger. By default, a merge "
         "has one for each core that its process may use, up to 16.",
     )
     batch_size_max: WholePositive | None = Field(
         None,
-        description="The most rows in a batch on each device of this machine, for a script with "
+        description="Maximum batch size on each device of this machine, for a script with "
         "`split_batches=True`.",
     )
     cache_mb: Annotated[int, Field(ge=0, le=10**9)] | Literal["auto"] = Field(
@@ -541,7 +543,7 @@ class HereConfig(ConfigTable):
     )
     fork_of: Name | None = Field(
         None,
-        description="Set by `decodiloco fork`: if the store lacks the fork, no new run is opened "
+        description="Set by `decodiloco fork`: if the store lacks the fork, no new run is created "
         "in its place.",
     )
     accept_changed_text: bool = Field(

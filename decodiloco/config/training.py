@@ -32,7 +32,7 @@ FITTED_KEYS = (
 HF_CPU_SEQUENCES = 4  # the default batch of such a model on the CPU
 
 _Beta = Annotated[float, Field(ge=0, lt=1)]
-_FITTED = " With `model.from`, the default is chosen at opening."
+_FITTED = " With `model.from`, the default is chosen at run creation."
 
 _Name = Annotated[str, Field(min_length=1, max_length=300)]
 _Names = Annotated[
@@ -109,7 +109,7 @@ class ModelConfig(ConfigTable):
         None,
         min_length=1,
         description="A causal language model: its name on the Hugging Face hub (`name@revision` "
-        "selects a revision), or a folder. Default: the byte decoder.",
+        "selects a revision), or a folder. Default: the built-in GPT.",
     )
     weights: Literal["pretrained", "fresh"] = Field(
         "pretrained", description="With `from`: start from its weights, or draw them from `seed`."
@@ -119,7 +119,7 @@ class ModelConfig(ConfigTable):
         min_length=64,
         max_length=64,
         description="Set by `decodiloco open`: the digest of the stored config, tokenizer and "
-        "held-out tokens of a model with `from`.",
+        "validation tokens of a model with `from`.",
     )
     layers: int = Field(4, ge=1, le=128, description="Transformer blocks.")
     width: int = Field(128, ge=8, le=16384, description="Width of the residual stream.")
@@ -127,7 +127,7 @@ class ModelConfig(ConfigTable):
     context: int = Field(128, ge=8, le=65536, description="Tokens per sequence." + _FITTED)
     tied: bool = Field(True, description="Whether the output layer shares the embedding's weights.")
     seed: Annotated[int, new_runs_at_most(2**64 - 1)] = Field(
-        0, ge=0, description="Seed of the initial parameters, drawn at opening."
+        0, ge=0, description="Seed of the initial parameters, drawn at run creation."
     )
     lora: LoraConfig | None = Field(
         None, description="With `from`: train a LoRA adapter, and leave the model frozen."
@@ -169,7 +169,7 @@ class RampConfig(ConfigTable):
 
     merges: int = Field(ge=0, le=2**53, description="Merges of the run at that point.")
     tokens: int = Field(ge=0, le=2**53, description="Tokens of the run at that point.")
-    share: Share = Field(description="The rate at that point, as a fraction of the peak.")
+    share: Share = Field(description="The learning rate at that point, as a fraction of the peak.")
 
 
 class TrainingConfig(ConfigTable):
@@ -177,8 +177,8 @@ class TrainingConfig(ConfigTable):
 
     recipe: Literal["auto", "none"] = Field(
         "none",
-        description="`auto`: for the byte decoder, settings that are left out get the values that "
-        "did best in the study, in place of their defaults.",
+        description="`auto`: for the built-in GPT, unset settings get the values that did best in "
+        "the study, in place of their defaults.",
     )
     data: str = Field(
         "stdlib",
@@ -189,15 +189,15 @@ class TrainingConfig(ConfigTable):
     )
     text_field: str = Field(
         "text",
-        description="Field or column that has the text, or a list of messages. If it is left "
-        "out, records that are chats are recognized by their fields.",
+        description="Field or column that has the text, or a list of messages. By default, records "
+        "that are chats are recognized by their fields.",
     )
     columns: ColumnsConfig = Field(
         ColumnsConfig(), description="With `model.from`: which fields are which part of a chat."
     )
     accept_omissions: bool = Field(
         False,
-        description="Open a run although the chat template leaves out tools, messages or a part "
+        description="Create a run although the chat template leaves out tools, messages or a part "
         "of an answer.",
     )
     chat_template: str | None = Field(
@@ -211,26 +211,26 @@ class TrainingConfig(ConfigTable):
     )
     reader: Literal["documents", "bytes"] = Field(
         "documents",
-        description="`documents` decompresses and decodes the files; `bytes` takes them as "
-        "stored, like runs that were opened by a release without this setting.",
+        description="`documents` decompresses and decodes the files; `bytes` takes them as stored, "
+        "like runs that were created by a release without this setting.",
     )
     held_out_share: float = Field(
         0.1,
         gt=0,
         lt=0.9,
-        description="Fraction of the text that is held out for evaluation." + _FITTED,
+        description="Fraction of the data used for validation." + _FITTED,
     )
     shards: Literal["auto"] | Annotated[int, Field(ge=1, le=4096)] = Field(
         "auto",
-        description="`auto`: the learners that come share the whole text. A number cuts it into "
-        "disjoint shards, of which each learner reads one.",
+        description="`auto`: the data is sharded between the learners that join. A number cuts it "
+        "into disjoint shards, of which each learner reads one.",
     )
     batch_sequences: int = Field(
         8, ge=1, le=65536, description="Sequences per inner step, at least one per rank." + _FITTED
     )
     micro_batch_sequences: WholePositive | None = Field(
         None,
-        description="Gradient accumulation: a rank processes its share of a batch in parts of at "
+        description="Gradient accumulation: a rank processes its shard of a batch in parts of at "
         "most this many sequences. Default: all at once, unless chats lengthen the context.",
     )
     precision: Literal["auto", "fp32", "bf16"] = Field(
@@ -257,8 +257,8 @@ class TrainingConfig(ConfigTable):
     )
     decay_share: Share = Field(
         0.2,
-        description="Fraction of the run with decay, under `wsd`. If a loop's own rate stays high "
-        "during it, the isotropic step lowers the outer rate instead.",
+        description="Fraction of the run with decay, under `wsd`. If a script's learning rate "
+        "stays high during it, the isotropic step lowers the outer learning rate instead.",
     )
     ramp: RampConfig | None = Field(
         None, description="Set by `decodiloco set` and `fork` when the end or the schedule changes."
@@ -268,8 +268,8 @@ class TrainingConfig(ConfigTable):
     )
     script_lr: Positive | None = Field(
         None,
-        description="Set by a user's script that opens the run: its own peak rate. Its rates are "
-        "multiplied by `lr` over this.",
+        description="Set by the script that creates the run: its peak learning rate. The script's "
+        "learning rates are multiplied by `lr` divided by this.",
     )
     weight_decay: Annotated[float, new_runs_at_most(FLOAT32_MAX)] = Field(
         0.1, ge=0, description="Weight decay (matrices only)."
@@ -278,13 +278,13 @@ class TrainingConfig(ConfigTable):
     clip: Positive = Field(1.0, description="Maximum gradient norm; larger ones are clipped.")
     checkpoint_steps: WholePositive | None = Field(
         None,
-        description="Upload a checkpoint to the store every so many inner steps. Left out, a "
-        "learner writes checkpoints to `here.disk`, and uploads one only within a tenth of its "
-        "deltas' bytes.",
+        description="Upload a checkpoint to the store every so many inner steps. By default, a "
+        "learner writes checkpoints to `here.disk`, and limits their uploads to a tenth of its "
+        "delta traffic.",
     )
     evaluate_merges: WholePositive | None = Field(
-        None, description="Merges between two evaluations; default P."
+        None, description="Merges between two evaluations; default `fragments`."
     )
     evaluate_tokens: WholePositive = Field(
-        32768, description="Held-out tokens per evaluation." + _FITTED
+        32768, description="Validation tokens per evaluation." + _FITTED
     )

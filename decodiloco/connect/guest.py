@@ -53,7 +53,7 @@ def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config
                 raise ServerUnreachable(f"{error} (waited {format_age(waited)})") from None
             if waited - logged_seconds >= HOST_LOG_SECONDS:
                 logged_seconds, left = waited, format_age(seconds_max - waited)
-                get_logger("guest").info("waits for the host", reason=str(error), at_most=left)
+                get_logger("guest").info("waiting for the host", reason=str(error), at_most=left)
         time.sleep(HOST_POLL_SECONDS)
 
 
@@ -83,7 +83,7 @@ def stay(
                 raise
             on_rejoin()
             if not isinstance(error, RunForked):  # following it has said so
-                get_logger("guest").info("joins again", reason=str(error))
+                get_logger("guest").info("rejoining", reason=str(error))
         gc.collect()  # the model that `train` built
 
 

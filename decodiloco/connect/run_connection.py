@@ -159,7 +159,7 @@ async def read_first_event(connection: Connection, run: str) -> RunOpened:
     first = await connection.tape(run).read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
         raise connection.link.missing(
-            f"run {run} at {connection.address} is not open; run `decodiloco open`"
+            f"run {run} at {connection.address} does not exist; run `decodiloco open`"
         )
     return first[0].event
 

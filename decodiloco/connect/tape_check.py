@@ -121,8 +121,7 @@ def _behind_error(store: BlobStore, run: str, end: TapeEnd, evidence: Evidence) 
         f"run {run}: the tape is an old copy. It ends at position {end.position}{round_}, but "
         f"{store.url} proves that the run reached {evidence}. Stop the run's processes. Then start "
         f"NATS on its newest data, {restore if evidence.archived else ''}or give up all training "
-        f"after position {end.position} with `decodiloco restore --give-up-lost-events` "
-        "(docs/how-to/restore.md)"
+        f"after position {end.position} with `decodiloco restore --give-up-lost-events`"
     )
 
 

@@ -64,14 +64,14 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
             if is_due:
                 logged_at = clock()
                 left = round(seconds_max - waited, 0)
-                log.info("waiting for the run to be opened", seconds_left=left, reason=reason)
+                log.info("waiting for the run to be created", seconds_left=left, reason=reason)
             await asyncio.sleep(OPEN_POLL_SECONDS)
         if role in CHECKED_ROLES and address.store is not None:
             async with _backends_of(connection, address) as backends:
                 check = partial(retry_denied, partial(check_tape, backends), log)
                 await retry_unreachable(check, log, seconds_max)
     if logged_at >= began:
-        log.info("the run is open", waited_seconds=round(waited, 1))
+        log.info("the run was created", waited_seconds=round(waited, 1))
 
 
 async def _why_not_open(connection: Connection, address: RunAddress, asks_store: bool) -> str:
@@ -95,10 +95,10 @@ async def _why_not_open(connection: Connection, address: RunAddress, asks_store:
     if invitation := connection.link.endpoint.invitation:
         return invitation.describe_unopened()
     reason = (
-        f"run {run} is not open at {connection.address}: open it with `decodiloco open`, or "
+        f"run {run} does not exist at {connection.address}: create it with `decodiloco open`, or "
         "correct the run's name"
     )
-    return reason if address.store else f"{reason}; if it was open, see `decodiloco restore`"
+    return reason if address.store else f"{reason}; if it existed, see `decodiloco restore`"
 
 
 @asynccontextmanager

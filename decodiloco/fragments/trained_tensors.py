@@ -208,7 +208,7 @@ def layout_difference(ours: Layout, theirs: Layout) -> str | None:
         for field in ("shape", "dtype", "rule", "aliases"):
             here, there = getattr(mine[name], field), getattr(other[name], field)
             if here != there and (field, here) != ("dtype", "float32"):
-                advice = "; train it in float32, which joins any run" * (field == "dtype")
+                advice = "; train it in float32, which can join any run" * (field == "dtype")
                 return f"{name}: {field} is {here} here and {there} in the run{advice}"
     return None
 

@@ -123,7 +123,7 @@ def _difference(a: UntrainedTensor | None, b: UntrainedTensor | None) -> str | N
     if b.quantization:
         return quantization_difference(a.quantization, b.quantization)
     if a.quantization and (a.shape, a.dtype) != (b.shape, b.dtype):  # older runs have the codes
-        return "is quantized here, and not so in the run"
+        return "is quantized here, but not in the run"
     if a.shape != b.shape:
         return f"has shape {a.shape} here and {b.shape} in the run"
     dtypes = f" ({a.dtype} here, {b.dtype} there)" if a.dtype != b.dtype else ""

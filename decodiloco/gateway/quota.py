@@ -86,7 +86,7 @@ class Quotas:
             writing_bytes = sum(each.writing_bytes for each in self._accounts.values())
             why = await asyncio.to_thread(self._refusal, guest, size_bytes, writing_bytes)
             if why and not account.is_refused:
-                get_logger("gateway").warning("refuses uploads", guest=guest.id, reason=why)
+                get_logger("gateway").warning("rejecting uploads", guest=guest.id, reason=why)
             account.is_refused = bool(why)
             if why:
                 raise NoRoom(why)

@@ -248,7 +248,7 @@ def s3_error(status: int, code: str, message: str) -> web.Response:
 def _disk_error(error: Exception, guest: Identity) -> web.Response:
     """The guest is told the cause, and no path of this machine."""
     cause = error if isinstance(error, OSError) else error.__cause__
-    get_logger("gateway").warning("the disk fails", guest=guest.id, reason=str(error))
+    get_logger("gateway").warning("disk error", guest=guest.id, reason=str(error))
     number = getattr(cause, "errno", None) or errno.EIO
     status, state = (507, "is full") if number in FULL_ERRNOS else (503, "fails")
     return s3_error(status, "HostDisk", f"the host's disk {state}: {os.strerror(number)}")

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from decodiloco.config import RunConfig
 from decodiloco.health.activity import RunActivity
-from decodiloco.health.problems import Problem, format_some
+from decodiloco.health.problems import Problem, explained, format_some
 from decodiloco.health.relay import is_leading
 from decodiloco.protocol.bandwidth import Line, NetworkLoad, TrafficSettings, network_load
 from decodiloco.protocol.pace import Pace, pace_of
@@ -31,10 +31,10 @@ SHARE_KEYS = ("share_merged", "worst_fragment", "worst_fragment_share", "bound",
 
 _ADVICE = {
     "merge": "start mergers (`decodiloco merger --id ID`), or raise inner_steps",
-    "CPU": "leave the learner more cores for coding, or raise inner_steps",
-    "transfers": "raise inner_steps; `decodiloco doctor` measures the line",
+    "CPU": "give the learner more CPU cores for compression, or raise inner_steps",
+    "transfers": "raise inner_steps; `decodiloco doctor` measures bandwidth",
     "restarts": "keep the learner running: each stop or kill loses its unmerged steps",
-    "refusals": "`replay show` prints why its offers were refused or left out",
+    "refusals": "`replay show` prints why its deltas were rejected or excluded",
     "late offers": "raise inner_steps",
     "run length": "a longer run: the steps after the last merge cannot be merged",
 }
@@ -96,7 +96,10 @@ def low_share_problems(shares: Mapping[str, MergedShare]) -> list[Problem]:
     low = sorted((each.share or 0.0, id_) for id_, each in shares.items() if each.is_low)
     if not low:
         return []
-    parts = [f"{int(100 * share)} % of {id_} (bound: {shares[id_].bound})" for share, id_ in low]
+    parts = [
+        f"{int(100 * share)} % of {id_} (limited by: {explained(shares[id_].bound)})"
+        for share, id_ in low
+    ]
     return [Problem("low_merged_share", format_some(parts), instead=shares[low[0][1]].advice or "")]
 
 
@@ -211,7 +214,7 @@ def share_lines(learners: Mapping[str, Mapping[str, float | str | None]]) -> lis
         text = f"{id_}: {int(100 * share)} %"
         if isinstance(least := each["worst_fragment_share"], float):
             text += f", fragment {each['worst_fragment']} only {int(100 * least)} %"
-        lines.append(text + (f"; bound: {each['bound']}" if each["bound"] else ""))
+        lines.append(text + (f"; limited by: {explained(each['bound'])}" if each["bound"] else ""))
         if each["advice"] not in advised:
             advised.add(each["advice"])
             lines.append(f"  what helps: {each['advice']}")

@@ -9,6 +9,16 @@ from typing import Any, Literal
 
 NAMES_SHOWN_MAX = 4
 _FULL = re.compile(r"(disk|is) (\w+ )?full\b|no space|free some space")
+# These words are on tapes and in JSON, where they cannot change.
+_EXPLAINED = {
+    "line up": "upload bandwidth",
+    "line down": "download bandwidth",
+    "the lines have room": "there is spare bandwidth",
+    "no offer admitted": "no delta accepted",
+    "coding": "compression",
+    "q4": "q4 (4-bit)",
+    "q2": "q2 (2-bit)",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,10 +30,7 @@ class ProblemKind:
     advice: str
 
 
-_RESTORE = (
-    "start nothing; point here.nats at the right server, or run `decodiloco restore` "
-    "(docs/how-to/restore.md)"
-)
+_RESTORE = "start nothing; point here.nats at the right server, or run `decodiloco restore`"
 
 KINDS = {
     "log_lost": ProblemKind("error", "the log is lost", _RESTORE),
@@ -40,7 +47,7 @@ KINDS = {
     "store_denied": ProblemKind(
         "error",
         "the store denies access",
-        "check the credentials, their rights and the clock; `decodiloco doctor` tests them",
+        "check the credentials, their permissions and the clock; `decodiloco doctor` tests them",
     ),
     "store_damaged": ProblemKind(
         "error", "the store lacks the run's data", "check here.store, and that it is mounted"
@@ -64,8 +71,8 @@ KINDS = {
     "too_few_joined": ProblemKind(
         "error",
         "waiting for learners",
-        "start them (`decodiloco learner --id ID` or `join`); if they run, "
-        "their logs say what they await",
+        "start them (`decodiloco learner --id ID` or `join`); if they run, their logs say what "
+        "they wait for",
     ),
     "no_quorum": ProblemKind(
         "error", "the quorum cannot be met", "start the missing learners, or others with new ids"
@@ -75,7 +82,7 @@ KINDS = {
     ),
     "loss_spike": ProblemKind(
         "warning",
-        "the held-out loss has spiked",
+        "the validation loss has spiked",
         "`decodiloco status` prints the command that rolls the run back",
     ),
     "quarantined": ProblemKind(
@@ -89,11 +96,11 @@ KINDS = {
     "refusals": ProblemKind(
         "warning",
         "work is refused",
-        "`replay show` prints each refusal; docs/how-to/status.md explains the reasons",
+        "`replay show` prints each rejected delta or message, with the reason",
     ),
     "clipping": ProblemKind(
         "warning",
-        "clipping keeps removing most of a tensor's movement",
+        "clipping keeps removing most of a tensor's update",
         "compare that learner's learning rate and data with the others'; a higher merge.norm_clip "
         "helps only if they are meant to differ",
     ),
@@ -103,12 +110,13 @@ KINDS = {
         "`decodiloco status` names the setting that helps",
     ),
     "scripts_differ": ProblemKind(
-        "warning", "the learners differ", "correct the script or its data, and train anew"
+        "warning", "the learners differ", "correct the script or its data, and start a new run"
     ),
     "disk_unwritable": ProblemKind(
         "warning",
         "a learner cannot write its disk",
-        "make room or set here.disk; until then it downloads more, and a crash loses its moments",
+        "free space or set here.disk; until then it downloads more, and a crash loses optimizer "
+        "state",
     ),
     "disk_filling": ProblemKind(
         "warning",
@@ -161,7 +169,7 @@ def for_guest(problem: Problem) -> Problem:
     """As an invited machine shows it, which can mend only what is wrong with a learner."""
     if problem.kind in _OF_LEARNERS:
         return problem
-    advice = "nothing here; if it lasts, ask the run's host, whose status says what helps"
+    advice = "wait; if it persists, ask the run's host to check its status"
     return replace(problem, instead=advice, headline=_GUEST_HEADLINES.get(problem.kind, ""))
 
 
@@ -183,6 +191,11 @@ def kind_of_wait(what: str, why: str) -> str:
         return "store_full"
     is_denied = "denied" in why or "write access" in why
     return "store_denied" if is_denied else "store_unreachable"
+
+
+def explained(stored: object) -> str:
+    """A stored reason, bottleneck or codec in the words that users know."""
+    return re.sub(rf"\b({'|'.join(_EXPLAINED)})\b", lambda word: _EXPLAINED[word[0]], str(stored))
 
 
 def format_some(items: Sequence[str], separator: str = ", ") -> str:

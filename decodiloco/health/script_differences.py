@@ -93,7 +93,7 @@ class ScriptDifferences:
                 "has a learning rate",
                 f"of {high:.3g} at {at / RATE_SECTIONS:.0%} of the run, not {min(near):.3g} to "
                 f"{max(near):.3g}; give all the same arguments, and pass the scheduler to join or "
-                "compute the rate from session.progress",
+                "compute it from session.progress",
             )
 
     def _on_loss(self, report: events.EvaluationReported) -> None:

@@ -245,7 +245,7 @@ def has_stopped(callback: Any, waited: int, patience: int) -> bool:
     """Whether early stopping had ended an earlier incarnation. It would act only an epoch later."""
     if has_waited := waited >= max(1, patience):
         name = type(callback).__name__
-        warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it train on")
+        warn(f"{name} has stopped this learner; not_resumed.add({name!r}) lets it continue")
     return has_waited
 
 

@@ -192,7 +192,7 @@ class TrainerProgress:
         if name in self._not_resumed:
             return
         message = (
-            f"the state of {name} cannot come back after a restart: {why}; remove it, or call "
+            f"the state of {name} cannot be restored after a restart: {why}; remove it, or call "
             f"not_resumed.add({name!r}) on the decodiloco callback to let it start over"
         )
         if not self._is_training:
@@ -300,7 +300,7 @@ class StatePacker:
                 return value.item()
             kind = torch.Tensor if isinstance(value, torch.Tensor) else type(value)
             if kind not in _CODES:
-                raise ValueError(f"it holds a {kind.__name__}, which is no plain value")
+                raise ValueError(f"it holds a {kind.__name__}, which is not a plain value")
             if kind is torch.Tensor and value.numel() > TENSOR_ELEMENTS_MAX:
                 raise ValueError(f"it holds a tensor of {value.numel():,} elements")
             if kind is not torch.Tensor or value.device.type == "cpu":

@@ -185,8 +185,8 @@ class Cluster:
         run, asked = opening.run, self._config.run
         if (run.outer, run.fragments) != (asked.outer, asked.fragments):
             self._machine.display.detail(
-                f"the run has {run.fragments} fragments, the outer step {run.outer.method}, "
-                f"outer lr {run.outer.lr} and momentum {run.outer.momentum}"
+                f"outer optimizer: {run.outer.method}, lr {run.outer.lr}, momentum "
+                f"{run.outer.momentum}; the model is merged in {run.fragments} fragments"
             )
         return RunProgress(opening), max(1, earlier_end)
 

@@ -49,7 +49,7 @@ def hosted_config(config: Config, folder: Path) -> Config:
     is_own_key = here.nats_key is None or Path(here.nats_key).name == "operator.nk"
     if urlsplit(nats).hostname not in LOOPBACK_HOSTS or here.nats_ca or not is_own_key:
         raise UsageError(
-            f"--listen runs a secured NATS server of its own in {folder}; leave out here.nats, "
+            f"--listen starts its own secured NATS server in {folder}; remove here.nats, "
             "here.nats_key and here.nats_ca, or give keys to your server with `decodiloco keys`"
         )
     here = here.model_copy(update={"nats": nats, "nats_key": None})

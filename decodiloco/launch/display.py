@@ -83,12 +83,12 @@ def render_screen(report: StatusReport, events: Sequence[str], page_url: str = "
         *([Text(f"time      {left.removeprefix(', ')}")] if left else []),
         Text(f"loss      {_loss_text(report)}"),
         Text(f"syncer    {_leader_text(report)}", style="bold red" if is_alarm else ""),
-        *([Text(f"page      {page_url}")] if page_url else []),
+        *([Text(f"dashboard {page_url}")] if page_url else []),
         Text(_problem_text(report), style="bold red", no_wrap=True, overflow="ellipsis"),
         _learner_table(report) if report["learners"] else Text("no learner has joined yet"),
         Text(""),
         Text(f"versions  {versions_text(report)}"),
-        Text(f"answers   {'; '.join(rounds) or 'no open round'}"),
+        Text(f"submitted {'; '.join(rounds) or 'no open round'}"),
         Text(""),
         *(Text(event, style="dim", no_wrap=True, overflow="ellipsis") for event in events),
     )
@@ -248,7 +248,7 @@ def _loss_text(report: StatusReport) -> str:
 
 def _leader_text(report: StatusReport) -> str:
     if report["leader"]:
-        return f"{report['leader']} leads (fence {report['fence']})"
+        return f"{report['leader']} leads"
     return "no leader; learners keep training" if _has_led(report) else "no leader yet"
 
 

@@ -86,7 +86,7 @@ def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None
         raise TransientError(
             f"folder {kept}: {error.strerror}; choose another with --dir"
         ) from None
-    note(f"the earlier run here merged nothing; starting anew, its logs are in {kept}")
+    note(f"the earlier run here merged nothing; starting over. Its logs are in {kept}")
 
 
 def _is_of_another_folder(store: BlobStore, folder: Path) -> bool:

@@ -201,8 +201,8 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
         return ""
     if opened.model.source and any(key.startswith(STORED_TEXT_KEYS) for key in values):
         return (
-            "\nno fork changes the text of a run with model.from: export the model, and give that "
-            "folder as model.from to a new run, which needs new invitations"
+            "\na fork cannot change the data of a run with model.from: export the model, and use "
+            "that folder as model.from of a new run, which needs new invitations"
         )
     place, words = quote(str(folder)), []
     for key, value in values.items():
@@ -213,9 +213,9 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
     new = free_name_beside(folder, opened.name)
     address = AccessFolder(folder).address
     return (
-        "\nto train on with the requested settings (give `up` your --learners):\n"
-        f"  decodiloco fork {place} --name {new.name} --set {' --set '.join(words)}\n"
-        f"  decodiloco up {quote(str(new))}"
+        "\nto continue with the requested settings (give `up` your --learners):\n  decodiloco fork "
+        f"{place} --name {new.name} --set {' --set '.join(words)}\n  decodiloco up "
+        f"{quote(str(new))}"
         + (f" --listen {quote(address)}" if address else "")
         + repeated_options(folder)
     )

@@ -50,18 +50,22 @@ def invite(
     regions = run.regions if is_viewer else (here.region,)
     identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
     if _LOCAL_IDS.fullmatch(name):
-        raise UsageError(f"`up` names its own processes like {name!r}; choose a name like home")
+        raise UsageError(f"{name!r} is reserved for the processes of `up`; choose a name like home")
     if (folder / "summary.json").exists():
         raise UsageError(f"run {run.name} has ended; to share it, copy {folder} without access/")
     if not access.address:
-        raise UsageError(f"run {run.name} was last started without --listen; restart it with that")
+        raise UsageError(
+            f"run {run.name} was last started without --listen; restart it with --listen"
+        )
     store = _store_fields(config, access, store_profile)
     _check_output(path, identity)
     with access.changing():
         guests = access.guests()
         key = next((each for each in guests if each.identity.id == name), None)
         if key is not None and key.identity.role != identity.role:
-            raise UsageError(f"{key.identity} is invited; choose another name, or revoke it")
+            raise UsageError(
+                f"{key.identity} is already invited; choose another name, or revoke it"
+            )
         if key is None and len(guests) >= GUESTS_MAX:
             raise UsageError(f"run {run.name} has {GUESTS_MAX} invitations; revoke some")
         is_known, key = key is not None, key or make_key(access.path, identity)
@@ -78,7 +82,7 @@ def invite(
     )
     is_live = asyncio.run(_apply(folder, config, key.path, is_valid=True))
     _write(path, invitation.text())
-    keys = "the keys that it had" if is_known else "new keys"
+    keys = "its existing keys" if is_known else "new keys"
     yield f"wrote {path} for {identity}, with {keys}; keep it secret"
     if invitation.store.startswith("s3://") and store:
         yield from _describe_endpoint(invitation)
@@ -90,7 +94,7 @@ def invite(
             yield f"WARNING: to invite to a fork or parent instead, name its folder: {others}"
     command = "status" if is_viewer else "join"
     script = "" if is_viewer else command_suffix(folder)
-    what = "it and your script with its data" if script else "it"
+    what = "it, your script and your data" if script else "it"
     yield (
         f"copy {what} to the other machine, and run there: "
         f"decodiloco {command} {quote(path.name)}{script}"
@@ -116,7 +120,10 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
     if others := ", ".join(map(str, admits)):
         yield f"WARNING: {name} is still invited to a fork or parent; revoke it there too: {others}"
     if not config.here.store.startswith("file://"):
-        yield f"its keys for {config.here.store} are not this run's: withdraw them at the provider"
+        yield (
+            f"its keys for {config.here.store} are not managed by this run: revoke them at the "
+            "provider"
+        )
 
 
 async def provision_guests(config: Config, access: AccessFolder) -> None:
@@ -150,8 +157,8 @@ async def _apply(folder: Path, config: Config, key_path: str, is_valid: bool) ->
                 return True
         if clock() > deadline_seconds:
             raise TransientError(
-                f"the run's NATS server has not taken the change in {RELOAD_SECONDS_MAX:.0f} s; "
-                f"see {folder}/nats/nats-server.log, and restart `decodiloco up`"
+                f"the run's NATS server did not apply the change within {RELOAD_SECONDS_MAX:.0f} "
+                f"s; see {folder}/nats/nats-server.log, and restart `decodiloco up`"
             )
     return False
 
@@ -160,7 +167,7 @@ def _open(folder: Path) -> tuple[Config, AccessFolder]:
     config, access = existing_config(folder), AccessFolder(folder)
     if config is None or not access.exists():
         raise UsageError(
-            f"{folder} holds no run that takes other machines; start it, or start it again, with "
+            f"{folder} holds no run that accepts other machines; start or restart it with "
             "`decodiloco up --listen HOST`"
         )
     return config, access
@@ -226,7 +233,10 @@ def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[s
 
         policy, file = policy_of(identity, *parse_s3_url(config.here.store)), f"{path}.policy.json"
         _write(Path(file), json.dumps(policy, indent=1))
-        yield f"{file} has the rights that they need; --store-profile adds them to the invitation"
+        yield (
+            f"{file} lists the permissions that they need; --store-profile adds them to the "
+            "invitation"
+        )
 
 
 def _check_output(path: Path, identity: Identity) -> None:
@@ -238,7 +248,9 @@ def _check_output(path: Path, identity: Identity) -> None:
     except UsageError:
         return
     if path.exists() and (found is None or found.id != identity.id):
-        raise UsageError(f"{path} exists and is no invitation of {identity.id}; choose with -o")
+        raise UsageError(
+            f"{path} exists and is not an invitation for {identity.id}; use another -o"
+        )
 
 
 def _write(path: Path, text: str) -> None:

@@ -5,7 +5,7 @@ The events as `replay show` describes them go to the launcher's log.
 
 from __future__ import annotations
 
-from decodiloco.health.problems import format_time_left
+from decodiloco.health.problems import explained, format_time_left
 from decodiloco.monitor.status.describe import change_text, describe, shown_values
 from decodiloco.monitor.status.report import StatusReport
 from streams.events import (
@@ -37,7 +37,7 @@ def event_text(event: Event, is_reward: bool = False) -> str:
             return f"learner {learner} joined"
         case LearnerJoined(learner=learner, learner_step=step):
             fresh = ", with a fresh optimizer state" if event.moments.source == "zero" else ""
-            return f"learner {learner} is back at its step {step}{fresh}"
+            return f"learner {learner} resumed at step {step}{fresh}"
         case LearnerLeft(learner=learner, reason=reason, learner_step=step):
             return f"learner {learner} {_DEPARTURES.get(reason, reason)} after {step} steps"
         case LearnerLost(learner=learner, reason="silent"):
@@ -53,7 +53,7 @@ def event_text(event: Event, is_reward: bool = False) -> str:
         case SyncerTookOver(syncer=syncer, fence=fence):
             return f"{syncer} has taken over the merging" if fence > 1 else ""
         case RunClosing():
-            return "the run ends; merging the last updates"
+            return "the run is ending; merging the last updates"
     return str(described) if described.level == "alarm" else ""
 
 
@@ -71,7 +71,7 @@ def status_line(report: StatusReport, problem: str, is_reward: bool = False) -> 
     if not report["learners"]:
         parts.append("no learner has joined yet")
     if report["fence"] and not (report["leader"] or report["is_starting"]):
-        parts.append("no syncer merges; learners keep training")
+        parts.append("no syncer is merging; learners keep training")
     return " | ".join([*parts, problem] if problem else parts)
 
 
@@ -89,7 +89,7 @@ def _change_text(change: SettingsChanged) -> str:
     """The syncer sees how long updates take, but not whether network or CPU is the cause."""
     if change.said:
         return f"changed: {change_text(shown_values(change), change.speaker, change.reason)}"
-    values = change_text(shown_values(change), "", "")
+    values = explained(change_text(shown_values(change), "", ""))
     if change.reason.startswith("the lines have room"):  # a stored text, which never changes
         return f"updates arrive in time again, so the run now has {values}"
     return f"updates arrive late (slow network or busy CPU), so the run sends less: {values}"

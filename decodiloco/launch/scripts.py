@@ -218,8 +218,8 @@ class ScriptLearners:
         count = f" after {failures} failures in a row" if failures > 1 else ""
         reason = str(failure).removeprefix(f"learner {spec.id}: ")
         if spec is self._learners[0]:
-            reason += "; nobody else here is `session.is_main`, so use `decodiloco export`"
-        self._display.note(f"WARNING: learner {spec.id} is given up{count}: {reason}")
+            reason += "; no other learner here has `session.is_main`, so use `decodiloco export`"
+        self._display.note(f"WARNING: learner {spec.id} will not be restarted{count}: {reason}")
         if self.on_failure is not None:
             await self.on_failure(spec.id)
 
@@ -230,7 +230,7 @@ class ScriptLearners:
         if ending == "unjoined":
             return UsageError(
                 f"`{command}` ended without joining the run; call decodiloco.join(model=..., "
-                "optimizer=...) in it, or add a callback, without a config (docs/how-to/scripts.md)"
+                "optimizer=...) in it, or add a callback, and pass no config"
             )
         text = f"learner {spec.id}: `{command}` {how_it_ended(status)}"
         if ending == "late":

@@ -90,7 +90,7 @@ async def running_gateway(
         yield
         return
     inside = "" if listen.bind_port == listen.port else f", forwarded to {listen.bind_port} here"
-    note(f"listening at {listen}: open TCP port {listen.port}{inside}; no other")
+    note(f"listening at {listen}: other machines need access to TCP port {listen.port}{inside}")
     note(f"add a machine with: decodiloco invite NAME {quote(str(folder))}")
     arguments = str(folder), str(listen), listen.bind
     spec = ProcessSpec("gateway", "gateway", "decodiloco.gateway", arguments)

@@ -83,7 +83,10 @@ def print_summary(
             summary, _programs_folder(), with_export=with_export, with_shrink=has_store
         ):
             print(f"  {command}")
-        print(f"To train as long again: {_programs_folder()}{fork_command(summary)}")
+        print(
+            "To double the training length in a new run: "
+            f"{_programs_folder()}{fork_command(summary)}"
+        )
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
 
@@ -113,7 +116,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
     ]
     if parent := summary.get("parent"):
         lines.insert(0, f"a fork of {parent['run']} from merge {parent['step']}; since then:")
-        lines[2] = f"{summary['merges'] - parent['step']} merges, in all {lines[2]}"
+        lines[2] = f"{summary['merges'] - parent['step']} merges, of a total of {lines[2]}"
     if not is_script:
         lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
     lines.extend(_end_lines(summary))
@@ -139,7 +142,7 @@ def next_commands(
     if not summary.get("is_script"):
         commands[f"{replay} show {folder}"] = "print the recorded events"
         state = f"{replay} state {folder} --merge {middle} -o m.safetensors"
-        commands[state] = "write the model as of then"
+        commands[state] = "write the model as of that merge"
     if with_export:
         commands[f"{decodiloco} export {folder} -o model"] = "write the final model"
     if with_shrink:
@@ -177,8 +180,8 @@ def _time_lines(summary: Mapping[str, Any]) -> list[str]:
     if not (alone := summary.get("alone_seconds_estimate")) or summary["learners"] < 2:
         return []
     return [
-        f"training took {summary['training_seconds']:,.0f} s; estimated for the fastest learner "
-        f"alone, from its step times and without evaluations: {alone:,.0f} s",
+        f"training took {summary['training_seconds']:,.0f} s; the fastest learner alone would take "
+        f"about {alone:,.0f} s (estimated from its step times, without evaluations)",
         *summary["divided_steps"],
     ]
 
@@ -205,7 +208,7 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     if first is None:
         return ["the merged model was not evaluated"]
     if summary.get("evaluates_reward"):  # sampled, so its best value is partly luck
-        return [f"validation score of the merged model: {-first:.3f} -> {-last:.3f}"]
+        return [f"validation score of the merged model: first {-first:.3f}, last {-last:.3f}"]
     if first == last:
         return [f"validation loss of the merged model: {last:.3f}"]
     if last is None or not math.isfinite(last):
@@ -213,7 +216,7 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     else:
         change = 100.0 * abs(1.0 - last / first) if first else 0.0
         result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
-    line = f"validation loss of the merged model: {first:.3f} -> {result}"
+    line = f"validation loss of the merged model: first {first:.3f}, last {result}"
     best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
     if best is None or step == summary["merges"] or last <= best + LOSS_RISE_MIN * abs(best):
         return [line]
@@ -230,12 +233,12 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
     lines = [f"left before the end: {early}"] if early else []
     for id_ in summary.get("given_up", ()):  # not in older summaries
         log = f"{summary['dir']}/logs/learner-{id_}.log"
-        lines.append(f"WARNING: learner {id_} kept failing and was given up; see {log}")
+        lines.append(f"WARNING: learner {id_} kept failing and was not restarted again; see {log}")
     if summary["digests_equal"]:
         who = "the other learners" if early else "all learners"
         lines.append(f"{who} ended with the same model: {summary['digest'][:16]}")
     if ids := ", ".join(summary.get("other_weights", ())):
-        lines.append(f"  the script of {ids} then replaced it, as by its best weights or an EMA")
+        lines.append(f"  the script of {ids} then loaded other weights, such as its best or an EMA")
     if summary["digests_equal"] is not False:
         return lines
     return [*lines, "ALARM: the learners ended with different models"]

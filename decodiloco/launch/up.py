@@ -79,7 +79,7 @@ def run_cluster(
             if command:
                 raise UsageError(
                     f"the run in {folder} is finished, so the command was not started; choose "
-                    f"another folder with --dir, or train on: {fork_command(summary)}"
+                    f"another folder with --dir, or extend it: {fork_command(summary)}"
                 )
             print(f"the run in {folder} is already finished; this is its summary", file=sys.stderr)
         else:

@@ -142,7 +142,7 @@ class UserScript:
         left = len({*progress.live_learners, *progress.expected} - {*progress.given_up})
         if learner in progress.given_up and 0 < left < state.quorum and not state.closing:
             self._machine.display.note(
-                f"WARNING: a merge needs {state.quorum} learners; to go on with {left}: "
+                f"WARNING: a merge needs {state.quorum} learners; to continue with {left}: "
                 f"decodiloco set {shlex.quote(str(self._machine.folder))} quorum={left}"
             )
 

@@ -150,16 +150,16 @@ def result_error(order: MergeOrder, result: MergeResult) -> str | None:
     ordered = sorted(offer.position for offer in order.contributions)
     if isinstance(result, AbandonedMerge):
         if not set(reported) <= set(ordered) or len(set(reported)) != len(reported):
-            return "it leaves out what was not in the order"
+            return "it excludes a delta that was not in the request"
         if len(ordered) - len(reported) >= order.quorum:
-            return "it was abandoned, and a quorum is left"
+            return "it was abandoned although a quorum is left"
         return None
     if reported != ordered:
-        return "its contributions and what it leaves out are not those of the order"
+        return "its merged and excluded deltas do not match the request"
     if len(merged) < order.quorum:
-        return f"it merged {len(merged)}, and {order.quorum} are a quorum"
+        return f"it merged {len(merged)} deltas, but the quorum is {order.quorum}"
     if not set(result.doubted) <= set(merged):
-        return "it doubts what is not in it"
+        return "it marks a delta as suspect that it did not merge"
     if not math.isfinite(result.outer_gradient_norm):
         return "its outer gradient is not finite"
     codec = order.settings.fragment_codec
@@ -263,7 +263,7 @@ class MergeRequest:
         try:
             answer = decode_answer(payload)
             if isinstance(answer, MergeDone) and (fault := result_error(self.order, answer.result)):
-                return MergeFailed(f"its answer cannot be right: {fault}")
+                return MergeFailed(f"its answer is invalid: {fault}")
         except Unreadable as error:
             return MergeFailed(str(error))
         return answer

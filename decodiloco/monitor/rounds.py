@@ -125,7 +125,7 @@ class RoundRecord:
         for each in known:
             if min(each.event.tokens, each.event.inner_steps) < 1:
                 raise Corrupt(
-                    f"position {each.position}: an offer without tokens or steps was merged"
+                    f"position {each.position}: a delta without tokens or steps was merged"
                 )
         behind, cycle_steps = self.merged.event.versions_behind, self.merged.event.cycle_steps
         offers = [each.event for each in known if isinstance(each.event, DeltaOffered)]

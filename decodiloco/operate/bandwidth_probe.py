@@ -64,7 +64,7 @@ def measure_bandwidth(
     def read(size: int) -> None:
         key, payload = largest
         if bytes(store.read(key, 0, size)) != payload[:size]:
-            raise Disagreement(f"blob {key} does not read as written")
+            raise Disagreement(f"blob {key} was read back changed")
 
     with ThreadPoolExecutor(STREAMS) as pool:
 

@@ -87,8 +87,8 @@ async def check_server(config: Config) -> CheckOutcome:
                 )
         else:
             may_open = identity is None or identity.role == "operator"
-            advice = "run `decodiloco open`" if may_open else "wait until its host has opened it"
-            report.append(f"run {run.name} is not open yet: {advice}")
+            advice = "run `decodiloco open`" if may_open else "wait until its host has created it"
+            report.append(f"run {run.name} does not exist yet: {advice}")
         times = {"tape_seconds": await _time_scratch_run(connection)}
         trips = await measure_round_trips(connection, run.name, run.regions, mirror)
         report += [f"{1000 * seconds:.1f} ms to {region}" for region, seconds in trips.items()]
@@ -133,7 +133,7 @@ def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandw
             if key is None or key.identity.role in ("learner", "operator"):
                 raise
             store.keys_after(prefix, "", 1)
-            return f"{store.url} answers; only a learner's credentials can measure the line", None
+            return f"{store.url} answers; only a learner's credentials can measure bandwidth", None
     left = f"; {line.blobs_left} blobs stay in {prefix}" if line.blobs_left else ""
     return (
         f"{store.url}: {8e-6 * line.up:,.1f} Mbit/s up, {8e-6 * line.down:,.1f} down, "
@@ -213,7 +213,7 @@ async def _time_scratch_run(connection: Connection) -> float:
             read = await tape.read(position - 1, 1)
             seconds.append(time.monotonic() - began_seconds)
             if [each.digest for each in read] != [envelope.digest]:
-                raise Disagreement(f"run {run}: position {position} does not read as written")
+                raise Disagreement(f"run {run}: position {position} was read back changed")
             previous = envelope.digest
         return statistics.median(seconds)
     finally:

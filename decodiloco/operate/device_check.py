@@ -142,8 +142,8 @@ class DeviceTrial:
         needs = {purpose: learners * reserved_sizes(fragments)}
         if (left := PINNED_SHARE_MAX * free_memory_bytes() - sum(needs[purpose])) < 0:
             raise DeviceFailed(
-                f"{-left / 1e9:,.1f} GB of host memory are lacking for {purpose}; start fewer "
-                "learners here, with more GPUs each, or use a larger machine"
+                f"{-left / 1000000000.0:,.1f} GB of host memory are missing for {purpose}; start "
+                "fewer learners here, with more GPUs each, or use a larger machine"
             )
         moments = (
             2 * learners * [x.elements * getattr(torch, x.dtype).itemsize for x in layout.tensors]
@@ -164,7 +164,9 @@ class DeviceTrial:
         output = self._run(
             "`up`", "decodiloco", "up", *options, "--", sys.executable, "-m", *script
         )
-        if warning := re.search(r"WARNING: (learner \S+ (trains on|is given up).*)", output):
+        if warning := re.search(
+            r"WARNING: (learner \S+ (trains on|will not be restarted).*)", output
+        ):
             raise DeviceFailed(warning[1])
         finding = self._finding()
         self._run("`verify`", "decodiloco", "verify", run)

@@ -70,7 +70,7 @@ def check_copies(device: torch.device) -> str:
         rates.append(first.nbytes / 1e9 / (time.perf_counter() - begun_seconds))
     ask = getattr(torch.get_device_module(device), "get_device_properties", None)
     name = f"{ask(device).name}, {ask(device).total_memory / 1e9:.0f} GB; " if ask else ""
-    how = "beside training" if link.is_async else "on the training thread"
+    how = "in the background" if link.is_async else "on the training thread"
     return f"{name}exact; {rates[0]:.1f} GB/s to the host and {rates[1]:.1f} GB/s back, {how}"
 
 

@@ -23,7 +23,7 @@ from decodiloco.connect.backends import disk_folder
 from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in
 from decodiloco.health.budget import StoreBudget, folder_of, free_bytes
-from decodiloco.health.problems import format_size
+from decodiloco.health.problems import explained, format_size
 from decodiloco.learner.tensors.share import encoding_threads
 from decodiloco.merge.outer_steps.registry import check_outer
 from decodiloco.operate.bandwidth_probe import MeasuredBandwidth
@@ -66,7 +66,7 @@ class Outlook:
         found, now, (overlap, inner_steps) = self.forecast, self.outline.settings, self._needs()
         lines = [
             f"step time: {self.speeds.step_seconds:.3g} s, from {self.step_source}",
-            f"load of the line: {_describe_load(found.load, now)}",
+            f"network load (must stay below 1): {_describe_load(found.load, now)}",
         ]
         if found.settled != now:
             lines.append(
@@ -74,16 +74,16 @@ class Outlook:
             )
         span = f"of {self.steps:,.0f} steps" if self.steps else "in the steady state"
         lines += [
-            f"overlap needed: {overlap} rounds; inner_steps (H) needed in these codecs: "
+            f"overlap needed: {overlap} rounds; inner_steps needed with these codecs: "
             f"{inner_steps}",
             f"a learner here takes part in {100 * found.round_share:.0f} % of the rounds",
-            f"merged share: about {100 * found.merged_share:.0f} % {span}"
-            + (f"; bound: {found.bound}" if found.bound else ""),
+            f"merged fraction: about {100 * found.merged_share:.0f} % "
+            f"{span}" + (f"; limited by: {explained(found.bound)}" if found.bound else ""),
         ]
         if found.falls_behind:
             lines.append(
-                "WARNING: a learner here cannot keep up. Patches cannot be skipped, so it falls "
-                "behind until its offers are refused as too old"
+                "WARNING: a learner here cannot keep up. It must download every merge, so it falls "
+                "behind until its deltas are rejected as too old"
             )
         return lines + [f"what helps: {each}" for each in self._advice()]
 
@@ -134,18 +134,18 @@ class Outlook:
             line = speeds.line(free, self.outline.layout)
             fit = fit_line(free, self.outline.layout, line)
             is_far = found.settled.is_latency_bound(self.outline.layout, line)
-            better = "a shorter round trip" if is_far else "a faster line"
+            better = "a shorter round trip" if is_far else "a faster connection"
             advice.append(f"{better}, or longer steps, as with larger batches")
             # In a short run, a larger H costs more than the learner gains.
             if fit.inner_steps <= max(
                 run.inner_steps, (self.steps or math.inf) / versions_min(run)
             ):
                 advice.append(
-                    f"open the run with inner_steps = {fit.inner_steps}, codecs.delta = "
+                    f"create the run with inner_steps = {fit.inner_steps}, codecs.delta = "
                     f'"{fit.delta}" and codecs.fragment = "{fit.fragment}"'
                 )
         elif found.bound == "run length":
-            advice.append("a longer run: the steps during the closing pass are not all merged")
+            advice.append("a longer run: the steps during the final merges are not all merged")
         if found.bound and not run.adoption.carry:
             advice.append(
                 "set adoption.carry = true" + " instead of alpha" * bool(run.adoption.alpha)
@@ -185,9 +185,9 @@ def outlook_of(
 
 
 def _describe_load(load: NetworkLoad, settings: TrafficSettings) -> str:
-    return (
-        f"{load.up:.2f} up in {settings.delta}, {load.down:.2f} down in {settings.fragment}, "
-        f"with H = {settings.inner_steps}"
+    return explained(
+        f"{load.up:.2f} up in {settings.delta}, {load.down:.2f} down in {settings.fragment}, with "
+        f"inner_steps = {settings.inner_steps}"
     )
 
 
@@ -316,7 +316,8 @@ def _add_sizing(
     }
     needs = found | {"store_bytes": budget.peak_bytes(run.retention, run.end.steps or math.inf)}
     found["warnings"] = [
-        f"this machine has {format_size(free)} for {format_size(needs[key])} of {key[:-6]}"
+        f"{key[:-6]}: the run needs {format_size(needs[key])}, but this machine has "
+        f"{format_size(free)}"
         for key, free in available.items()
         if isinstance(free, int) and free < needs[key] < math.inf
     ]

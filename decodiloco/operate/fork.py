@@ -136,11 +136,11 @@ class ForkReport:
         )
         yield from change_lines(self.values)
         if self.data_step is None:
-            yield "the text is another one, so learners begin at its start"
+            yield "the training data has changed, so learners read it from the start"
         elif self.data_step > self.step:
             yield (
                 f"learners skip the data that they read until merge {self.data_step}; steps and "
-                "rates go back, unless a loop takes them from a cursor of its own"
+                "learning rates are rolled back, unless your loop keeps its own cursor"
             )
         yield from (f"  learner {name}: {text}" for name, text in self.learners.items())
         yield f"{self.parent} is unchanged. To train {self.run}:"
@@ -148,7 +148,7 @@ class ForkReport:
         if self.guests:
             yield (
                 f"invitations stay valid ({format_some(self.guests)}): a `join` that is running "
-                "follows by itself, and one that has exited needs only the same command"
+                "follows automatically, and one that has exited needs only the same command"
             )
 
 
@@ -278,7 +278,7 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
     if here.nats_key is not None:
         ids = "".join(f" --learner {name}" for name in opening.inherited)
         keys = f"decodiloco keys {place} --out {place}/keys"
-        reload = "give the servers its accounts file (docs/how-to/secure-a-run.md)"
+        reload = "include keys/accounts.conf in the NATS servers' config, and reload them"
         return f"{keys}{ids}", reload, f"decodiloco open {place}", f"{keys} --apply", start
     from decodiloco.open_run import open_fork  # it loads torch
 
@@ -289,7 +289,7 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
 def _describe(learner: ParentLearner) -> str:
     stored = learner.stored and f"optimizer state of merge {learner.stored.step}"
     if learner.on_disk is None:
-        none = "no checkpoint that fits and is from before that merge"
+        none = "no usable checkpoint from before that merge"
         return stored or f"{none}; it takes another learner's, or a fresh optimizer state"
     on_disk = f"optimizer state of merge {learner.on_disk.step}, if its own disk still has it"
     return f"{on_disk}; else {stored}" if stored else on_disk

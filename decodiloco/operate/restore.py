@@ -112,7 +112,7 @@ class ArchiveSummary:
             return
         yield (
             f"lost with the servers: every event after position {chain.position}. Later rounds "
-            "will be repeated with new offers"
+            "will be repeated with new deltas"
         )
         for learner in sorted(self.learner_steps):
             yield (
@@ -290,7 +290,7 @@ def _next_batch(records: Iterator[Envelope]) -> list[Envelope]:
 def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConfig:
     opened, run = first.event, config.run
     if not isinstance(opened, RunOpened) or opened.run != run.name:
-        raise SegmentCorrupt(f"the archive of run {run.name} does not begin with its opening")
+        raise SegmentCorrupt(f"the archive of run {run.name} does not begin with RunOpened")
     if opened.config_digest == run.digest:
         return run
     key = opening_key(run.name, opened.opening)

@@ -86,7 +86,7 @@ class RetentionPlan:
         yield f"pins: {_format_pins(self.pins)}"
         if best := self.best:
             fate = "kept" if best["kept"] else "deleted"
-            yield f"best: merge {best['step']}, held-out loss {best['loss']:.4f}, {fate}"
+            yield f"best: merge {best['step']}, validation loss {best['loss']:.4f}, {fate}"
         yield (
             f"a state takes {_format_size(self.state_bytes)}; older ones without a pin take at "
             f"most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
@@ -106,19 +106,19 @@ class RetentionPlan:
         yield from self.summary()
         if self.keep_merges:
             yield (
-                f"to keep {_format_merges(self.keep_merges)}: a snapshot becomes the horizon once "
-                f"{self.keep_merges} merges follow it, about every {self.keep_merges} merges"
+                f"to keep {_format_merges(self.keep_merges)}: data before a snapshot is deleted "
+                f"once {self.keep_merges} merges follow it, about every {self.keep_merges} merges"
             )
             yield (
                 f"{self.going_blobs:,} of the current blobs would be deleted, "
                 f"{_format_size(self.going_bytes)} of {_format_size(self.bytes)}"
             )
             yield (
-                "kept: all events, counts and digests; merges, models and momentum from the "
-                "horizon on. Older merges cannot be recomputed"
+                "kept: all events, counts and digests; merges, models and momentum from that "
+                "snapshot on. Older merges cannot be recomputed"
             )
         else:
-            yield "to keep everything: the horizon stops moving; deleted blobs are not restored"
+            yield "to keep everything: nothing more is deleted; deleted blobs are not restored"
         yield self.asked or "dry run: add --apply to apply this setting"
 
 
@@ -228,7 +228,7 @@ def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> 
         return after
     if not rules_of(state.rules).can_be_steered:
         raise UsageError(
-            f"run {state.run} was opened by an older release and has no pins. Export the merge, "
+            f"run {state.run} was created by an older release and has no pins. Export the merge, "
             "fork the run, or stop deleting with --keep-merges 0 --apply"
         )
     return after

@@ -101,7 +101,7 @@ async def read_outline(config: Config) -> RunOutline | None:
             opening = await asyncio.to_thread(read_opening, backends.store, opened)
         except BlobMissing:
             raise StoreUnreachable(
-                f"{backends.store.url} does not hold run {opened.run}, which was opened with the "
+                f"{backends.store.url} does not hold run {opened.run}, which was created with the "
                 f"store {sanitize(opened.store)}; mount it or correct here.store"
             ) from None
         return outline_of(opening, *await _read_newest(backends.tape))
@@ -163,7 +163,7 @@ async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
 def _square_matrices(parameters: float, dtype: Dtype) -> list[TensorSpec]:
     """A decoder's width is about twice the cube root of its parameters."""
     if not 1e3 <= parameters <= 1e13:
-        raise UsageError(f"--model: {parameters:g} parameters; give 1e3 to 1e13, such as 7e9")
+        raise UsageError(f"--model {parameters:g}: expected 1e3 to 1e13 parameters, such as 7e9")
     width = 2 ** round(math.log2(2 * parameters ** (1 / 3)))
     count = max(1, round(parameters / width**2))
     shape = (round(parameters / count / width), width)

@@ -25,7 +25,7 @@ from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
 from decodiloco.health.budget import MB, StoreBudget, learner_bytes
-from decodiloco.health.problems import format_size
+from decodiloco.health.problems import explained, format_size
 from decodiloco.learner.device_link import DeviceLink, HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.anchors import Arrays, HostCopy, add_progress
@@ -65,17 +65,17 @@ SHARED_HOST_FACTOR = 1.2
 TEXT = """\
 sizing: {parameters:,} parameters ({model})
 for --learners {learners} --ranks {ranks} --cores {cores} --step-seconds {step_seconds:.3g}
-measured here, CPU ns a parameter: code {up_ns:.1f}, patch {down_ns:.1f}, merge {merge_ns:.1f}
-line of a learner: {up_mbit:,.1f} Mbit/s up, {down_mbit:,.1f} down
-line of the merges: {store_write_mbit:,.1f} Mbit/s to the store, {store_read_mbit:,.1f} from it
-coding: {coding_cores:.2f} cores of a learner, {coding_seconds:,.1f} s a cycle
-merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s a cycle; mergers: {mergers}
-cycle: {cycle_seconds:,.1f} s without mergers, bound by {cycle_bound}
+measured here, CPU ns per parameter: compress {up_ns:.1f}, patch {down_ns:.1f}, merge {merge_ns:.1f}
+bandwidth per learner: {up_mbit:,.1f} Mbit/s up, {down_mbit:,.1f} down
+bandwidth for merging: {store_write_mbit:,.1f} Mbit/s to the store, {store_read_mbit:,.1f} from it
+compression: {coding_cores:.2f} cores of a learner, {coding_seconds:,.1f} s per cycle
+merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s per cycle; mergers: {mergers}
+cycle (every fragment merged once): {cycle_seconds:,.1f} s without mergers, limited by {cycle_bound}
 cycle if the syncer and all learners share one host's CPU: {shared_cycle_seconds:,.1f} s
 a learner adds {memory_bytes} of host memory, and takes {disk_bytes} of disk with AdamW
-the memory of GPUs is not sized
-store: up to {store_bytes} with keep_merges = {keep_merges}; the least budget: {least_budget_bytes}
-each further learner, such as a guest, adds {further_learner_bytes} to the least budget
+GPU memory is not estimated
+store: up to {store_bytes} with keep_merges = {keep_merges}; minimum budget: {least_budget_bytes}
+each further learner, such as a guest, adds {further_learner_bytes} to the minimum budget
 """
 
 
@@ -164,6 +164,7 @@ def sizing_lines(sizing: dict[str, Any]) -> list[str]:
     sizes = {
         key: format_size(x) if x else "any size" for key, x in sizing.items() if "bytes" in key
     }
+    sizes["cycle_bound"] = explained(sizing["cycle_bound"])
     return TEXT.format_map(sizing | sizing["measured"] | sizes).splitlines()
 
 

@@ -95,7 +95,7 @@ def _load_codecs_or_warn() -> None:
         load_codecs()
     except Exception as error:
         get_logger("codecs").warning(
-            f"cannot load the compiled codecs, so coding is slower; {_ADVICE}",
+            f"cannot load the compiled codecs, so compression is slower; {_ADVICE}",
             error=f"{type(error).__name__}: {error}",
         )
 

@@ -51,7 +51,10 @@ class ShownWeights:
     def keep(self, has_batch: bool) -> None:
         """Until `hide`. A loop that `has_batch` makes its next step from the merged weights."""
         if has_batch and self._stale_steps > STALE_STEPS_MIN + STALE_SHARE_MAX * self._steps:
-            warn("the evaluated weights cannot stay for a save this often; evaluate after the step")
+            warn(
+                "evaluations are too frequent to keep their weights for saving; evaluate after the "
+                "step"
+            )
             self.hide()
             return
         self._marked = [*map(fingerprint, parameters := self._parameters())]
@@ -74,8 +77,8 @@ class ShownWeights:
             live.copy_(values)
         if replaced:
             warn(
-                "the script changed the weights after an evaluation, which was of the merged ones; "
-                "to evaluate others, such as an EMA, swap them in and out within that function"
+                "the script changed the weights after the merged weights were evaluated; to "
+                "evaluate other weights, such as an EMA, swap them in and out within that function"
             )
 
     def changed(self) -> list[torch.Tensor]:
@@ -145,8 +148,8 @@ class ValidationResults:
         except (TypeError, ValueError, IndexError, RuntimeError):
             if result is not None:
                 warn(
-                    f"the run records nothing of `{name}`; return a number, a tuple that begins "
-                    f"with it, or a dict with one of the keys {', '.join(keys)}"
+                    f"the run cannot record the result of `{name}`; return a number, a tuple that "
+                    f"begins with it, or a dict with one of the keys {', '.join(keys)}"
                 )
             return None
         if self._steps and self._may_be_score and "loss" not in name:

@@ -66,7 +66,7 @@ class _EpochIterator(Iterator[Any]):
             batches.taken += 1
             return batch
         batches.is_used_up = True
-        raise StopIteration("this learner has had its share of the epoch")
+        raise StopIteration("this learner has finished its shard of the epoch")
 
 
 def _is_for_schedule(caller: FrameType) -> bool:

@@ -1,4 +1,4 @@
-"""`decodiloco.join`: chooses the session's policy, and opens the run for a script if necessary.
+"""`decodiloco.join`: chooses the session's policy, and creates the run for a script if needed.
 
 session = decodiloco.join(model=model, optimizer=optimizer, data=loader, epochs=3)
 for epoch, loader in session.epochs():
@@ -107,35 +107,40 @@ def join(
     state: dict[str, Any] | None = None,
     greater_is_better: bool = False,
 ) -> Session:
-    """Joins a run as `learner` and overwrites the model with the run's newest parameters.
+    """Joins a run as a learner, and overwrites the model with the run's newest weights.
 
-    Without `config`, run and id are those that `decodiloco up` or `join` gives to its command.
-    Without those too, the script runs alone: it must state its length, and nothing is started.
+    Under `decodiloco up` or `decodiloco join`, the first learner creates the run. Without that
+    launcher and without `config`, the script runs alone, and must state its length.
 
-    A script states its length as `epochs` over the loader `data`, or as `steps` with
-    `tokens_per_step` on each rank. The first learner then opens the run with that end, and
-    `session.epochs` or `session.steps` divides it. `scheduler`, one or a list, follows the run's
-    progress. `count_tokens` gives the size of a batch: by default its token ids, or its samples.
-    With `split_batches`, learners keep the script's steps and divide the rows of each batch.
-    `state` is a dict of what else must survive a restart, such as an EMA or the best loss so far.
-    With `greater_is_better`, evaluations return a score, not a loss.
+    - `model`: the module to train. Put several into an `nn.ModuleList`.
+    - `optimizer`: one or a list; leave it out if you update the weights by hand. Its state comes
+      from this learner's last checkpoint, or else from the newest one of any learner, if any.
+    - `scheduler`: one or a list. It is stepped so that it follows the progress of the whole run.
+    - `data`: the training loader, or a function from `session.slot` to this learner's own loader.
+    - `epochs`, `steps`: the length of the script when it runs alone, in passes over `data` or in
+      batches. Loop over `session.epochs()`, or without `data` over `session.steps()`.
+    - `tokens_per_step`: with `steps` and no `data`, the size of one rank's batch.
+    - `count_tokens`: returns the size of a batch; by default its token ids, or else its samples.
+    - `split_batches`: lets the learners split the rows of each batch and keep the number of steps.
+    - `state`: a dict of what else must survive a restart, such as an EMA or the best loss so far.
+    - `greater_is_better`: set it if your evaluation returns a score, such as an accuracy.
 
-    `config` may be the file of an invitation. With `learner=None` the id is the invitation's, or
-    `here.id`. `places` are open backends in place of the config's addresses; they are left open.
+    Most scripts need none of the others:
 
-    The optimizer's state comes from this learner's last checkpoint, on its disk (`here.disk`) or in
-    the store, else from the newest one of any learner in the store, else it starts fresh. A later
-    join with the same id ends this session. If the run is closed, the model gets its final
-    parameters and `finished` is true.
+    - `config`: a run's TOML file, an invitation, or the result of `load_config`.
+    - `learner`: this learner's id; by default the launcher's, the invitation's or `here.id`. A
+      later join with the same id ends this session.
+    - `group`: the ranks that form this learner; by default all. Each of them must call `join`.
+    - `masters`: a dict from parameters to the optimizer's own copies of them (master weights).
+    - `on_adopt`: called with a dict of parameters by name, after merged weights were written into
+      them. Of a tensor that is split by rows, only `parameters.rows[name]` were written.
+    - `places`: open connections to tape and store, as the simulator passes. They are left open.
 
-    Under `torch.distributed`, call it on every rank with the same id: all ranks, or those of
-    `group`, are one learner. `masters` maps parameters to the optimizer's own copies of them.
-    `on_adopt` is called with a fragment's parameters, by name, whenever the run has written them;
-    of a tensor that is split by rows, only `parameters.rows[name]` were written.
+    If the run has ended, the model gets its final weights and `session.finished` is true.
 
-    Raises UsageError if the run is not open, ConfigDiffers or LayoutDiffers if config or model do
-    not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned if
-    no syncer admits the learner within `orphan_seconds_max`.
+    Raises UsageError if the run does not exist, ConfigDiffers or LayoutDiffers if config or model
+    do not match the run, frozen values included, ModelUnfit for an unsupported model, and Orphaned
+    if no syncer admits the learner within `orphan_seconds_max`.
     """
     numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
     _check_length(data, scheduler or split_batches, **numbers)
@@ -278,7 +283,7 @@ def join_script(
 ) -> SharedLength:
     """Without a config, run and id are the launcher's. The policy has the length over all ranks.
 
-    `defaults` are further settings with which the script opens the run.
+    `defaults` are further settings with which the script creates the run.
     """
     launch, is_first_rank, rank_tokens = Launch.read(), True, length.batch_tokens
     is_launched, parameter = config is None, next(trained.module.parameters(), None)
@@ -359,7 +364,7 @@ def _allowed(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> ScriptBa
 
 
 def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunConfig:
-    """The settings with which this script opens a run, where the config leaves them out."""
+    """The settings with which this script creates a run, where the config leaves them out."""
     specs = trained_tensors(trained.module).specs
     parameters = sum(math.prod(each.shape) for each in specs)
     rate = InnerRate(trained.optimizers).peak or 1.0
@@ -401,7 +406,7 @@ def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:
         stated = " or ".join(f"{count:,} {unit}" for unit, count in ends.items() if count)
         warn(
             f"this script would train {tokens:,} tokens, but run {run.name} ends after {stated}; "
-            "the run's end holds, and the script's epochs and schedule are fitted to it"
+            "the run's length applies, and the script's epochs and schedule are fitted to it"
         )
     if opened_rate and rate and not math.isclose(rate, opened_rate):
         warn(
@@ -416,7 +421,7 @@ def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:
 
 
 async def _propose_end(config: Config, tokens: int) -> bool:
-    """For a run that was opened by hand. Returns False if this machine's key may not steer it."""
+    """For a run that was created by hand. Returns False if this machine's key may not steer it."""
     here = config.here
     if (key := here.nats_key) is not None and read_key(key).identity.role != "operator":
         return False

@@ -87,7 +87,7 @@ class SharedLoop:
     def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
         policy, done, is_counting = self._policy, self._policy.length.resumed_epochs, False
         if start < done:
-            warn(f"this script has {done} epochs fewer than the run, whose length holds")
+            warn(f"this script has {done} epochs fewer than the run; the run's length is used")
         start = max(0, start - done)
         while not self._member.view.has_ended:
             self.on_resume(True)
@@ -104,7 +104,7 @@ class SharedLoop:
             is_at_length = 0 < batches.taken in (batches.promised, batches.length)
             is_counting |= is_at_length and not batches.is_used_up
             if batches.is_used_up and self._extra_steps > self._member.opened.inner_steps + 1:
-                warn("the loop reads over H batches ahead, which raises the loss; read fewer ahead")
+                warn("prefetching over inner_steps batches raises the loss; prefetch fewer")
             is_whole = batches.is_used_up or is_at_length
             if policy.steps and not is_whole and epoch + 1 >= policy.length.epochs:
                 return  # the script has left its last epoch by `break`
@@ -235,7 +235,7 @@ class SharedLoop:
         if is_high and is_late and self.has_data and not self._schedules:
             warn(
                 "the learning rate is still high at the end of the run. A learner makes only its "
-                "part of the steps, so compute the rate from session.progress, not from a count"
+                "part of the steps, so compute it from session.progress, not from a step count"
             )
 
     def _before_batch(self, batch: Any) -> None:
@@ -245,7 +245,7 @@ class SharedLoop:
         if self._unreported > UNREPORTED_BATCHES_MAX:
             raise UsageError(
                 f"{UNREPORTED_BATCHES_MAX} batches were taken without a step; call "
-                "session.step(loss=loss) after each optimizer step, and read fewer ahead"
+                "session.step(loss=loss) after each optimizer step, and prefetch fewer"
             )
         self.tokens += self._count_tokens(batch)
         if not self._is_read_beside:
@@ -279,6 +279,6 @@ class SharedLoop:
         if min(map(len, self._stepped.values())) == UNREPORTED_STEPS_MAX:
             self._stepped = {}
             warn(
-                f"the optimizer has made {UNREPORTED_STEPS_MAX} steps, and the run has heard of "
-                "none; call session.step(loss=loss) after each optimizer step"
+                f"the optimizer has made {UNREPORTED_STEPS_MAX} steps that were not reported; call "
+                "session.step(loss=loss) after each optimizer step"
             )

@@ -315,7 +315,7 @@ class SharedLength(OwnLength):
             if not self._launch.stage_file:
                 raise
             self._launch.mark("steady")  # so the launcher restarts it, however early this came
-            raise SystemExit("the host has gone on to a fork; the next start joins it") from None
+            raise SystemExit("the host has moved to a fork; the next start joins it") from None
         rows, (low, high) = max(self.taken_rows, default=0), self._stripe
         self.division.note_step(rows, self.taken_batches, *self.member.view.last_step)
         self.division.follow(high - low)
@@ -368,7 +368,7 @@ class SharedLength(OwnLength):
             self.scales_rates = False
             warn(
                 f"the run would multiply this script's learning rate by {factor:.3g}, but its "
-                "steps call no optimizer hook, as in a CUDA graph, and keep their own rate; call "
+                "steps call no optimizer hook, as in a CUDA graph, so it cannot; call "
                 "optimizer.step() outside the graph"
             )
 

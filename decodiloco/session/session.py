@@ -186,8 +186,8 @@ class Session:
     def epochs(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Yields the number of each epoch, from `start`, and this learner's batches of it.
 
-        Epochs that the run has passed are left out. After the last one the model is the run's
-        final one. The batches have the loader's attributes, and their own number as length.
+        Epochs that the run has already finished are skipped. After the loop, the model has the
+        final weights. The batches behave like the loader, but `len` counts only this learner's.
         """
         if self._loop is None or not self._loop.has_data:
             raise UsageError("session.epochs: pass `data` and `epochs` to decodiloco.join")
@@ -289,7 +289,7 @@ class Session:
     def merged_weights(self) -> Iterator[Callable[[float], None]]:
         """In this block the model holds the weights of a recent merge, to save or evaluate them.
 
-        Its value is a function that records their validation loss. Only the first loss that a
+        It yields a function that records their validation loss. Only the first loss that a
         learner has for a merge is recorded.
         """
         if self._is_alone:

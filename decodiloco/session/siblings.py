@@ -46,12 +46,14 @@ class FileTurns:
                 return
             except (BlockingIOError, PermissionError):
                 if not look:
-                    REAL_HOST.logger("learner").info("waits for its turn at the script's files")
+                    REAL_HOST.logger("learner").info(
+                        "waiting for another script on this machine to finish writing its files"
+                    )
                 time.sleep(TURN_POLL_SECONDS)
         if turn == LAST_LINES:
             warn(
-                f"another script of this machine has not ended in {seconds:.0f} s, and this one "
-                "goes on beside it; write files only `if session.is_main`"
+                f"another script on this machine has not ended in {seconds:.0f} s, so both now run "
+                "at once; write files only `if session.is_main`"
             )
 
     def end(self, turn: int) -> None:

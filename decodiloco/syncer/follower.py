@@ -118,7 +118,7 @@ def fold_checked(state: RunState, envelope: Envelope) -> RunState:
     if isinstance(event, FragmentMerged) and event.state_digest != state_digest(state):
         raise Disagreement(
             f"run {state.run}, position {envelope.position}: the writer's state differs from the "
-            f"one folded here; compare with `replay verify`"
+            "one replayed here; compare with `replay verify`"
         )
     return fold(state, envelope)
 
@@ -127,7 +127,7 @@ async def catch_up(backends: Backends) -> RunState:
     """The state at the tape's end, folded from the newest usable snapshot or the start."""
     first = await backends.tape.read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
-        raise UsageError(f"run {backends.tape.run} is not opened yet: `decodiloco open` first")
+        raise UsageError(f"run {backends.tape.run} does not exist yet: run `decodiloco open` first")
     opening = await asyncio.to_thread(read_opening, backends.store, first[0].event)
     last = await backends.tape.last()
     state = await newest_stored_state(

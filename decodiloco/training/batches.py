@@ -131,6 +131,6 @@ class TokenBatches:
                 number += 1
             number = 0
         raise UsageError(
-            f"training.data {self._run.training.data!r} has no block of {size} tokens; open a run "
-            "with more text or a lower model.context"
+            f"training.data {self._run.training.data!r} has no block of {size} tokens; create a "
+            "run with more text or a lower model.context"
         )

@@ -106,7 +106,7 @@ def check_compiler(device: torch.device) -> None:
         reason = first_line(getattr(error, "inner_exception", error))
         raise ConfigInvalid(
             f"training.compile does not work on {device} of this machine ({reason}); install g++ "
-            "and Python's headers, which our default image lacks, or open a run without it"
+            "and Python's headers, which our default image lacks, or create a run without it"
         ) from None
 
 

@@ -92,7 +92,7 @@ class Evaluator:
         opened = envelope.event
         run = self._config.run
         if not isinstance(opened, RunOpened):
-            raise ChainBroken(envelope.position, "the first record opens no run")
+            raise ChainBroken(envelope.position, "the first record is not RunOpened")
         opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
         self._layout = opening.layout
@@ -108,8 +108,8 @@ class Evaluator:
             if isinstance(event, EvaluationReported) and event.dataset_digest not in texts:
                 texts.add(event.dataset_digest)
                 self._log.warning(
-                    "the run was evaluated on another text; these losses cannot be compared "
-                    "with those, and learners may have trained on this text",
+                    "the run was evaluated on other data; these losses cannot be compared with "
+                    "those, and learners may have trained on this data",
                     position=envelope.position,
                     there=event.dataset_digest.hex()[:16],
                     here=self._task.digest.hex()[:16],

@@ -255,7 +255,7 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
         case {"pieces": dict(pieces)} if all(map(_WEIGHTS.fullmatch, pieces)):
             folder = cache_folder(disk) / ".base-models" / blake3(source).hexdigest(8)
         case _:
-            raise UsageError(f"the run's {BASE_FILE} names no weights; open a new run")
+            raise UsageError(f"the run's {BASE_FILE} names no weights; create a new run")
 
     def copy(call: DiskCall) -> None:
         folder.mkdir(parents=True, exist_ok=True)

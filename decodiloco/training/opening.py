@@ -71,7 +71,7 @@ def open_built_in_run(config: Config, exist_ok: bool) -> None:
 def prepare_opening(config: Config) -> tuple[Config, nn.Module]:
     """Loads the model and stores its files. Returns the completed config, and the model."""
     if config.run.model.files:
-        raise ConfigInvalid("run.model.files is set when the run is opened; leave it out")
+        raise ConfigInvalid("run.model.files is set when the run is created; leave it out")
     if config.run.model.lora and config.run.model.lora.load_in_4bit:
         hf_model.check_bitsandbytes()  # before a download
     found = find_data_set(config.run.training.data)

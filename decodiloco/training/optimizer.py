@@ -53,7 +53,7 @@ def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     matrices = [each for each in inside if each.ndim == 2 and each.requires_grad]
     if not matrices:
         raise ConfigInvalid(
-            f"{type(model).__name__} has no list of blocks with matrices for Muon; open the run "
+            f"{type(model).__name__} has no list of blocks with matrices for Muon; create the run "
             'with training.optimizer = "adamw"'
         )
     return matrices

@@ -144,7 +144,7 @@ def _train(
             with watch.step():  # reading the loss waits for the device
                 logger.info("training", run_step=clock.step, loss=round(float(loss), 4), **left)
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
-    logger.info("finished: this model is the run's last", run_step=session.clock.step)
+    logger.info("finished with the run's final model", run_step=session.clock.step)
 
 
 def time_left_field(
@@ -253,7 +253,7 @@ def apply_options(model: nn.Module, training: TrainingConfig) -> nn.Module:
     blocks = blocks_of(model)
     if not blocks and (training.activation_checkpointing or training.compile):
         raise ConfigInvalid(
-            f"{type(model).__name__} has no list of blocks; open the run without "
+            f"{type(model).__name__} has no list of blocks; create the run without "
             "training.activation_checkpointing and training.compile"
         )
     for block in blocks:

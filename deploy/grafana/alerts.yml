@@ -96,7 +96,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "Run {{ $labels.run }}: over 5 % of the offers are refused"
+          summary: "Run {{ $labels.run }}: over 5 % of the deltas are rejected"
           runbook: docs/how-to/status.md#offersrefused
       - alert: OffersLeftOut
         expr: >-
@@ -105,7 +105,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "Run {{ $labels.run }}: over 5 % of the offers are left out of their merge"
+          summary: "Run {{ $labels.run }}: over 5 % of the deltas are excluded from their merge"
           runbook: docs/how-to/status.md#offersleftout
       - alert: LearnerQuarantined
         expr: >-
@@ -187,7 +187,7 @@ groups:
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "Run {{ $labels.run }}: the held-out loss is 10 % above its best"
+          summary: "Run {{ $labels.run }}: the validation loss is 10 % above its best"
           runbook: docs/how-to/status.md#evaluationworse
       - alert: ExporterBlind
         expr: decodiloco_connected == 0

@@ -3,7 +3,7 @@
 #   sky jobs launch -d -n learner-a --env LEARNER=a deploy/skypilot/learner.yaml
 #
 # With several GPUs or hosts (--gpus A100:8 --num-nodes 2) it runs under torchrun, one rank per GPU.
-# The ranks share the learner's batch. For those 16, open the run with:
+# The ranks share the learner's batch. For those 16, create the run with:
 #
 #   decodiloco open run.toml --set training.batch_sequences=128
 name: learner

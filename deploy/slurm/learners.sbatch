@@ -5,7 +5,7 @@
 #   sbatch --array=0-7 --nodes=2 --gpus-per-node=8 -c 64 --mem=0 deploy/slurm/learners.sbatch run.toml
 #
 # For GPUs, set here.device = "auto" in run.toml. A learner's ranks share its batch; for the 16 of
-# the second line, open the run with:
+# the second line, create the run with:
 #
 #   decodiloco open run.toml --set training.batch_sequences=128
 #

@@ -33,5 +33,5 @@ for epoch, loader in session.epochs():
         opt.step()
         sched.step()
         session.step(loss=loss)
-    print(f"epoch {epoch}: held-out loss {session.evaluate(validate):.4f}")
+    print(f"epoch {epoch}: validation loss {session.evaluate(validate):.4f}")
 save_file(model.state_dict(), args.output)

@@ -32,6 +32,6 @@ lightning.seed_everything(args.seed)
 module = Classifier()
 trainer = lightning.Trainer(max_epochs=args.epochs, callbacks=[LightningLearner(split_batches=True)])
 trainer.fit(module, *load_images(args))
-print(f"held-out loss {trainer.callback_metrics.get('val_loss', torch.nan):.4f}")
+print(f"validation loss {trainer.callback_metrics.get('val_loss', torch.nan):.4f}")
 if trainer.is_global_zero:
     save_file(module.state_dict(), args.output)

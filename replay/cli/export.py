@@ -34,8 +34,8 @@ LikeOption = Annotated[
     str | None,
     typer.Option(
         metavar="MODEL",
-        help="For a run of your own loop: the hub name or folder of its transformers model, the "
-        "source of all that the run does not train. For an adapter: its base, or its saved folder.",
+        help="For a script's run: the hub name or folder of its transformers model, which supplies "
+        "the config and frozen weights. For an adapter: its base model or saved folder.",
     ),
 ]
 
@@ -56,14 +56,14 @@ def export(
     step: StepOption = None,
     position: PositionOption = None,
     best: Annotated[
-        bool, typer.Option("--best", help="The merge with the lowest held-out loss.")
+        bool, typer.Option("--best", help="The merge with the lowest validation loss.")
     ] = False,
     like: LikeOption = None,
     merged: Annotated[
-        bool, typer.Option("--merged", help="For an adapter: write its base with it merged in.")
+        bool, typer.Option("--merged", help="Merge the adapter into its base model.")
     ] = False,
     dtype: Annotated[
-        WeightDtype, typer.Option(help="Of the weights; float32 is exact.")
+        WeightDtype, typer.Option(help="Dtype of the weights; float32 is exact.")
     ] = WeightDtype.float32,
     max_shard_size: Annotated[
         str, typer.Option(metavar="SIZE", help="Split the weights into files of this size.")
@@ -96,11 +96,11 @@ def export(
         with progress("writing") as report_progress:
             files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
     if state.opening.run.script.has_average:
-        print_note("these are the merged weights; the script's average is only in its own files")
+        print_note("these are the merged weights; the script's EMA is only in the files it saved")
     if not model.config:
-        print_note("this is a state dict; read it with safetensors.torch.load_file")
+        print_note("this is a plain state dict; load it with safetensors.torch.load_file")
     elif not any(re.search("token|vocab|processor", name) for name in files):
-        print_note(f"the model came without a tokenizer or processor; save yours into {output}")
+        print_note(f"the run has no tokenizer or processor; if you use one, save it into {output}")
     size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
     if as_json:
         fields = {"dir": str(output), "architecture": model.architecture, "dtype": dtype.value}
@@ -109,7 +109,7 @@ def export(
             {**state.origin, **fields, **contents, **({"loss": lowest.loss} if lowest else {})}
         )
         return
-    loss = f", lowest held-out loss {lowest.loss:.4f}" if lowest else ""
+    loss = f", lowest validation loss {lowest.loss:.4f}" if lowest else ""
     if lowest and state.opening.run.evaluates_reward:
         loss = f", highest validation score {-lowest.loss:.4f}"
     print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained{loss}")
@@ -178,7 +178,7 @@ def fork(
     envelopes = source.envelopes()
     first = next(envelopes, None)
     if first is None or not isinstance(first.event, RunOpened):
-        raise UsageError(f"{source.description} has no run that was opened")
+        raise UsageError(f"{source.description} contains no run")
     old = source.stores.beside and source.stores.beside.parent
     place = source.description if "://" in run else str(Path(run).resolve())
     config = Path(run) if run.endswith(".toml") else old and old / "run.toml"

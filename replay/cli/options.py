@@ -27,7 +27,7 @@ LiveRunArgument = Annotated[str, run_argument(RUN_HELP)]
 PositionOption = Annotated[
     int | None, typer.Option("--at", min=1, metavar="POSITION", help="After this position.")
 ]
-MergeOption = Annotated[int | None, typer.Option(min=0, help="After this merge; 0: opening.")]
+MergeOption = Annotated[int | None, typer.Option(min=0, help="After this merge; 0: the start.")]
 StepOption = Annotated[int | None, typer.Option(min=0, hidden=True)]  # released for --merge
 StoreOption = Annotated[str | None, typer.Option("--store", metavar="URL", help=STORE_HELP)]
 

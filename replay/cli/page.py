@@ -34,7 +34,7 @@ Positions = Annotated[
     typer.Option(
         min=1,
         metavar="POSITION",
-        help="Open the page at this position. With -o: repeatable; the file includes each.",
+        help="Open the dashboard at this position. With -o: repeatable; the file includes each.",
     ),
 ]
 OtherRuns = Annotated[
@@ -49,7 +49,7 @@ def watch(
     at: Positions = None,
     output: Annotated[
         Path | None,
-        typer.Option("-o", "--output", help="Serve nothing: write the page as one HTML file."),
+        typer.Option("-o", "--output", help="Write the dashboard to one HTML file instead."),
     ] = None,
     port: Annotated[
         int | None,
@@ -188,7 +188,7 @@ def _serve(
             if as_json:
                 print_json({"url": url, "run": source.run})
             else:
-                print(f"run {source.run}: {url}  (Ctrl-C stops the page)", flush=True)
+                print(f"run {source.run}: {url}  (Ctrl-C stops the dashboard)", flush=True)
             try:
                 async with asyncio.TaskGroup() as group:
                     for other in others:

@@ -18,7 +18,7 @@ from replay.cli.verify import diff, follow, retrain, verify
 
 app = new_program(
     "replay",
-    "Read a run's tape: print its events, rebuild any state, verify its merges. "
+    "Read a run's tape (its event log): print its events, rebuild any state, verify its merges. "
     "The first argument of a command is the run, by default run.toml.",
     epilog=examples("replay show runs/demo --learner a", "replay verify runs/demo"),
     add_completion=False,
@@ -60,7 +60,7 @@ app.command(
     ),
 )(fork)
 app.command(
-    short_help="Show a run in a browser, live and back in time.",
+    short_help="Show a run's dashboard in a browser, live or past.",
     epilog=examples(
         "replay watch runs/demo",
         "replay watch demo.tape --at 400 --port 8000",

@@ -181,7 +181,7 @@ def table(
     ],
     what: Annotated[TableName, typer.Option(help="What a row is.")] = TableName.MERGES,
     norms: Annotated[
-        bool, typer.Option("--norms", help="For offers: read the deltas' norms from the store.")
+        bool, typer.Option("--norms", help="With --what offers: add the norm of each delta.")
     ] = False,
     first: Annotated[
         int | None, typer.Option("--from", min=1, help="For a trace: first position.")
@@ -205,7 +205,7 @@ def table(
     from replay.tape.source import SinglePass
 
     if norms and what != TableName.OFFERS:
-        raise UsageError("--norms fills columns of the offers; add --what offers")
+        raise UsageError("--norms adds columns to the table of deltas; add --what offers")
     if what == TableName.TRACE:
         if output.suffix.lower() in (".csv", ".parquet"):
             raise UsageError(f"-o {output}: a trace is JSON; name a .json or .json.gz file")

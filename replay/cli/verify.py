@@ -80,7 +80,7 @@ def verify(
     as_json: AsJson = False,
     parent: Annotated[
         str | None,
-        typer.Option(metavar="RUN", help="For a fork: its parent, if that is not found by itself."),
+        typer.Option(metavar="RUN", help="For a fork: its parent, if not found automatically."),
     ] = None,
 ) -> None:
     """Verify a run: check its hash chain and every digest, and recompute every merge.
@@ -269,7 +269,9 @@ def retrain(
     ] = None,
     evaluate: Annotated[
         int | None,
-        typer.Option(min=1, metavar="MERGES", help="Report the held-out loss every MERGES merges."),
+        typer.Option(
+            min=1, metavar="MERGES", help="Report the validation loss every MERGES merges."
+        ),
     ] = None,
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,

@@ -91,7 +91,7 @@ def _open_one(source: TapeSource) -> OpenedTape:
     first = next(records, None)
     opened = opening_event(first, source)
     if opened.run != source.run:
-        raise TapeCorrupt(1, f"it opens run {opened.run}, but the tape belongs to {source.run}")
+        raise TapeCorrupt(1, f"it creates run {opened.run}, but the tape belongs to {source.run}")
     assert first is not None
     tape = OpenedTape(source, opened, chain([first], records), notes=notes)
     try:

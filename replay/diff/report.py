@@ -29,7 +29,7 @@ def report_lines(
     if comparison.same_run:
         yield "one run: both tapes begin with the same record"
     else:
-        yield "two runs: these are not tapes of the same run; their openings differ"
+        yield "two runs: these are not tapes of the same run; their manifests differ"
         yield from _change_lines(comparison.opening)
     yield _format_agreement(comparison)
     if comparison.divergence is not None:
@@ -89,8 +89,8 @@ def _format_event_count(count: int) -> str:
 def _format_agreement(comparison: Comparison) -> str:
     agreed = comparison.agreed
     if not comparison.same_run and agreed.position == 1:
-        return "nothing after the openings is the same"
-    what = "both agree" if comparison.same_run else "after the openings, both have the same events"
+        return "nothing after run creation is the same"
+    what = "both agree" if comparison.same_run else "after run creation, both have the same events"
     when = format_time_of_day(agreed.time_seconds)
     return f"{what} up to position {agreed.position} ({when}, merge {agreed.step})"
 
@@ -171,7 +171,7 @@ def _merge_lines(merge: ComparedMerge | None) -> dict[str, str]:
             f"delta {share.offer.manifest.digest.hex()[:8]}"
         )
     for learner, reason in merge.left_out:
-        lines[f"{learner} left out"] = reason
+        lines[f"{learner} excluded"] = reason
     return lines
 
 

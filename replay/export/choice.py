@@ -187,7 +187,7 @@ def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
     text = evaluations[-1].dataset_digest
     comparable = [each for each in evaluations if each.dataset_digest == text]
     if len(comparable) < len(evaluations):
-        note("the run was evaluated on several texts; only losses on the last one are compared")
+        note("the run was evaluated on several data sets; only losses on the last one are compared")
     best, *others = sorted(comparable, key=lambda each: each.loss)
     if kept.has(best.step):
         return best
@@ -198,7 +198,7 @@ def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
         else f"No evaluated state is kept; choose one with --merge ({kept.describe()})"
     )
     raise BeyondHorizon(
-        f"run {run}: merge {best.step} has the lowest held-out loss, {best.loss:.4f}, but "
+        f"run {run}: merge {best.step} has the lowest validation loss, {best.loss:.4f}, but "
         f"retention deleted its state. {advice}"
     )
 
@@ -208,8 +208,7 @@ def state_dict_of(state: StateAt, note: Notify) -> ExportedModel:
     untrained, name = state.opening.untrained, state.opening.model_name
     if untrained:
         note(
-            f"frozen parameters and constant buffers are not part of a run: {len(untrained)}, such "
-            f"as {untrained[0].name}; build the model as your script does, and load with "
-            "strict=False"
+            f"the export omits {len(untrained)} frozen parameters or constant buffers, such as "
+            f"{untrained[0].name}; build the model as your script does, and load with strict=False"
         )
     return ExportedModel(name, {}, {}, [*state.lazy_parameters(), *state.lazy_statistics(note)])

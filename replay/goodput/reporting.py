@@ -221,7 +221,7 @@ def errors_line(clock: str, errors: PaperErrors) -> str:
 def cells_table(cells: Sequence[Cell]) -> Table:
     """The time breakdown of one cluster, with one column per clock."""
     table = _table(
-        "share of all chip time, percent", "", *(f"{cell.clock} clock" for cell in cells)
+        "fraction of all chip time, percent", "", *(f"{cell.clock} clock" for cell in cells)
     )
     spread = (f"{cell.goodput:.2f} ± {cell.goodput_error:.2f}" for cell in cells)
     table.add_row("goodput (useful)", *spread)
@@ -240,7 +240,7 @@ def cells_table(cells: Sequence[Cell]) -> Table:
 
 def rounds_table(outcome: RoundsOutcome, barrier: BarrierOutcome, quorum: int) -> Table:
     """Statistics of the merge rounds, and the cost of a barrier for comparison."""
-    table = _table(f"merge rounds, K = {quorum}", "", "")
+    table = _table(f"merge rounds, quorum {quorum}", "", "")
     table.add_row("merges", f"{outcome.merges:,} of {outcome.opened:,} opened")
     table.add_row("learners in a merge", f"{outcome.contributors_mean:.2f}")
     table.add_row("effective learners, by weight", f"{outcome.weights_effective:.2f}")

@@ -28,14 +28,14 @@ Seconds = Annotated[float, Field(ge=0, le=1e9, allow_inf_nan=False)]
 Step = Annotated[float, Field(ge=0.001, le=1e6)]
 Speed = Annotated[float, Field(ge=0.01, le=100)]
 Clock = Literal["executed", "wall"]
-_WITH_LINE = f" With a line, added to the time on it, and {REQUEST_SECONDS} by default."
+_WITH_LINE = f" With `line.*`, it adds to the transfer time and defaults to {REQUEST_SECONDS}."
 
 
 class ClusterSettings(ConfigTable):
     """The chips and how they are split into learners; one learner is plain data parallelism."""
 
     chips: int = Field(1_200_000, ge=1, le=10**9, description="Chips of the whole cluster.")
-    learners: int = Field(8, ge=1, le=4096, description="Learners, each with an equal share.")
+    learners: int = Field(8, ge=1, le=4096, description="Learners, all of the same size.")
     slice_chips: int = Field(
         256, ge=1, le=10**9, description="Chips that go down together when one of them fails."
     )
@@ -80,14 +80,14 @@ class CostSettings(ConfigTable):
 class SyncSettings(ConfigTable):
     """Merge rounds: quorum, grace window, transfer times and syncer failures."""
 
-    quorum: int = Field(1, ge=1, description="K: distinct learners that a merge needs.")
-    gamma: float = Field(0.8, ge=0, le=1, description="Share of the slack used as grace; 0: none.")
-    inner_steps: int = Field(24, ge=1, description="H: median steps between two versions.")
-    fragments: int = Field(24, ge=1, description="P: fragments of the model.")
+    quorum: int = Field(1, ge=1, description="Learners that a merge needs (K).")
+    gamma: float = Field(0.8, ge=0, le=1, description="Grace window, as a fraction of the slack.")
+    inner_steps: int = Field(24, ge=1, description="Median steps between two versions (H).")
+    fragments: int = Field(24, ge=1, description="Fragments of the model (P).")
     overlap: Annotated[int, Field(ge=1)] | Literal["auto"] = Field(
         "auto", description="tau: rounds open and unmerged at once; auto: as many as are needed."
     )
-    carry: bool = Field(True, description="Adoption keeps unmerged work; false: overwrites it.")
+    carry: bool = Field(True, description="Keep unmerged work after a merge, or overwrite it.")
     upload_seconds: Seconds = Field(1.0, description="Time to upload a delta." + _WITH_LINE)
     merge_seconds: Seconds = Field(0.5, description="Time to merge a fragment.")
     fetch_seconds: Seconds = Field(
@@ -97,7 +97,7 @@ class SyncSettings(ConfigTable):
     syncer_mtbf_hours: Seconds = Field(0.0, description="Syncer MTBF; 0: it never fails.")
     failover_seconds: Seconds = Field(30.0, description="Time until a standby takes over.")
     answer_while_paused: bool = Field(
-        False, description="A learner that reconfigures still offers its last copy."
+        False, description="A learner that reconfigures still submits its last copy."
     )
     run_on_seconds: float | None = Field(
         None, ge=0, description="Longest training without a merge; unset: learners never wait."
@@ -107,13 +107,13 @@ class SyncSettings(ConfigTable):
 class NetworkSettings(ConfigTable):
     """Each learner's own line to the store. Set the size and both rates, or none of them."""
 
-    parameters: float = Field(0.0, ge=0, le=1e15, description="Size of the model; 0: no line.")
+    parameters: float = Field(0.0, ge=0, le=1e15, description="Model size; 0: no bandwidth limit.")
     up_mbits: float = Field(0.0, ge=0, le=1e9, description="Mbit/s to the store.")
     down_mbits: float = Field(0.0, ge=0, le=1e9, description="Mbit/s from the store.")
     delta: Codec = Field("q4", description="Codec of the deltas.")
     fragment: Literal["q4", "q2", "fp32"] = Field("q4", description="Codec of merged fragments.")
     learners: int | None = Field(
-        None, ge=1, description="Only the last so many learners have this line; unset: all."
+        None, ge=1, description="Only the last so many learners have this bandwidth; unset: all."
     )
 
 
@@ -125,7 +125,7 @@ class ScavengingSettings(ConfigTable):
     )
     extra: float = Field(4.0, ge=0, le=1e6, description="Extra learners (`work` and `clock`).")
     period_hours: Positive = Field(24.0, description="Period of the `work` and `clock` traces.")
-    share: float = Field(0.5, ge=0, le=1, description="Available share of a period (`clock`).")
+    share: float = Field(0.5, ge=0, le=1, description="Available fraction of a period (`clock`).")
     join_seconds: Seconds = Field(60.0, description="Startup time of a new learner (decoupled).")
     resize_seconds: Seconds = Field(
         27.0, description="Time that the job stops for each resize (data parallel)."
@@ -215,7 +215,7 @@ def parse_scenario(settings: Sequence[str], overrides: dict[str, dict[str, Any]]
     line = scenario.line
     if line.model_fields_set and min(line.parameters, line.up_mbits, line.down_mbits) < 0.001:
         raise ConfigInvalid(
-            "a line needs line.parameters, line.up_mbits and line.down_mbits, each at least 0.001"
+            "set line.parameters, line.up_mbits and line.down_mbits, each at least 0.001"
         )
     per_step = scenario.failures_per_second() * scenario.costs.step_seconds
     if per_step > FAILURES_PER_STEP_MAX:

@@ -142,10 +142,10 @@ class HorizonKeepsNeededBlobs(Invariant):
             yield from ((f"the newest checkpoint of {learner}", each) for each in below[-1:])
         for each in sorted(self._waiting_offers):
             if each <= horizon:
-                yield "a waiting offer", each
+                yield "a waiting delta", each
         for each in sorted(self._ended_offers):
             if each <= horizon < self._ended_offers[each]:
-                yield "an offer that was waiting at the horizon", each
+                yield "a delta that was waiting at the horizon", each
 
     def _prune(self) -> None:
         """Forgets positions that no later horizon needs; without retention, all but the last."""

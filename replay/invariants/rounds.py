@@ -77,7 +77,7 @@ class ParticipationAsReported(Invariant):
             case FragmentMerged():
                 exact = ledger.rounds[event.round].attendance
                 is_right = abs(event.attendance - exact) <= PARTICIPATION_ROUNDING
-                fault = f"the attendance is {event.attendance}, not {exact:.3f}"
+                fault = f"the participation is {event.attendance}, not {exact:.3f}"
                 self.require(is_right, fault, envelope.position)
 
 
@@ -114,14 +114,14 @@ class WindowHoldsWaitingOffers(Invariant):
         is_open = round_ is not None and round_.window is None
         self.require(is_open, f"round {event.round} is not open", position)
         waiting = ledger.waiting_offers(event.fragment)
-        fault = f"the window holds the offers {list(event.offers)}; waiting are {waiting}"
+        fault = f"the window holds the deltas {list(event.offers)}; waiting are {waiting}"
         self.require(list(event.offers) == waiting, fault, position)
         learners = [ledger.offers[each].learner for each in event.offers]
-        fault = f"the window holds offers of {learners}; expected each learner once, by id"
+        fault = f"the window holds deltas of {learners}; expected each learner once, by id"
         self.require(learners == sorted(set(learners)), fault, position)
         unreported = ledger.unreported_superseded
         is_known = all(unreported.get(each) == event.fragment for each in event.superseded)
-        fault = f"not all of {event.superseded} are superseded offers that were not yet reported"
+        fault = f"not all of {event.superseded} are superseded deltas that were not yet reported"
         self.require(is_known, fault, position)
 
 
@@ -210,7 +210,7 @@ class StepsMergedOnce(Invariant):
             return
         for each in event.contributions:
             offer = ledger.offers.get(each)
-            self.require(offer is not None, f"merges {each}, which is no pending offer", position)
+            self.require(offer is not None, f"merges {each}, which is no pending delta", position)
             assert offer is not None
             first = offer.learner_step - offer.inner_steps
             merged = ledger.merged_steps.get((offer.learner, offer.fragment), 0)
@@ -237,13 +237,13 @@ class BaseVersionWasAdopted(Invariant):
         self._allowed = {each: self._allowed[each] for each in ledger.offers}
         for each in event.contributions:
             stale, limit = event.version - 1 - ledger.offers[each].base_version, self._allowed[each]
-            fault = f"merges offer {each}, {stale} versions behind; the limit is {limit}"
+            fault = f"merges delta {each}, {stale} versions behind; the limit is {limit}"
             self.require(0 <= stale <= limit, fault, position)
 
     def _check_age(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
         limit = self._allowed[position] = ledger.versions_allowed(event)
         stale = ledger.versions[event.fragment] - event.base_version
-        fault = f"admits an offer of {event.learner}, {stale} versions behind; its limit is {limit}"
+        fault = f"admits a delta of {event.learner}, {stale} versions behind; its limit is {limit}"
         self.require(stale <= limit, fault, position)
 
     def _check_offer(self, ledger: Ledger, event: DeltaOffered, position: int) -> None:
@@ -252,10 +252,10 @@ class BaseVersionWasAdopted(Invariant):
         for adoption in sorted(event.adopted, key=lambda each: each.learner_step):
             if adoption.fragment == event.fragment and adoption.learner_step < event.learner_step:
                 version, anchor = adoption.version, adoption.learner_step
-        fault = f"{event.learner} offers on version {event.base_version}, but adopted {version}"
+        fault = f"{event.learner} submits on version {event.base_version}, but applied {version}"
         self.require(event.base_version == version, fault, position)
         first = event.learner_step - event.inner_steps
-        fault = f"{event.learner} offers from step {first} on, but adopted at step {anchor}"
+        fault = f"{event.learner} submits from step {first} on, but applied at step {anchor}"
         carries = ledger.opening.run.adoption.carry  # steps before the adoption are offered again
         self.require(first >= anchor or carries, fault, position)
 
@@ -273,7 +273,7 @@ class VersionsNeverDecrease(Invariant):
         for adoption in event.adopted:
             newest, previous = ledger.versions[adoption.fragment], adopted[adoption.fragment]
             fault = (
-                f"{event.learner} adopts version {adoption.version} of fragment "
+                f"{event.learner} applies version {adoption.version} of fragment "
                 f"{adoption.fragment} after {previous}; the newest is {newest}"
             )
             self.require(previous <= adoption.version <= newest, fault, envelope.position)
@@ -308,7 +308,7 @@ class QuarantinedForStrikes(Invariant):
             case WindowClosed():
                 names = [ledger.offers[each].learner for each in event.offers]
                 inside = [name for name in names if ledger.learners[name].is_quarantined]
-                fault = f"the window has offers of {inside}, which are quarantined"
+                fault = f"the window has deltas of {inside}, which are quarantined"
                 self.require(not inside, fault, position)
             case _:
                 return
@@ -341,7 +341,7 @@ class CountersIncrease(Invariant):
         learner = ledger.learners[event.learner]
         steps = event.learner_step - learner.joined_step
         trained = event.tokens_trained - learner.joined_tokens
-        fault = f"{event.learner} offers {event.inner_steps} steps, {event.tokens} tokens"
+        fault = f"{event.learner} submits {event.inner_steps} steps, {event.tokens} tokens"
         self.require(1 <= event.inner_steps <= steps, f"{fault}; it trained {steps}", position)
         self.require(1 <= event.tokens <= trained, f"{fault}; it trained {trained}", position)
         limit = ledger.opening.run.merge.tokens_per_step_max

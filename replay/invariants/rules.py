@@ -39,11 +39,11 @@ def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
     known = [offers[each] for each in event.offers if each in offers]
     if len(known) < len(event.offers) or any(each.fragment != event.fragment for each in known):
         return (
-            f"the window of round {event.round} names a position that is not a pending offer for "
+            f"the window of round {event.round} names a position that is not a pending delta for "
             f"fragment {event.fragment}"
         )
     if len({each.learner for each in known}) < len(known):
-        return f"the window of round {event.round} holds two offers of one learner"
+        return f"the window of round {event.round} holds two deltas of one learner"
     answered = sum(each.round == event.round for each in known)
     if answered < quorum:
         return f"round {event.round} closed with {answered} answers; the quorum is {quorum}"
@@ -57,7 +57,7 @@ def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> st
         return f"round {event.round} has no closed window to merge"
     if judged != sorted(window):
         return (
-            f"the merge of round {event.round} accounts for the offers {judged}; its window holds "
+            f"the merge of round {event.round} accounts for the deltas {judged}; its window holds "
             f"{sorted(window)}"
         )
     if len(event.contributions) < quorum:
@@ -69,10 +69,10 @@ def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> 
     """A merge is abandoned only when fewer offers of its window than the quorum are usable."""
     left_out = {each.position for each in event.left_out}
     if not window or not left_out <= set(window) or len(left_out) < len(event.left_out):
-        return f"round {event.round} has no closed window with the offers {sorted(left_out)}"
+        return f"round {event.round} has no closed window with the deltas {sorted(left_out)}"
     usable = len(window) - len(left_out)
     if usable >= quorum and len(left_out) < LEFT_OUT_MAX:  # a full event does not list them all
-        return f"round {event.round} was abandoned with {usable} usable offers, quorum {quorum}"
+        return f"round {event.round} was abandoned with {usable} usable deltas, quorum {quorum}"
     return ""
 
 

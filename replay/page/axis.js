@@ -1,4 +1,4 @@
-// Converts between positions on the tape, shares of the time axis (0 to 1), and elapsed seconds.
+// Converts between positions on the tape, fractions of the time axis (0 to 1), and elapsed seconds.
 
 const POSITION = 0,
   PLACE = 1,
@@ -29,7 +29,7 @@ export class Axis {
     return this.convert(position, POSITION, ELAPSED);
   }
 
-  /** At most `count` pairs of a share and a round time. After a pause, the times jump. */
+  /** At most `count` pairs of a fraction and a round time. After a pause, the times jump. */
   ticks(count) {
     const step = timeStepOf(this.length / Math.max(1, count));
     const ticks = [[this.lead, 0]];

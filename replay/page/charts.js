@@ -48,7 +48,7 @@ function drawLanes(plot, timeline) {
     ["joined", "ink", "joined"],
     ["left", "ink", "left"],
     ["lost", "red", "lost"],
-    ["refused or left out", "red", "refused"],
+    ["rejected or excluded", "red", "refused"],
     ["injected fault", "red", "fault"],
   ];
 }
@@ -104,9 +104,9 @@ function drawLoss(plot, timeline) {
     dataset,
     x: plot.x(position),
     y: y(loss),
-    text: `Held-out loss ${real(loss)} at merge ${step}`,
+    text: `Validation loss ${real(loss)} at merge ${step}`,
   }));
-  // Losses on different held-out texts are not comparable, so no line joins them.
+  // Losses on different validation data are not comparable, so no line joins them.
   plot.add(
     "line curve ink",
     plot.marks.map(
@@ -128,7 +128,7 @@ function drawLoss(plot, timeline) {
   }
   const names = hasColours(timeline) ? lanes.map(shortName) : ["learners"];
   return [
-    ["merged model, held out", "ink", "notice"],
+    ["merged model, validation", "ink", "notice"],
     ...(inherited.length ? [[`parent ${timeline.parent}`, "line quiet", "line"]] : []),
     ...(changes.length ? [["settings changed", "amber", "change"]] : []),
     ...names.map((name, at) => [name, `line ${LEARNER_COLOURS[at]}`, "line"]),
@@ -141,7 +141,7 @@ function drawParent(plot, { parent_losses: losses, first_step: last }, y) {
     position: 1,
     x: (plot.x(1) * step) / (last || 1),
     y: y(loss),
-    text: `Held-out loss ${real(loss)} at merge ${step}, before the fork`,
+    text: `Validation loss ${real(loss)} at merge ${step}, before the fork`,
   }));
   const points = [...marks, ...plot.marks.slice(0, 1)].map((each) => [each.x, each.y]);
   plot.add("line parent quiet", [polyline(points)]);
@@ -157,7 +157,7 @@ function lossTables({ evaluations, changes, parent_losses: inherited }, position
   const before = inherited.map(([step, loss]) => [`${whole(step)} (parent)`, real(loss)]);
   const made = changes.filter(([at]) => at <= position).map(([at, text]) => [text, whole(at)]);
   return [
-    table("Held-out loss", ["merge", "merged model"], [...before, ...rows]),
+    table("Validation loss", ["merge", "merged model"], [...before, ...rows]),
     ...(made.length ? [table("Changes", ["change", "position"], made)] : []),
   ];
 }

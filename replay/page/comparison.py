@@ -187,7 +187,7 @@ def _starting_point(run: RunCurves, other: RunCurves) -> Point | None:
 def _caveats(run: RunCurves, other: RunCurves, is_held_out: bool) -> Iterator[str]:
     if not is_held_out:
         without = " and ".join(each.label for each in (run, other) if each.dataset is None)
-        why = f"no merge of {without} is evaluated" if without else "the held-out data differ"
+        why = f"no merge of {without} is evaluated" if without else "the validation data differs"
         yield f"This uses the training loss, because {why}."
     models = [plain_model(each.history.view.state.opening) for each in (run, other)]
     known = {each["name"] for each in models} - {""}  # older runs have none

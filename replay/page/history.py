@@ -179,7 +179,9 @@ class Lanes:
         if type(event) is events.FragmentMerged or type(event) is events.MergeAbandoned:
             for each in event.left_out:
                 if offer := before.offers.get(each.position):
-                    text = f"learner {offer.learner}: left out of r{event.round}: {each.reason}"
+                    text = (
+                        f"learner {offer.learner}: excluded from round {event.round}: {each.reason}"
+                    )
                     self._mark(offer.learner, "refused", True, text, state.position)
 
     def _follow_learner(self, id_: str, state: RunState) -> None:

@@ -127,8 +127,8 @@ function showMode() {
   const notice = latest.notice ? `${sentence(latest.notice)}.` : "";
   const status = {
     indexing: `Indexing the tape: ${whole(done)} of ${whole(total)} events.`,
-    disconnected: `The server of this page does not answer. ${again}`,
-    stopped: `The server of this page has stopped${source === server ? "" : " and left this copy"}. ${again}`,
+    disconnected: `The dashboard's server does not answer. ${again}`,
+    stopped: `The dashboard's server has stopped${source === server ? "" : " and left this copy"}. ${again}`,
   }[mode];
   setText("notice", [notice, status ?? failure].filter(Boolean).join(" "));
   byId("notice").hidden = !byId("notice").textContent;
@@ -164,7 +164,7 @@ function showMoment(moment) {
       timeline.merges_each > 1 &&
         `A column has ${timeline.merges_each} merges and shows their slowest round and highest loss.`,
       timeline.learners > lanes && `The first ${lanes} of ${timeline.learners} learners are drawn.`,
-      timeline.data && `Training text: ${timeline.data}`,
+      timeline.data && `Training data: ${timeline.data}`,
     ]
       .filter(Boolean)
       .join(" "),

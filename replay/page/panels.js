@@ -1,4 +1,4 @@
-// The text of the page: everything that describes one moment of the run.
+// The text of the dashboard: everything that describes one moment of the run.
 import { PHASES } from "./charts.js";
 import { byId, fill, html, icon, legend, markColour, setText, table } from "./dom.js";
 import {
@@ -60,16 +60,16 @@ function timeFigure({ phase, seconds_left: left, end_steps, end_tokens }, timeli
   if (phase === "closed") return ["Training time", duration(timeline.training_seconds), "finished"];
   if (phase === "closing") return ["Time left", "closing", "the last merges"];
   if (!end_steps && !end_tokens) return ["Time left", "–", "no end is set"];
-  if (left === null || !isMoving) return ["Time left", "–", "no current rate"];
-  return ["Time left", duration(left), "at the current rate"];
+  if (left === null || !isMoving) return ["Time left", "–", "no current throughput"];
+  return ["Time left", duration(left), "at the current throughput"];
 }
 
 function lossFigure({ loss_first: first, loss_last: last, learners }) {
-  if (last !== null) return ["Held-out loss", precise(last), `from ${precise(first)}`];
+  if (last !== null) return ["Validation loss", precise(last), `from ${precise(first)}`];
   const current = learners.filter(({ state, why }) => AT_WORK.includes(state) || why === "finished");
   const losses = current.map((each) => each.loss).filter(Number.isFinite);
   const mean = losses.reduce((sum, each) => sum + each / losses.length, null);
-  return ["Training loss", precise(mean), "no held-out loss"];
+  return ["Training loss", precise(mean), "no validation loss"];
 }
 
 /** The rate that heartbeats report, or else the one on the tape; of a finished run, the mean. */
@@ -92,6 +92,10 @@ function verdictOf(phase, problems, missing, isStale) {
   if (missing.length) return ["warning", `Training without ${missing.join(" and ")}`];
   return ["", { open: "Healthy", closing: "Closing", closed: "Finished" }[phase]];
 }
+
+/** A stored codec or bottleneck in the words that users know. */
+const plain = (stored) =>
+  `${stored}`.replace(/^q(\d)$/, "$1-bit").replace(/^line (up|down)$/, "$1load bandwidth");
 
 /** The nearest merge at or before `step` whose state retention has kept, and how to fork it. */
 function forkAt(step, { run, kept, step: drawn }, source) {
@@ -130,7 +134,7 @@ export function showHealth(moment, isStale, timeline, source) {
       : `${live} of ${learners.length} learners live`;
   fill(byId("diagnosis"), [
     paragraph(`${who} · ${count} · quorum\u00a0${quorum}`),
-    paragraph(`H\u00a0=\u00a0${innerSteps} · deltas in ${delta} · fragments in ${fragment}`),
+    paragraph(`merges every ${innerSteps} steps · ${plain(delta)} up · ${plain(fragment)} down`),
     paragraph(diskText(moment.disk)),
     ...missing
       .slice(0, problems.length ? 0 : 3)
@@ -173,7 +177,7 @@ export function showLearners({ learners }, axis) {
         each.why !== "finished" && each.why,
         "worst_fragment" in each &&
           `fragment ${each.worst_fragment} only ${percent(each.worst_fragment_share)}`,
-        each.bound && `bound: ${each.bound}; what helps: ${each.advice.replaceAll("`", "")}`,
+        each.bound && `limited by: ${plain(each.bound)}; fix: ${each.advice.replaceAll("`", "")}`,
       ]
         .filter(Boolean)
         .join("; "),
@@ -247,7 +251,7 @@ export function showRound(round) {
     ],
     [
       each.reason,
-      each.doubted && "agrees with the others no more than by chance",
+      each.doubted && "suspect: uncorrelated with the other deltas",
       each.clipped && `clipped tensors: ${each.clipped}`,
     ]
       .filter(Boolean)

@@ -92,7 +92,9 @@ class PageRoutes:
             if not secrets.compare_digest(given, self._token.encode()):
                 raise web.HTTPForbidden(text="open the address that `replay watch` printed")
         elif not _names_loopback(request):
-            raise web.HTTPForbidden(text="open this page as localhost, or serve it with --token")
+            raise web.HTTPForbidden(
+                text="open the dashboard as localhost, or serve it with --token"
+            )
         try:
             return await handler(request)
         except Failure as error:
@@ -105,7 +107,7 @@ class PageRoutes:
     async def updates(self, request: web.Request) -> web.StreamResponse:
         updates = self._watcher.updates
         if updates.readers >= READERS_MAX:
-            raise web.HTTPServiceUnavailable(text=f"{READERS_MAX} pages are open; close one")
+            raise web.HTTPServiceUnavailable(text=f"{READERS_MAX} dashboards are open; close one")
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         updates.readers += 1
         try:

@@ -18,7 +18,7 @@ export class Server {
     return this.get("round", { step });
   }
 
-  /** Calls `onUpdate` with each update, and reconnects for as long as the page is open. */
+  /** Calls `onUpdate` with each update, and reconnects for as long as the dashboard is open. */
   follow(onUpdate) {
     const connect = () => {
       this.stream?.close();
@@ -49,7 +49,7 @@ export class Server {
     const response = await fetch(`${route}?${query}`, {
       signal: AbortSignal.timeout(ANSWER_MS),
     }).catch(() => {
-      throw new Error("the server of this page does not answer");
+      throw new Error("the dashboard's server does not answer");
     });
     if (!response.ok) throw new Error(await response.text());
     return response.json();

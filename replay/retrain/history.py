@@ -297,7 +297,7 @@ class _HistoryReader:
         joined_step = incarnation.joined.learner_step
         if event.learner_step <= joined_step or min(event.tokens, event.inner_steps) < 1:
             raise Differs(
-                f"{event.inner_steps} steps and {event.tokens} tokens, offered at step "
+                f"{event.inner_steps} steps and {event.tokens} tokens, submitted at step "
                 f"{event.learner_step} of an incarnation that joined at step {joined_step}",
                 position,
             )
@@ -317,7 +317,7 @@ class _HistoryReader:
         owner = None if offer is None else (offer.learner, offer.fragment)
         if owner != (event.learner, event.fragment) or at not in self._history.merged_at:
             raise Differs(
-                f"the delta includes the residual of {at}, which is not a merged offer of learner "
+                f"the delta includes the residual of {at}, which is not a merged delta of learner "
                 f"{event.learner} for fragment {event.fragment}",
                 position,
             )

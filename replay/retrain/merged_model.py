@@ -55,7 +55,7 @@ class RetrainedModel:
         key = fragment, version
         arrays = self._arrays.get(key)
         if arrays is None:
-            raise Differs(f"version {version} of fragment {fragment} is adopted before its merge")
+            raise Differs(f"version {version} of fragment {fragment} is applied before its merge")
         self._remaining_uses[key] = self._remaining_uses.get(key, 0) - 1
         self._drop_unused(key)
         return arrays
@@ -81,7 +81,9 @@ class RetrainedModel:
         """That of a recorded merge, with our blobs. Raises Differs if a delta was not added."""
         for position in event.contributions:
             if position not in self._offers:
-                raise Differs(f"version {event.version} includes {position}, which was not offered")
+                raise Differs(
+                    f"version {event.version} includes {position}, which was not submitted"
+                )
         order = merge_order(before, event.round, event.contributions)
         _, last = self._merged.get(event.fragment, (None, order))
         return replace(
@@ -100,7 +102,7 @@ class RetrainedModel:
         recomputed = merge_fragment(order, self._store, sleep=_no_sleep)
         if isinstance(recomputed, AbandonedMerge):
             reasons = "; ".join(
-                f"offer {entry.position}: {entry.reason}" for entry in recomputed.left_out
+                f"delta {entry.position}: {entry.reason}" for entry in recomputed.left_out
             )
             raise Differs(f"no delta can be merged: {reasons}", position)
         return recomputed

@@ -263,8 +263,8 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         yield f"{random_only} checkpoints differ only in RNG state, which training does not use"
     unexplained = sum(row.unexplained for row in rows)
     if unexplained:
-        yield f"{unexplained} of the differing checkpoints follow the last offer of a killed"
-        yield "incarnation, whose later adoptions are not on the tape"
+        yield f"{unexplained} of the differing checkpoints follow the last delta of a killed"
+        yield "incarnation; the tape does not say which merges it applied later"
     if result.checkpoints_deleted:
         yield f"{describe_deleted(result.checkpoints_deleted)}; their recomputed digests differ"
     if count := result.checkpoints_on_disks:
@@ -277,7 +277,9 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         if row.distances:
             yield _format_distances(row)
     for point in result.losses:
-        yield f"held-out loss {point.loss:.4f} after {point.step:,} merges, {point.tokens:,} tokens"
+        yield (
+            f"validation loss {point.loss:.4f} after {point.step:,} merges, {point.tokens:,} tokens"
+        )
     if result.first_difference is not None and result.first_failure is None:
         yield f"first difference: {format_difference(result.first_difference)}"
     if not (result.ok or result.is_text_checked):

@@ -187,7 +187,7 @@ def check_text(records: Sequence[Envelope], corpus: Corpus) -> bool:
     ]
     if digests and corpus.digest not in digests:
         raise UsageError(
-            f"this is not the text of the run: its held-out part has digest "
+            "this is not the text of the run: its validation part has digest "
             f"{corpus.digest.hex()[:16]}, but the run was evaluated on {digests[0].hex()[:16]}; "
             "pass the run's training text with --data"
         )

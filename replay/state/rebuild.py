@@ -77,14 +77,14 @@ class FoldStart:
     @property
     def description(self) -> str:
         if not self.snapshot:
-            return "folded from the first event; the whole chain is checked"
+            return "replayed from the first event; the whole chain is checked"
         agreed = (
             f"the merge at position {self.agreed_at} agrees"
             if self.agreed_at
             else "no later merge confirms it"
         )
         return (
-            f"folded from the snapshot of position {self.snapshot}, named at position "
+            f"replayed from the snapshot of position {self.snapshot}, named at position "
             f"{self.named_at}; {agreed}"
         )
 
@@ -431,9 +431,9 @@ class NearestSnapshot:
         except (Differs, ChainBroken) as error:
             what = error.what if isinstance(error, Differs) else str(error)
             raise Differs(
-                f"{what}. This was folded from the snapshot of position "
-                f"{self.state.position}: `replay verify` shows whether it or the tape is "
-                "wrong, `replay state --from-start` folds without it",
+                f"{what}. This was replayed from the snapshot of position {self.state.position}: "
+                "`replay verify` shows whether it or the tape is wrong, `replay state "
+                "--from-start` replays without it",
                 envelope.position,
                 self.key,
             ) from error
@@ -462,7 +462,7 @@ def find_nearest_snapshot(
                 note(f"{UNUSABLE}: {error}")
             continue
         if moment.has_passed(state):
-            note("the merges on this tape are not in order; folding from the first event")
+            note("the merges on this tape are not in order; replaying from the first event")
             return None
         key = snapshot_key(opening.run.name, event.position, event.manifest)
         return NearestSnapshot(state, envelope.position, key)

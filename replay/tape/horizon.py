@@ -43,7 +43,7 @@ class BlobHorizon:
         """The error for a request that needs deleted blobs; `states` are the merges still kept."""
         kept = f"for a kept state with --merge ({states}), " if states else ""
         return BeyondHorizon(
-            f"run {run}: {what} is beyond the horizon: blobs up to position {self.position} were "
+            f"run {run}: {what} is no longer stored: blobs up to position {self.position} were "
             f"deleted at position {self.raised_at}. Ask for position {self.position} or later, "
             f"{kept}or name a store that still has them with --store"
         )

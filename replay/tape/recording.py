@@ -50,7 +50,7 @@ async def record_tape(tape: Tape, path: Path, output: RecordOutput) -> Recording
     """Writes the current tape to a sealed file, or appends the new records to an existing one."""
     last = await tape.last()
     if last == 0:
-        raise NotReached(f"run {tape.run}: the tape is empty; `decodiloco open` writes its opening")
+        raise NotReached(f"run {tape.run}: the tape is empty; `decodiloco open` creates the run")
     with closing(await _open_writer(tape, path, output)) as writer:
         start = writer.chain.position
         while writer.chain.position < last:
@@ -74,7 +74,7 @@ async def record_until_closed(
     """
     arrivals: asyncio.Queue[Envelope] = asyncio.Queue(QUEUE_MAX)
     if not await _wait_until_opened(tape, stop):
-        raise NotReached(f"run {tape.run}: stopped before the run was opened; no file was written")
+        raise NotReached(f"run {tape.run}: stopped before the run was created; no file was written")
     writer = await _open_writer(tape, path, output)
     start = writer.chain.position
     reader = asyncio.create_task(_follow_into(tape, writer.chain.position, arrivals))
@@ -109,7 +109,7 @@ async def _open_writer(tape: Tape, path: Path, output: RecordOutput) -> TapeFile
     """Opens the file for appending, after checking that it holds a prefix of this tape."""
     first = await tape.read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
-        raise ChainBroken(1, f"the tape of run {tape.run} does not begin with its opening")
+        raise ChainBroken(1, f"the tape of run {tape.run} does not begin with RunOpened")
     header = TapeFileHeader(tape.run, first[0].event.store)
     writer = await asyncio.to_thread(open_writer, path, header)
     try:

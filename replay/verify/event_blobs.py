@@ -303,12 +303,12 @@ def check_merge(
     contributions = merged.contributions if isinstance(merged, MergedFragment) else ()
     if not isinstance(merged, MergedFragment) or contributions != event.contributions:
         raise Differs(
-            f"the recomputed merge takes the offers {list(contributions)}; the tape has "
+            f"the recomputed merge takes the deltas {list(contributions)}; the tape has "
             f"{list(event.contributions)}",
             position,
         )
     for name, ours, theirs in (
-        ("doubted offers", list(merged.doubted), list(event.doubted)),
+        ("suspect deltas", list(merged.doubted), list(event.doubted)),
         ("attendance", order.attendance, event.attendance),
         ("steps of a cycle", order.contributions[0].cycle_steps, event.cycle_steps),
         ("note on clipping", merged.clipped, event.clipped),
@@ -384,7 +384,7 @@ def _check_left_out(
     reasons = {each.position: each.reason for each in found}
     for each in sorted(each for each in reasons if reasons[each].startswith(MISSING)):
         raise BlobGone(
-            f"the recomputed merge leaves out the offer at {each}: {reasons[each]}", position
+            f"the recomputed merge leaves out the delta at {each}: {reasons[each]}", position
         )
     for offer in recorded:
         if offer.reason.startswith(STORE_REASONS):
@@ -392,14 +392,14 @@ def _check_left_out(
         reason = reasons.pop(offer.position, None)
         if reason != offer.reason:
             raise Differs(
-                f"the tape leaves out the offer at {offer.position}: {offer.reason}; "
-                "the recomputed merge "
-                + ("accepts it" if reason is None else f"gives the reason: {reason}"),
+                f"the tape leaves out the delta at {offer.position}: {offer.reason}; the "
+                "recomputed "
+                "merge " + ("accepts it" if reason is None else f"gives the reason: {reason}"),
                 position,
             )
     for each in sorted(reasons):
         raise Differs(
-            f"the recomputed merge leaves out the offer at {each}: {reasons[each]}", position
+            f"the recomputed merge leaves out the delta at {each}: {reasons[each]}", position
         )
 
 

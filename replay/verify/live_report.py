@@ -122,8 +122,8 @@ class FollowResult:
     def format(self) -> str:
         """The final line of output."""
         how = {
-            "closed": "agreed: the run is closed, and every recomputed merge matches the tape",
-            "stopped": "stopped on request; agreed so far",
+            "closed": "verified: the run is closed, and every recomputed merge matches the tape",
+            "stopped": "stopped on request; verified so far",
             "alarm": "DIFFERS",
         }[self.ended]
         count = self.unchecked_snapshots

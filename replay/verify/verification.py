@@ -185,30 +185,30 @@ def report_lines(
 ) -> Iterator[str]:
     """What was checked, the tokens by outcome, and the verdict. `place` is the run as typed."""
     yield f"run {result.run}, read from {result.source}" + (
-        f", blobs in {result.store}" if result.store else ""
+        f", weights and deltas in {result.store}" if result.store else ""
     )
     yield (
         f"{result.events} events; {result.merges_checked} of {result.merges} merges recomputed; "
-        f"{format_bytes(result.bytes_checked)} of blobs read and compared"
+        f"{format_bytes(result.bytes_checked)} of stored data read and compared"
     )
     if result.horizon:
         yield (
-            f"horizon: position {result.horizon}; up to there only events are checked, their blobs "
-            "were deleted"
+            f"retention has deleted the weights and deltas up to position {result.horizon}, so "
+            "only the events are checked up to there"
         )
     if result.checkpoints_deleted:
         yield describe_deleted(result.checkpoints_deleted)
     if result.synthetic:
-        yield "SYNTHETIC: nothing was trained; only the events and the opening are checked"
+        yield "SYNTHETIC: nothing was trained; only the events and the run's manifest are checked"
     difference = result.first_difference
     if difference is None:
         yield from token_lines(result.token_accounts, by_fragment)
-        what = "every digest, merge and token count matches the tape"
+        what = "every checksum, merge and token count matches the run's tape (its event log)"
         if result.horizon:
-            what = f"every event and token count, and the {result.merges_checked} kept merges match"
+            what = f"all events, token counts and {result.merges_checked} stored merges match"
         if result.synthetic:
             what = "the events are consistent; there are no merges or deltas to check"
-        yield f"agreed: {what}" + ("" if result.closed else " (up to now: the run is not closed)")
+        yield f"verified: {what}" + ("" if result.closed else " (up to now: the run is not closed)")
         return
     where = "" if difference.position is None else f" at position {difference.position}"
     yield f"DIFFERS{where}: {difference.what}"
@@ -224,7 +224,7 @@ def token_lines(accounts: Iterable[TokenAccount], by_fragment: bool) -> Iterator
     accounts = list(accounts) if by_fragment else _by_learner(accounts)
     if not accounts:
         return
-    yield "tokens by outcome (each line adds up to trained" + (
+    yield "tokens by outcome (each row adds up to `trained`" + (
         ")" if by_fragment else ", summed over all fragments)"
     )
     names = ("learner", *(("fragment",) if by_fragment else ()), "trained", *COLUMNS)
@@ -256,7 +256,7 @@ def check_parent(source: TapeSource, place: str | None) -> tuple[bool | None, st
     opening = _opening_of(source)
     if (parent := opening.parent) is None:
         if place is not None:
-            raise UsageError(f"run {source.run} is no fork; omit --parent")
+            raise UsageError(f"run {source.run} is not a fork; omit --parent")
         return None, ""
     link = f"fork of {parent.run} at merge {parent.step}, position {parent.position}"
     try:
@@ -325,4 +325,4 @@ def compare_with_parent(fork: Opening, source: TapeSource) -> None:
         ("data cursors", cursors[0], cursors[bool(named.cursors_position)]),
     ):
         if ours != theirs:
-            raise Differs(f"the opening does not have the {what} of {source.description}")
+            raise Differs(f"the run's manifest does not have the {what} of {source.description}")

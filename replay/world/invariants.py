@@ -117,7 +117,7 @@ class LossIsNoVerdict(Invariant):
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event = envelope.event
         if isinstance(event, DeltaRefused) and ledger.rules >= 2:
-            fault = f"an offer of {event.learner} is refused: {event.reason}"
+            fault = f"a delta of {event.learner} is refused: {event.reason}"
             self.require("loss" not in event.reason, fault, envelope.position)
 
 
@@ -160,7 +160,7 @@ class OffersAreWellFormed(Invariant):
             return
         may_lack_base = event.incarnation in self._refused_while_leaving
         if not (may_lack_base and event.reason.startswith("unknown base")):
-            fault = f"an offer of {event.learner} is refused: {event.reason}"
+            fault = f"a delta of {event.learner} is refused: {event.reason}"
             self.require(not event.reason.startswith(self._REASONS), fault, envelope.position)
         if event.incarnation in self.leaving:
             self._refused_while_leaving.add(event.incarnation)

@@ -76,24 +76,24 @@ class Invitation(BaseModel):
 
     def describe_unopened(self) -> str:
         """The message for a host that answers, but has no run for us yet."""
-        return f"the host at {self.address} has not opened run {self.run} yet: wait until it has"
+        return f"the host at {self.address} has not created run {self.run} yet: wait until it has"
 
     def describe_fork(self) -> str:
         """The message of RunForked."""
         return (
-            f"the host at {self.address} has gone on from run {self.run} to a fork; `join` "
-            "follows it by itself, and a script without `join` when it is started again"
+            f"the host at {self.address} has moved from run {self.run} to a fork; `join` follows "
+            "it automatically, and a script without `join` when it is started again"
         )
 
     def describe_foreign(self, is_untrusted: bool) -> str:
         """The message for a server with another certificate, or one that does not know our key."""
-        start = f"the invitation of {self.id} is foreign to {self.address}, which"
+        start = f"the invitation of {self.id} does not match the host at {self.address}, which"
         if not is_untrusted:
             return f"{start} does not know its key: ask the host for a new invitation"
         return (
-            f"{start} has another certificate. If a tunnel or proxy there ends TLS, the host needs "
-            "one that passes TCP through: its provider's TCP port, `ngrok tcp` or `ssh -R`. If "
-            "another run listens there, ask its host for an invitation"
+            f"{start} has another certificate. If the host has started a new run, ask for a new "
+            "invitation. If a tunnel or proxy there terminates TLS, the host needs one that passes "
+            "TCP through: its provider's TCP port, `ngrok tcp` or `ssh -R`"
         )
 
     def text(self) -> str:
@@ -142,9 +142,9 @@ def parse_invitation(payload: bytes, name: str) -> Invitation:
         invitation = Invitation.model_validate_json(body)
         _ = invitation.identity, invitation.tls_context()
     except (ValueError, TypeError, ssl.SSLError, UsageError):
-        why = "it is not whole" if found is None else "its text was changed"
+        why = "it is incomplete" if found is None else "its text was changed"
         raise UsageError(
-            f"invitation {name} is damaged: {why}. Copy it again; `decodiloco invite` writes it "
-            "anew, with the same keys"
+            f"invitation {name} is damaged: {why}. Copy it again; `decodiloco invite` rewrites it, "
+            "with the same keys"
         ) from None
     return invitation

@@ -96,14 +96,14 @@ def read_key(path: str) -> Key:
     seed = _SEED.search(text)
     owner = dict(_IDENTITY_FIELDS.findall(text))
     if seed is None or not {"run", "role", "id"} <= owner.keys():
-        raise UsageError(f"{path} is no key file: create one with `decodiloco keys --out DIR`")
+        raise UsageError(f"{path} is not a key file: create one with `decodiloco keys --out DIR`")
     role: Role = owner["role"]  # Identity checks it
     regions = tuple(owner.get("regions", "").split())
     try:
         identity = Identity(owner["run"], role, owner["id"], regions)
     except UsageError:  # do not show the value: a seed may be on the wrong line
         raise UsageError(
-            f"{path} is no key file: its run, role, id or regions are invalid"
+            f"{path} is not a key file: its run, role, id or regions are invalid"
         ) from None
     return _key(identity, path, seed[1])
 

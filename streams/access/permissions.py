@@ -66,7 +66,7 @@ class Identity:
 
     def __post_init__(self) -> None:
         if self.role not in ROLES:
-            raise UsageError(f"{self.role!r} is no role: use {', '.join(ROLES)}")
+            raise UsageError(f"{self.role!r} is not a role: use {', '.join(ROLES)}")
         check_name(self.run, "run")
         check_name(self.id, self.role)
         for region in self.regions:

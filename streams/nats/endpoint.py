@@ -63,7 +63,7 @@ class Endpoint:
     def unknown_key_message(self) -> str:
         """Error message for a server that does not accept our credentials."""
         if self.invitation is not None:
-            return f"the host has not taken in invitation {self.key}: ask it to restart its run"
+            return f"the host has not loaded invitation {self.key}: ask it to restart its run"
         if self.key is None:
             reason = "set here.nats_key to the file of a key that it knows"
         else:

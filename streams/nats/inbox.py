@@ -71,8 +71,8 @@ class JetStreamInbox:
             inbox_id = inbox_id or found
             if last < sequence:
                 raise StreamUnfit(
-                    f"{self._stream} ends at {last}, but message {sequence} was already read: "
-                    "the server has lost messages; delete the stream and open the run again"
+                    f"{self._stream} ends at {last}, but message {sequence} was already read: the "
+                    "server has lost messages; delete the stream and create the run again"
                 )
             if found != inbox_id:
                 raise StreamUnfit(
@@ -141,8 +141,8 @@ class JetStreamInbox:
         if error.code != STREAM_NOT_FOUND:
             raise error
         raise self._link.missing(
-            f"run {self.run} has no inbox {self.region!r} at {self._link.address}: "
-            "open the run with `decodiloco open`, or correct `region`"
+            f"run {self.run} has no inbox {self.region!r} at {self._link.address}: create the run "
+            "with `decodiloco open`, or correct `region`"
         ) from None
 
 

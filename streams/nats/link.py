@@ -417,7 +417,7 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
     except ValueError:
         answer = None
     if not isinstance(answer, dict):
-        raise TransientError(f"the answer to {subject} is no JSON: is this a JetStream server?")
+        raise TransientError(f"the answer to {subject} is not JSON: is this a JetStream server?")
     if "error" in answer:
         error = answer["error"]
         code, description = int(error.get("err_code", 0)), str(error.get("description", ""))

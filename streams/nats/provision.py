@@ -318,8 +318,8 @@ async def _ensure_mirror(
     config = info["config"]
     if not config.get("mirror"):
         raise StreamUnfit(
-            f"{name} in region {region} is no mirror of the tape: another run of this name was "
-            "opened there; choose another run name, or delete that stream"
+            f"{name} in region {region} is not a mirror of the tape: another run of this name was "
+            "created there; choose another run name, or delete that stream"
         )
     if (config.get("metadata") or {}).get(ORIGIN_KEY) != wanted["metadata"][ORIGIN_KEY]:
         await link.api_request(f"STREAM.DELETE.{name}", seconds=STREAM_SECONDS, region=region)
@@ -328,7 +328,7 @@ async def _ensure_mirror(
         if config.get(field) != wanted[field]:
             raise StreamUnfit(
                 f"{name} in region {region} is misconfigured: {field} is {config.get(field)!r} and "
-                f"must be {wanted[field]!r}; delete that copy, then open the run again"
+                f"must be {wanted[field]!r}; delete that copy, then create the run again"
             )
     return None
 

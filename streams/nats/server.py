@@ -182,7 +182,7 @@ def _choose_port(folder: Path, port: int | None) -> int:
     """The port to listen on; -1 lets the server choose. A requested port must be free."""
     if port is not None:
         if not 1 <= port <= 65535:
-            raise UsageError(f"{port} is no valid port: choose one from 1 to 65535")
+            raise UsageError(f"{port} is not a valid port: choose one from 1 to 65535")
         if not _is_free(port):
             raise UsageError(f"port {port} on {_HOST} is in use: choose another, or free it")
         return port

@@ -253,9 +253,8 @@ class JetStreamTape:
         if error.code != STREAM_NOT_FOUND:
             raise error
         raise self._link.missing(
-            f"run {self.run} has no tape at {self._link.address}: "
-            "open it with `decodiloco open`, or correct the run's name; if it had one, restore "
-            "it with `decodiloco restore`"
+            f"run {self.run} has no tape at {self._link.address}: create it with `decodiloco "
+            "open`, or correct the run's name; if it had one, restore it with `decodiloco restore`"
         ) from None
 
 

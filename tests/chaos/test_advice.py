@@ -124,7 +124,7 @@ def test_the_advice_leads_from_an_empty_folder_to_a_longer_run():
 
     for program in ("decodiloco", "replay"):  # other messages advise the second
         assert_serves_page(advice(summary, "watch").replace("decodiloco", program))
-        assert "agreed" in run(advice(summary, "verify").replace("decodiloco", program))
+        assert "verified" in run(advice(summary, "verify").replace("decodiloco", program))
     assert "closed" in run(advice(summary, "show"))
     run(state := advice(summary, "state"))
     assert_is_model(state.split()[-1])
@@ -160,7 +160,7 @@ def test_a_guest_is_not_advised_to_open_the_run(tmp_path):
     with hosted_run(tmp_path / "run") as hosted:
         done = run_forked("decodiloco.cli", "doctor", hosted.invite("home"))
 
-    assert "is not open yet: wait until its host has opened it" in done.stdout
+    assert "does not exist yet: wait until its host has created it" in done.stdout
 
 
 @pytest.mark.advice("decodiloco syncer --id", "decodiloco learner --id", "decodiloco merger --id")

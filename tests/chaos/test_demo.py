@@ -78,7 +78,7 @@ async def test_a_demo_that_is_stopped_leaves_nothing_running_and_is_continued(tm
     out, err = tmp_path / "out", tmp_path / "err"
     first = ForkedProcess("decodiloco.cli", *demo_arguments(folder), *CALM, stdout=out, stderr=err)
     try:
-        await until(lambda: "held-out loss" in err.read_text(), "training has started", 200)
+        await until(lambda: "validation loss" in err.read_text(), "training has started", 200)
         running = supervised_pids(folder).values()
     finally:
         first.terminate()

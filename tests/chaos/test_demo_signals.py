@@ -106,8 +106,8 @@ def test_a_demo_stopped_at_every_stage_leaves_nothing_and_is_continued(tmp_path)
     folder = tmp_path / "demo"
     stages = (
         ("nats-server is ready", "the opener runs"),
-        ("leads (fence", "syncers are there, learners are not"),
-        ("held-out loss", "it trains"),
+        ("leads (fencing token", "syncers are there, learners are not"),
+        ("validation loss", "it trains"),
         ("run closing (", "it closes"),
     )
     stops = (

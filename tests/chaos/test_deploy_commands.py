@@ -71,4 +71,4 @@ async def test_the_compose_commands_open_train_close_and_verify_a_run(config, tm
 def test_the_open_service_succeeds_on_a_run_that_is_already_open(config):
     run_service("open", config)
     done = run_service("open", config)
-    assert done.stdout == "run compose is open; learners may join\n"
+    assert done.stdout == "run compose is ready; learners may join\n"

@@ -59,7 +59,7 @@ class Hosted(Processes):
         )
         self.callback(host.wait, 120)
         self.callback(host.terminate)
-        self.wait_until("the run is open", (self.run / "logs/tokenize.log").exists)
+        self.wait_until("the run was created", (self.run / "logs/tokenize.log").exists)
         for name in GUESTS:
             path = self.folder / f"{name}.invite"
             assert decodiloco("invite", name, self.run, "-o", path).returncode == 0

@@ -53,7 +53,7 @@ async def next_merge(cluster):
 
 async def test_a_manual_run_is_opened_taken_over_closed_and_verified(cluster):
     config = cluster.config_path
-    assert cluster.log("open") == "run tiny is open; learners may join\n"
+    assert cluster.log("open") == "run tiny is ready; learners may join\n"
     status = decodiloco("status", config)
     assert status.returncode == 0
     assert "no syncer leads" in status.stdout and "start one with" in status.stdout
@@ -110,7 +110,7 @@ def test_an_open_run_refuses_another_config(cluster):
         error = done.stderr
         assert ("tiny" in error and "config" in error) or "run.outer.lr is 0.1 here" in error
     done = decodiloco("open", "--config", cluster.config_path)
-    assert_error(done, 3, "decodiloco: run tiny is open already; learners may join it\n")
+    assert_error(done, 3, "decodiloco: run tiny already exists; learners may join it\n")
 
 
 async def test_a_newer_incarnation_of_a_learner_ends_the_older_one(cluster):

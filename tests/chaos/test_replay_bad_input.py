@@ -132,7 +132,7 @@ def test_symlinks_to_a_tape_or_run_are_followed(run, tmp_path):
     (tmp_path / "linked").symlink_to(run)
 
     for source in (tmp_path / "link.tape", tmp_path / "linked"):
-        check_output(replay("verify", source), 0, "agreed")
+        check_output(replay("verify", source), 0, "verified")
 
 
 @pytest.mark.parametrize("damage", [no_file, empty, folder, pipe, loop])
@@ -178,7 +178,7 @@ def test_a_moved_store_is_found_with_the_store_option(run):
     check_output(
         replay("verify", run, "--store", nowhere.as_uri()), 1, f"not in {nowhere.as_uri()}"
     )
-    check_output(replay("verify", run, "--store", elsewhere.as_uri()), 0, "agreed")
+    check_output(replay("verify", run, "--store", elsewhere.as_uri()), 0, "verified")
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_a_moved_store_is_found_with_the_store_option(run):
         (("verify", "x" * 300), 2, "name too long"),
         (("verify", "nats://[::1/x"), 2, "write a live run as nats://host:port/run"),
         (("verify", "nats://127.0.0.1:99999/x"), 2, "write a live run as nats://host"),
-        (("verify", "RUN", "--store", "s3://[b/x"), 2, "is no bucket"),
+        (("verify", "RUN", "--store", "s3://[b/x"), 2, "is not a bucket name"),
         (
             ("verify", "RUN", "--store", "s3://bucket/x", "--store-endpoint", "http://[::1"),
             2,

@@ -80,7 +80,7 @@ async def test_commands_wait_until_the_run_is_opened(tmp_path):
         run.launch("archive", "decodiloco.cli", "archive", tmp_path)
         run.launch("exporter", "decodiloco.cli", "exporter", tmp_path, "--listen", "127.0.0.1:0")
         for name in run.processes:
-            await run.wait_for_log(name, "waiting for the run to be opened")
+            await run.wait_for_log(name, "waiting for the run to be created")
         run.processes["two"].terminate()
         await run.expect_exit("two")
 
@@ -88,6 +88,6 @@ async def test_commands_wait_until_the_run_is_opened(tmp_path):
             succeed("open", "--config", run.config_path, "--exist-ok")
 
         for name in ("m", "e", "archive", "exporter"):
-            await run.wait_for_log(name, "the run is open")
+            await run.wait_for_log(name, "the run was created")
         await run.expect_exit("a")
         assert run.verified()["merges"] >= 8

@@ -139,7 +139,7 @@ def test_a_swept_run_is_verified_above_its_horizon_and_counted_below(swept, tape
     assert found["horizon"] == horizon.position > 0
     assert found["merges_checked"] == len(above) >= 6
     assert found["invariants"]["horizon keeps what is needed"] > 10
-    assert "their blobs were deleted" in proof.stdout
+    assert "only the events are checked up to there" in proof.stdout
 
 
 def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, tape, tmp_path):
@@ -150,7 +150,7 @@ def test_states_are_available_everywhere_and_models_down_to_the_horizon(swept, t
     beyond = replay("state", swept, "--at", first_deleted(tape).position, "-o", model)
 
     assert beyond.returncode == 3
-    assert f"beyond the horizon: blobs up to position {at} were deleted" in beyond.stderr
+    assert f"no longer stored: blobs up to position {at} were deleted" in beyond.stderr
     assert f"Ask for position {at} or later" in beyond.stderr
     # The error is one line, after a note for each deleted snapshot that was tried.
     assert all("a snapshot cannot be used" in line for line in beyond.stderr.splitlines()[:-1])
@@ -170,7 +170,7 @@ def test_a_swept_tape_is_shown_and_compared_with_a_copy(swept, tmp_path):
 
 def test_a_single_learner_cannot_be_retrained_beyond_the_horizon(swept):
     done = replay("retrain", swept / "run.tape", "--learner", "a", "--until", 60)
-    assert (done.returncode, "beyond the horizon" in done.stderr) == (3, True), done.stderr
+    assert (done.returncode, "no longer stored" in done.stderr) == (3, True), done.stderr
 
 
 def test_all_learners_can_still_be_retrained_from_the_opening(swept):

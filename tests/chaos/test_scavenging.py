@@ -49,7 +49,9 @@ async def test_up_starts_and_preempts_learners_according_to_a_trace(tmp_path):
     trace = tmp_path / "trace.csv"
     trace.write_text("seconds,learners\n0,1\n20,0\n23,1\n")
     with up(tmp_path, "--spot", trace) as folder:
-        await until((folder / "logs" / "evaluator.log").exists, "the run is open", LIMIT_SECONDS)
+        await until(
+            (folder / "logs" / "evaluator.log").exists, "the run was created", LIMIT_SECONDS
+        )
         async with watch(load_config(folder / "run.toml")) as follower:
             wait_for = partial(follower.wait_for, seconds=LIMIT_SECONDS, learner="spot-1")
             first = await wait_for(LearnerJoined)

@@ -23,7 +23,7 @@ def test_a_cluster_loses_nothing_under_random_faults(tmp_path, full_size):
     output = done.stdout + done.stderr
     report = json.loads((folder / "soak.json").read_text(encoding="utf-8"))
     assert sum(report["faults"].values()) >= 5, output
-    assert sum("held-out loss" in each["name"] for each in report["figures"]) == 2, output
+    assert sum("validation loss" in each["name"] for each in report["figures"]) == 2, output
     # Timed figures depend on the machine; `make soak` reports them.
     missed = [each for each in report["figures"] if not each["met"] and not each["timed"]]
     assert missed == [], output

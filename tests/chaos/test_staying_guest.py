@@ -104,7 +104,7 @@ def test_a_guest_that_is_started_first_stays_through_start_restart_and_fork(tmp_
         home = host.invite("home")
         host.stop()
         host.guest = host.start("guest", *launcher, "decodiloco", "join", home, *command)
-        host.wait_until(lambda: "waits for the host" in host.log("guest"), "the guest waits")
+        host.wait_until(lambda: "waiting for the host" in host.log("guest"), "the guest waits")
 
         host.up("first")
         host.wait_for_merges()
@@ -133,7 +133,7 @@ def test_a_script_without_the_launcher_waits_for_its_host_and_is_told_of_a_fork(
         home = host.invite("home")
         host.stop()
         host.guest = host.start("guest", SCRIPT, home)
-        host.wait_until(lambda: "waits for the host" in host.log("guest"), "the guest waits")
+        host.wait_until(lambda: "waiting for the host" in host.log("guest"), "the guest waits")
 
         host.up("first")
         host.wait_for_merges()

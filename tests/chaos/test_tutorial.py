@@ -22,7 +22,7 @@ PAGE = ROOT / "docs" / "tutorial" / "read-a-tape.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STATUS = "echo $?"
 FIRST_RUN = "docs/tutorial/first-run.md"
-GUIDES = ("status", "watch", "verify", "tables-and-trackers", "export", "configure")
+GUIDES = ("status", "watch", "verify", "export", "configure")
 # The guides speak of longer runs than the test's demo, and of files that a reader would have.
 ON_THE_DEMO = {
     r"\bRUN\b|runs/monday|runs/tuesday|runs/two": "runs/demo",

@@ -93,7 +93,7 @@ def test_a_file_without_outer_settings_continues_a_run_that_was_opened_by_hand(t
         done = decodiloco("up", config, "--dir", tmp_path / "run", "--learners=2", "--no-page")
 
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "outer lr 0.7 and momentum 0.9" in done.stdout
+    assert "lr 0.7, momentum 0.9" in done.stdout
 
 
 async def test_a_restarted_learner_trains_on_a_grown_file_only_if_asked(tmp_path):

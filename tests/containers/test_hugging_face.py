@@ -47,7 +47,7 @@ def test_a_model_from_a_folder_learns_the_mounted_text(engine, images, tmp_path,
 
     evaluations = {e.step: round(e.loss, 2) for e in events if isinstance(e, EvaluationReported)}
     loss = loss_of(tuned / "model")
-    print(f"held-out loss by merge: {evaluations}; loss of the export: {loss:.2f}")
+    print(f"validation loss by merge: {evaluations}; loss of the export: {loss:.2f}")
     assert evaluations[max(evaluations)] < 3  # untrained: ln 1002 = 6.9; trained: about 1.2
     assert loss < 2  # trained: about ln 1000 / 7 = 0.99
 

@@ -56,7 +56,7 @@ async def test_a_host_that_serves_a_fork_is_named_by_the_link_and_the_store(gues
     here = load_config(guest).here
     stale = changed(guest, tmp_path, run="parent")  # and it has not asked the host since
 
-    with pytest.raises(RunForked, match="has gone on from run parent to a fork"):
+    with pytest.raises(RunForked, match="has moved from run parent to a fork"):
         await connect(here.nats_endpoint.replace(str(guest), str(stale)), "test")
     with closing(open_store(here.store, here.store_endpoint)) as store, pytest.raises(RunForked):
         await asyncio.to_thread(store.keys, "parent/tokens/")
@@ -103,7 +103,7 @@ def test_outages_that_are_far_apart_never_end_a_guest(guest, monkeypatch):
 def test_a_viewer_of_a_run_that_is_not_open_is_told_to_wait(hosted, cli):
     output = cli("decodiloco", "status", hosted.invite("looks", is_viewer=True))
 
-    assert f"has not opened run {RUN} yet: wait" in output.stderr
+    assert f"has not created run {RUN} yet: wait" in output.stderr
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -122,7 +122,7 @@ def test_all_that_is_on_the_host_is_one_wait(guest):
         for what in ("syncer", "tape", "inbox"):
             waits.end(what)
 
-    assert [each["event"] for each in logs] == ["waits for the host", "the host answers again"]
+    assert [each["event"] for each in logs] == ["waiting for the host", "the host answers again"]
 
 
 def test_a_learner_that_is_joining_does_not_warn_that_it_is_missed():

@@ -117,7 +117,7 @@ async def test_an_invitation_of_another_run_is_named_foreign(hosted, guest, tmp_
         ({}, "another certificate.*`ngrok tcp` or `ssh -R`"),
         ({"certificate": ours.certificate}, "its key"),
     ):
-        with pytest.raises(PermissionDenied, match=f"is foreign to .*{why}"):
+        with pytest.raises(PermissionDenied, match=f"does not match the host at .*{why}"):
             async with connected(changed(other, tmp_path, address=ours.address, **fields)):
                 pass
 
@@ -226,12 +226,12 @@ def test_no_malformed_request_makes_the_gateway_fail(hosted, guest):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("invite", "a"), "names its own processes like 'a'"),
+        (("invite", "a"), "'a' is reserved for the processes"),
         (("invite", "My PC"), "My PC"),
-        (("invite", "guest", "--viewer"), "learner guest of run hosted is invited"),
+        (("invite", "guest", "--viewer"), "learner guest of run hosted is already invited"),
         (("invite", "other", "--store-profile", "x"), "whose here.store is an S3 bucket"),
-        (("invite", "other", "-o", "run/run.toml"), "exists and is no invitation"),
-        (("invite", "other", "-o", "guest.invite"), "is no invitation of other"),
+        (("invite", "other", "-o", "run/run.toml"), "exists and is not an invitation"),
+        (("invite", "other", "-o", "guest.invite"), "is not an invitation for other"),
         (("invite", "other", "-o", "nowhere/x"), "cannot write nowhere/x"),
         (("invite", "other", "-o", "-"), "cannot write -"),
         (("revoke", "gest"), "has no invitation 'gest'; it has guest"),

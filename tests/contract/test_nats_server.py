@@ -63,7 +63,7 @@ def test_an_unusable_port_is_named(tmp_path):
         pytest.raises(TransientError, match=f"port {port} .* is in use: free it, or delete"),
     ):
         NatsServer.start(tmp_path)
-    with pytest.raises(UsageError, match="70000 is no valid port"):
+    with pytest.raises(UsageError, match="70000 is not a valid port"):
         NatsServer.start(tmp_path, port=70000)
 
 

@@ -133,7 +133,7 @@ async def test_every_role_waits_and_checks_with_its_own_key(tmp_path):
         config = secured.config_of("operator")
         addresses = [RunAddress(secured.url(name), "keyed", config.here.store) for name in names]
         for address in addresses:
-            with pytest.raises(StreamMissing, match=r"is not open .*--wait-for-open"):
+            with pytest.raises(StreamMissing, match=r"does not exist .*--wait-for-open"):
                 await wait_until_open(address, "test", 0)
         waiting = asyncio.gather(*(wait_until_open(each, "test", 60) for each in addresses))
         await open_(config)

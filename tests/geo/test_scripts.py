@@ -61,7 +61,7 @@ def kill_learner(machines, machine, learner, *alive):
 
 def checked_summary(rented, up):
     assert up.wait(900) == 0, rented.log("up.log")
-    assert "agreed" in rented.run("decodiloco", "verify")
+    assert "verified" in rented.run("decodiloco", "verify")
     [path] = rented.folder.glob("runs/*/summary.json")
     summary = json.loads(path.read_text())
     print({key: summary[key] for key in ("tokens", "learner_steps", "lives", "loss_last")})

@@ -48,7 +48,7 @@ def compare(folder, method, seed, base):
             "quarantined"
         ),
         "spikes": len(json.loads(status)["spikes"]),
-        "verified": "agreed" in verdict,
+        "verified": "verified" in verdict,
     }
     print(f"{method} seed {seed} two:   {trained(two, base, method) | checks}", flush=True)
 

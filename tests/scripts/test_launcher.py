@@ -68,7 +68,7 @@ def assert_all_saved_the_final_model():
     model.load_state_dict(final)
     last, [closed] = events_of(EvaluationReported)[-1], events_of(RunClosed)
     assert (last.step, last.loss) == (closed.step, pytest.approx(tiny.held_out_loss(model), 1e-4))
-    assert "agreed" in succeeded(decodiloco("verify", "--invariants"))
+    assert "verified" in succeeded(decodiloco("verify", "--invariants"))
 
 
 @pytest.mark.parametrize("style", ["transformers", "lightning"])
@@ -95,7 +95,7 @@ def test_two_trainers_divide_their_accumulation_and_say_so():
     )
 
     assert "learners a, b each take 1 of 2 accumulated batches, and all of the" in output
-    assert "estimated for the fastest learner alone" in output
+    assert "the fastest learner alone would take about" in output
     assert output.count("[a] {'eval_loss'") == tiny.EPOCHS
     assert Path(f"out/checkpoint-{tiny.STEPS // 2}").is_dir()
     assert_all_saved_the_final_model()
@@ -125,7 +125,7 @@ def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
     assert "WARNING: learner b is given up" in output and "logs/learner-b.log" in output
     assert "the other learners ended with the same model" in output
     assert len(steps_of("a") + steps_of("c")) >= tiny.STEPS
-    assert "agreed" in succeeded(decodiloco("verify", "runs/script"))
+    assert "verified" in succeeded(decodiloco("verify", "runs/script"))
     succeeded(decodiloco("export", "runs/script", "--best", "-o", "best"))
 
     shrunk = json_output(decodiloco("retain", "runs/script", "--shrink", "--json"))
@@ -134,7 +134,7 @@ def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
     fragments, store = len(events_of(RunClosed)[0].versions), Path("runs/script/store/script")
     kinds = Counter(x.relative_to(store).parts[0] for x in store.rglob("*") if x.is_file())
     assert kinds["report"] <= 3 * fragments and not kinds["delta"]  # the best, and the last two
-    assert "agreed" in succeeded(decodiloco("verify", "runs/script", "--invariants"))
+    assert "verified" in succeeded(decodiloco("verify", "runs/script", "--invariants"))
     succeeded(decodiloco("export", "runs/script", "-o", "final"))
     succeeded(decodiloco("export", "runs/script", "--best", "-o", "best-again"))
     for folder, file in (("final", "a.safetensors"), ("best-again", "best/model.safetensors")):
@@ -172,7 +172,7 @@ def test_one_syncer_is_restarted_if_killed_and_gets_a_standby_if_frozen(tmp_path
     finally:
         host.terminate()
         host.wait()
-    assert "agreed" in succeeded(decodiloco("verify", "--invariants"))
+    assert "verified" in succeeded(decodiloco("verify", "--invariants"))
 
 
 def test_a_failing_script_shows_one_traceback_and_its_mended_version_may_stop_early():
@@ -256,4 +256,4 @@ def test_learners_run_their_last_lines_in_turn_and_other_final_weights_are_named
     output = succeeded(decodiloco("up", "--learners", 2, *QUICK, "--", *command, timeout=300))
 
     assert re.fullmatch("m+s+", Path("turns.txt").read_text())
-    assert "the script of a then replaced it" in output
+    assert "the script of a then loaded other weights" in output

@@ -116,7 +116,7 @@ def test_an_evaluation_that_fails_leaves_the_model_as_it_was():
         loop.model[1].eval()
         own = weights_of(loop.model)
 
-        with pytest.warns(RuntimeWarning, match="the run records nothing"):
+        with pytest.warns(RuntimeWarning, match="the run cannot record the result"):
             session.evaluate(lambda: "good")
         with pytest.raises(UsageError, match="must not be trained"):
             session.evaluate(session.step, 1, 1.0)

@@ -268,7 +268,7 @@ LIMITS: tuple[Limit, ...] = (
           "is above the limit", _tape_frame),
     Limit("the header of a tape file", TAPE_HEADER_BYTES_MAX, "bytes", "HEADER_BYTES_MAX",
           "cannot be read", _tape_header),
-    Limit("a key file", KEY_FILE_BYTES_MAX, "bytes", "KEY_BYTES_MAX", "is no key|broken key",
+    Limit("a key file", KEY_FILE_BYTES_MAX, "bytes", "KEY_BYTES_MAX", "is not a key|broken key",
           _key_file),
     Limit("a run.toml", CONFIG_BYTES_MAX, "bytes", "CONFIG_BYTES_MAX", "larger than",
           _config_file),

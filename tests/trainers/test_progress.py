@@ -77,7 +77,7 @@ def test_state_that_its_owner_cannot_load_is_refused_by_name():
     second.progress = TrainerProgress(
         Schedule([second.optimizer], [second.scheduler]), [broken], ()
     )
-    with pytest.raises(UsageError, match=r"Small cannot come back.*raises KeyError"):
+    with pytest.raises(UsageError, match=r"Small cannot be restored.*raises KeyError"):
         second.resumed(cursor)
 
 
@@ -92,7 +92,7 @@ def test_a_schedule_with_too_many_rates_is_stepped_again(kind):
 
 
 def test_a_plateau_schedule_with_too_many_rates_is_refused_before_the_first_step():
-    with pytest.raises(UsageError, match=r"ReduceLROnPlateau cannot come back.*1024 bytes"):
+    with pytest.raises(UsageError, match=r"ReduceLROnPlateau cannot be restored.*1024 bytes"):
         Start(ReduceLROnPlateau, groups=300, patience=0)
 
 
@@ -106,7 +106,7 @@ def test_a_plateau_schedule_with_other_settings_starts_over_with_a_warning():
 def test_state_that_is_lost_later_is_named_then_and_refused_at_the_restart(value):
     first = Start()
     first.large["history"] = value
-    with pytest.warns(RuntimeWarning, match="the state of Large cannot come back"):
+    with pytest.warns(RuntimeWarning, match="the state of Large cannot be restored"):
         first.step()
     cursor = first.step()
 
@@ -118,7 +118,7 @@ def test_state_that_is_lost_later_is_named_then_and_refused_at_the_restart(value
 
 def test_the_largest_state_of_a_loader_still_fits():
     data = (3, 70_000, 512, bytes(STATE_BYTES_MAX))
-    with pytest.warns(RuntimeWarning, match="cannot come back"):
+    with pytest.warns(RuntimeWarning, match="cannot be restored"):
         cursor = Start().step(data=data)
     assert unpack(cursor, CURSOR_BYTES_MAX)["data"] == data
 

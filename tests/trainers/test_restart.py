@@ -195,7 +195,7 @@ def test_state_that_cannot_come_back_is_refused_by_name(starts, trainer, set_up,
     allowed = starts.train(trainer, set_up, not_resumed=[name], stop_at=1)
 
     [refusal] = refused.texts("refusal")
-    assert f"the state of {name} cannot come back" in refusal and refused.steps() == []
+    assert f"the state of {name} cannot be restored" in refusal and refused.steps() == []
     assert allowed.steps() and allowed.texts() == []
 
 

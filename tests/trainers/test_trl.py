@@ -94,7 +94,7 @@ def test_two_learners_of_grpo_share_prompts_and_length_through_a_kill(run, start
     rewards = [x["eval_reward"] for end in a.of("end") + b.of("end") for x in end["logs"][-2:-1]]
     assert -run.events_of(EvaluationReported)[-1].loss in rewards
     assert a.texts() + b.texts() + run.events_of(LearnerLost, reason="quarantined") == []
-    assert "agreed" in forked.replay("verify", run.path, "--invariants").stdout
+    assert "verified" in forked.replay("verify", run.path, "--invariants").stdout
 
 
 def test_grpo_with_a_config_counts_completions_and_resumes_its_entropy_control(run, start):

@@ -50,7 +50,7 @@ FAMILIES: tuple[Family, ...] = (
     _counter("tokens_trained", "Tokens trained, as counted by the learner.", "learner"),
     _counter(
         "tokens_settled",
-        "Tokens by fate (merged, lost, ...), as a mean over the fragments.",
+        "Tokens by outcome (merged, lost, ...), as a mean over the fragments.",
         "learner",
         "fate",
     ),
@@ -65,16 +65,16 @@ FAMILIES: tuple[Family, ...] = (
     ),
     # Events
     _counter("facts", "Events on the tape, by kind.", "kind"),
-    _counter("offers", "Offers admitted.", "learner"),
-    _counter("offers_refused", "Offers refused on admission.", "learner", "reason"),
-    _counter("offers_left_out", "Offers left out of their merge, by reason.", "reason"),
+    _counter("offers", "Submitted deltas that were accepted.", "learner"),
+    _counter("offers_refused", "Submitted deltas that were rejected.", "learner", "reason"),
+    _counter("offers_left_out", "Deltas excluded from their merge, by reason.", "reason"),
     _counter("messages_refused", "Inbox messages that were unreadable or not allowed.", "reason"),
     _counter("merges", "Merges, each of which makes a new version.", "fragment"),
     _counter("merger_merges", "Merges done by the merger since its start.", "merger"),
     _counter(
         "merges_abandoned", "Merges abandoned because fewer than a quorum of deltas were valid."
     ),
-    _counter("windows_closed", "Windows closed, by reason.", "reason"),
+    _counter("windows_closed", "Grace windows closed, by reason.", "reason"),
     _counter(
         "learners_lost", "Learners declared lost: silent or quarantined.", "learner", "reason"
     ),
@@ -86,17 +86,19 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("problem", "1 while tape, heartbeats or disks show a problem of this kind.", "kind"),
     _gauge("learners", "Learners by state: live, left, lost or quarantined.", "state"),
     _gauge("learners_needed", "Learners that must join before the first round opens."),
-    _gauge("quorum_size", "K, the number of learners that a merge needs."),
+    _gauge("quorum_size", "The quorum: how many learners a merge needs."),
     _gauge("step", "Merges so far."),
     _gauge("fragment_version", "The fragment's version: its merges so far.", "fragment"),
     _gauge("last_merge_timestamp_seconds", "Time of the newest merge."),
     _gauge("rounds_open", "Rounds that are open or being merged."),
-    _gauge("rounds_below_quorum", "Open rounds with answers from fewer than K learners."),
+    _gauge("rounds_below_quorum", "Open rounds that have not reached the quorum."),
     _gauge("oldest_round_timestamp_seconds", "Time at which the oldest unmerged round opened."),
-    _gauge("participation_ratio", "The share of live learners that the newest merge used."),
-    _gauge("goodput_ratio", "The share of all learner time spent in steps whose work was merged."),
-    _gauge("merged_ratio", "The merged share of settled and overdue tokens."),
-    _gauge("learner_lag_versions", "Versions that the learner has yet to adopt.", "learner"),
+    _gauge("participation_ratio", "The fraction of live learners that the newest merge used."),
+    _gauge(
+        "goodput_ratio", "The fraction of all learner time spent in steps whose work was merged."
+    ),
+    _gauge("merged_ratio", "The merged fraction of settled and overdue tokens."),
+    _gauge("learner_lag_versions", "Merged versions that the learner has yet to apply.", "learner"),
     _gauge("learner_heard", "1 while the learner sends heartbeats.", "learner"),
     _gauge("learner_waiting", "1 while the learner reports that it waits.", "learner"),
     _gauge("learner_last_fact_timestamp_seconds", "Time of its last event.", "learner"),
@@ -106,8 +108,8 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("closed", "1 once the run is closed."),
     # Learning
     _gauge("loss", "The learner's last training loss, in nats per token.", "learner"),
-    _gauge("evaluation_loss", "Held-out loss of the merged model, in nats per token."),
-    _gauge("evaluation_loss_best", "The lowest held-out loss so far, on the newest text."),
+    _gauge("evaluation_loss", "Validation loss of the merged model, in nats per token."),
+    _gauge("evaluation_loss_best", "The lowest validation loss so far, on the newest data."),
     _gauge("outer_gradient_norm", "Norm of the fragment's last outer gradient.", "fragment"),
     # Tape and streams
     _gauge("connected", "1 while the exporter is connected to NATS."),
@@ -128,14 +130,12 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("disk_free_bytes", "Free space on that disk, or below its limit.", "holds", "disk"),
     _gauge("store_bytes", "Bytes of the blobs that the tape names and that are not deleted."),
     # Durations
-    _duration("inner_step", "An inner step, as reported with offers.", SHORT_SECONDS),
-    _duration("upload", "The upload of a delta, as reported with offers.", LONG_SECONDS),
-    _duration("quorum_wait", "From the opening of a round to its quorum.", LONG_SECONDS),
-    _duration("window", "From the opening of a round to the end of its window.", LONG_SECONDS),
+    _duration("inner_step", "Duration of an inner step, as learners report it.", SHORT_SECONDS),
+    _duration("upload", "Duration of a delta upload, as learners report it.", LONG_SECONDS),
+    _duration("quorum_wait", "From the start of a round to its quorum.", LONG_SECONDS),
+    _duration("window", "From the start of a round to the end of its window.", LONG_SECONDS),
     _duration("merge", "Fetching, merging and storing one fragment.", LONG_SECONDS),
-    _duration(
-        "offer_to_merge", "From the event of an offer to the event of its merge.", LONG_SECONDS
-    ),
+    _duration("offer_to_merge", "From the submission of a delta to its merge.", LONG_SECONDS),
     # Build
     _gauge("build_info", "Always 1; the labels have the versions.", "version", "python"),
 )

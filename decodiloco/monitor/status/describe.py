@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Literal, NamedTuple, assert_never
 
+from decodiloco.health.problems import explained
 from streams.events import (
     HARMLESS_REFUSALS,
     BuffersStored,
@@ -73,7 +74,10 @@ def describe(event: Event) -> Description:
             loss = f"{event.loss:.4g}" if math.isfinite(event.loss) else "missing"
             return Description(f"{text} loss {loss}", learner=event.learner)
         case DeltaRefused():
-            text = f"refused r{event.round} f{event.fragment}: {event.reason}"
+            text = (
+                f"update for fragment {event.fragment} skipped in round {event.round}: "
+                f"{event.reason}"
+            )
             is_harmless = event.reason.startswith(HARMLESS_REFUSALS)
             return Description(text, "notice" if is_harmless else "alarm", event.learner)
         case CheckpointStored() | CheckpointWritten():
@@ -89,17 +93,19 @@ def describe(event: Event) -> Description:
             return _describe_quorum(event)
         case SettingsChanged():
             by = event.speaker if event.said else ""
-            text = change_text(shown_values(event), by, event.reason)
+            text = change_text(
+                shown_values(event), by, event.reason if by else explained(event.reason)
+            )
             return Description(f"from r{event.round} on, {text}", "notice")
         case MessageRefused():
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")
         case EvaluationReported():
-            return Description(f"held-out loss {event.loss:.4f} at merge {event.step}", "notice")
+            return Description(f"validation loss {event.loss:.4f} at merge {event.step}", "notice")
         case BuffersStored():
             return Description(f"running statistics of {event.speaker} at merge {event.step}")
         case SyncerTookOver():
-            return Description(f"{event.syncer} leads (fence {event.fence})", "alarm")
+            return Description(f"{event.syncer} leads (fencing token {event.fence})", "alarm")
         case EventsGivenUp():
             proven = {"position": event.lost_position, "round": event.lost_round}
             end = ", ".join(f"{name} {value}" for name, value in proven.items() if value)
@@ -108,7 +114,7 @@ def describe(event: Event) -> Description:
         case HardshipInjected():
             return Description(f"injecting fault: {event.hardship} {event.target}", "alarm")
         case RunOpened():
-            return Description(f"run {event.run} opened, store {event.store}", "notice")
+            return Description(f"run {event.run} created, store {event.store}", "notice")
         case RunClosing():
             text = f"run closing ({_end_reason(event.reason)}): one last round of each fragment"
             return Description(text, "notice")
@@ -137,7 +143,7 @@ def describe_offers(event: Event, offers: Offers) -> dict[str, str]:
             return cells(event.offers, lambda _: f"in r{event.round}")
         case FragmentMerged() | MergeAbandoned():
             found = {
-                offers[each.position].learner: f"left out: {each.reason}"
+                offers[each.position].learner: f"excluded: {each.reason}"
                 for each in event.left_out
                 if each.position in offers
             }
@@ -232,7 +238,7 @@ def _describe_round(
                 text += f", patch {format_bytes(event.patch.bytes)}"
             if not event.left_out:
                 return Description(text)
-            return Description(f"{text}; left out: {len(event.left_out)}", "alarm")
+            return Description(f"{text}; excluded: {len(event.left_out)}", "alarm")
 
 
 def _retention_text(event: SnapshotStored | HorizonRaised | StoreSwept | RetentionAsked) -> str:

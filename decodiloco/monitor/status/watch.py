@@ -9,7 +9,7 @@ from math import isfinite
 from decodiloco.config.times import STATUS_STORE_SECONDS
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.health.merged_share import share_lines
-from decodiloco.health.problems import format_size, format_time_left
+from decodiloco.health.problems import explained, format_size, format_time_left
 from decodiloco.monitor.status.describe import change_text, format_bytes
 from decodiloco.monitor.status.learner_usage import KINDS
 from decodiloco.monitor.status.reader import open_reader
@@ -150,12 +150,14 @@ def _disk_lines(disk: StatusReport) -> list[str]:
 def _syncer_text(report: StatusReport) -> str:
     leader, heard = report["leader"], report["syncers_heard"]
     if report["phase"] == "closed":
-        return f"run closed by {leader} (fence {report['fence']})"
+        return f"run closed by {leader} (fencing token {report['fence']})"
     others = ", ".join(syncer for syncer in heard if syncer != leader)
     if leader in heard:
         waits = f", waits for the {report['leader_waits']}" if report["leader_waits"] else ""
-        return f"{leader} leads (fence {report['fence']}){waits}; standby: {others or 'none'}"
-    lost = f"leader {leader} (fence {report['fence']}) is SILENT" if leader else "no leader"
+        return (
+            f"{leader} leads (fencing token {report['fence']}){waits}; standby: {others or 'none'}"
+        )
+    lost = f"leader {leader} (fencing token {report['fence']}) is SILENT" if leader else "no leader"
     if others:
         return f"{lost}; {others} will take over"
     return lost
@@ -174,10 +176,10 @@ def _labelled(label: str, lines: list[str]) -> list[str]:
 
 
 def _settings_lines(settings: StatusReport) -> list[str]:
-    lines = ["H = {inner_steps}; deltas in {delta_codec}, fragments in {fragment_codec}"]
+    lines = ["inner_steps = {inner_steps}; uploads in {delta_codec}, downloads in {fragment_codec}"]
     if settings["changed_round"] is not None:
         lines.append("from round {changed_round} on: {changed_for}")
-    return _labelled("settings", [line.format(**settings) for line in lines])
+    return _labelled("settings", [explained(line.format(**settings)) for line in lines])
 
 
 def _recovered_spike_lines(spikes: list[StatusReport]) -> list[str]:
@@ -239,8 +241,8 @@ def _learner_lines(report: StatusReport) -> list[str]:
         return []
     width = max(8, *(len(learner["learner"]) for learner in learners))
     return [
-        f"{'learner':<{width}}  {'state':<13}{'step':>8}{'tokens/s':>10}{'lag':>5}{'loss':>8}"
-        "  last answer",
+        f"{'learner':<{width}}  {'state':<13}{'step':>8}{'tokens/s':>10}{'lag':>5}{'loss':>8}  "
+        "last delta",
         *(_learner_line(learner, width) for learner in learners),
     ]
 
@@ -290,7 +292,7 @@ def _format_mbits(bytes_per_second: float | None) -> str:
 def _round_line(round_: StatusReport) -> str:
     missing = ", ".join(round_["missed"])
     age = f" for {round_['seconds']:.0f} s" if round_["seconds"] >= 1 else ""
-    answers = f"missing{age}: {missing}" if missing else "all answered"
+    answers = f"missing{age}: {missing}" if missing else "all submitted"
     return (
         f"round {round_['round']}: fragment {round_['fragment']}, version {round_['version']}, "
         f"{round_['phase']}; {answers}"
@@ -306,4 +308,4 @@ def _loss_text(report: StatusReport) -> str:
         return "not evaluated yet"
     first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
     before = "" if first == last else f"{first:.3f} -> "
-    return f"{before}{last:.3f} at merge {step} (held-out)"
+    return f"{before}{last:.3f} at merge {step} (validation)"

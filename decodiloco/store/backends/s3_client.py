@@ -285,8 +285,8 @@ def parse_s3_url(url: str) -> tuple[str, str]:
     bucket, _, prefix = url.removeprefix("s3://").partition("/")
     if not _BUCKET.fullmatch(bucket):
         raise ConfigInvalid(
-            f"store {url!r}: {bucket!r} is no bucket; use s3://bucket/prefix, with a-z, 0-9, ., - "
-            "and _ in the bucket's name"
+            f"store {url!r}: {bucket!r} is not a bucket name; use s3://bucket/prefix, with a-z, "
+            "0-9, ., - and _ in the bucket's name"
         )
     prefix = prefix.strip("/")
     if prefix and not _PREFIX.fullmatch(prefix):

@@ -216,14 +216,14 @@ def run_opened_event(opening: Opening, store_url: str, rules: int) -> RunOpened:
 def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
     """Decodes an opening. Raises BlobCorrupt if it is invalid or does not match the manifest."""
     if len(payload) != manifest.bytes or blake3(payload).digest() != manifest.digest:
-        raise BlobCorrupt("the opening's bytes do not match the digest in RunOpened")
+        raise BlobCorrupt("the run's manifest does not match the digest in RunOpened")
     try:
         schema, run, layout, fragments, *rest = unpack(
             payload, OPENING_BYTES_MAX, OPENING_DEPTH_MAX
         )
         if (schema, len(rest)) not in list(_REST_LENGTHS.items()):
             raise BlobCorrupt(
-                f"opening of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
+                f"run manifest of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
             )
         opening = Opening(
             _decode_run(run),
@@ -233,13 +233,17 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
             *_REST.validate_python((*rest, *_REST_DEFAULTS[len(rest) :])),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
-        raise BlobCorrupt(f"the opening cannot be read: {describe_first_error(error)}") from None
+        raise BlobCorrupt(
+            f"the run's manifest cannot be read: {describe_first_error(error)}"
+        ) from None
     if opening.run.outer.has_auto:
-        raise BlobCorrupt("the opening cannot be read: run.outer has `auto` in place of a number")
+        raise BlobCorrupt(
+            "the run's manifest cannot be read: run.outer has `auto` in place of a number"
+        )
     counts = opening.run.fragments, opening.layout.fragments, len(opening.fragments)
     if len({*counts, len(opening.versions)}) > 1:
         raise BlobCorrupt(
-            "the opening's settings, layout and manifests have {}, {} and {} fragments".format(
+            "the run's settings, layout and initial weights have {}, {} and {} fragments".format(
                 *counts
             )
         )
@@ -268,7 +272,7 @@ def opening_mismatch(opened: RunOpened, opening: Opening) -> str | None:
         ("layout", opened.layout_digest.hex()[:16], opening.layout.digest.hex()[:16]),
     ):
         if expected != found:
-            return f"the stored opening holds {name} {found}, RunOpened says {expected}"
+            return f"the run's manifest holds {name} {found}, RunOpened says {expected}"
     return None
 
 
@@ -285,5 +289,5 @@ def _decode_run(stored: Any) -> RunConfig:
     except ValidationError as error:
         messages = "; ".join(validation_messages(error, "run", RunConfig))
         raise BlobCorrupt(
-            f"the opening cannot be read: {messages} (was it opened by a newer decodiloco?)"
+            f"the run's manifest cannot be read: {messages} (was it created by a newer decodiloco?)"
         ) from None

@@ -143,17 +143,19 @@ class TokenBlocks:
         for file in self._plan.files:
             where = f"training.data {data!r}: {sanitize(file.name)}"
             if file.name not in found:
-                raise UsageError(f"{where} is missing; restore it, or open a new run")
+                raise UsageError(f"{where} is missing; restore it, or create a new run")
             if (size := found[file.name].stored_bytes) != file.stored_bytes:
-                change = f"{where} has {size:,} bytes, and had {file.stored_bytes:,} at the opening"
+                change = (
+                    f"{where} has {size:,} bytes, and had {file.stored_bytes:,} at run creation"
+                )
                 if not self._config.here.accept_changed_text:
                     raise UsageError(
-                        f"{change}; restore it, open a new run, or set here.accept_changed_text = "
-                        "true, which may leak held-out text"
+                        f"{change}; restore it, create a new run, or set here.accept_changed_text "
+                        "= true, which may leak validation text"
                     )
                 self._log.warning("the text has changed; cached tokens stay in use", reason=change)
         if (added := len(found) - len(self._plan.files) - self._stored.other_files) > 0:
-            self._log.warning("files added after the opening are not trained on", files=added)
+            self._log.warning("files added after run creation are not trained on", files=added)
         return with_tables(found) if self._stored.has_tables else found
 
     def _tolerate(self, error: Failure) -> None:
@@ -254,7 +256,7 @@ def await_block(store: BlobStore, prefix: str, config: Config) -> bytes:
         if time.monotonic() > end_seconds:
             raise failure(f"run {config.run.name} gives no more text: {reason}")
         if time.monotonic() > log_at_seconds:
-            get_logger("trainer").info("waits for text", reason=reason)
+            get_logger("trainer").info("waiting for training data", reason=reason)
             log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
         time.sleep(TOKENS_POLL_SECONDS)
 

@@ -109,8 +109,8 @@ def _documents(files: Sequence[TextFile], training: TrainingConfig) -> Iterator[
     for document in read_documents(files, RecordFormat(training.text_field)):
         if document.is_chat:
             raise UsageError(
-                f"training text {document.file!r} has chats, which the byte decoder cannot "
-                "train on; set model.from to a model with a chat template"
+                f"training text {document.file!r} has chats, which the built-in GPT cannot train "
+                "on; set model.from to a model with a chat template"
             )
         total_bytes += len(document.text.encode())
         _check_size(training, total_bytes)
@@ -128,8 +128,8 @@ def _stored_texts(files: Sequence[TextFile]) -> list[tuple[str, bytes]]:
             ) from None
     if binary := [name for name, text in texts if b"\0" in text]:
         get_logger("trainer").warning(
-            "this run has training.reader = bytes and trains on binary or compressed files as "
-            "they are; open a new run to decode them",
+            "this run has training.reader = bytes and trains on binary or compressed files as they "
+            "are; create a new run to decode them",
             files=len(binary),
             first=binary[0],
         )

@@ -261,7 +261,7 @@ def _with_choices(record: Record, key: str, prompt: str, answer: str) -> Record:
     if not choices or not isinstance(record[prompt], str):
         if key == "options":  # it may be anything, such as the settings of a sampler
             return {}
-        raise _not_followed(key, "is not a JSON list of up to 26 texts for a question; write it so")
+        raise _not_followed(key, "is not a JSON list of up to 26 texts for a question; convert it")
     has_labels = all(re.match(rf"\(?{re.escape(x)}[.):]", text) for x, text in choices.items())
     lines = [text if has_labels else f"{label}. {text}" for label, text in choices.items()]
     word = str(given).removesuffix(".0")

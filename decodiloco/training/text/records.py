@@ -226,7 +226,7 @@ def _content(value: Any) -> str:
 
 def _pair(exchange: Any) -> list[Any]:
     if not isinstance(exchange, list) or len(exchange) != 2:
-        raise NotText("`history` is not a list of [prompt, answer] pairs; write it so")
+        raise NotText("`history` is not a list of [prompt, answer] pairs; convert it")
     return exchange
 
 

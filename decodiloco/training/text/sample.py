@@ -106,7 +106,11 @@ def prepare_text(
     if left_out := [f"{name} ({reason})" for name, reason in text.files.left_out.items()]:
         log.warning("files are left out", files=len(left_out), first=left_out[:NAMES_LOGGED])
     if held := [*text.files.validation]:
-        log.info("the validation split is held out", files=len(held), first=held[:NAMES_LOGGED])
+        log.info(
+            "the validation split is used for evaluation",
+            files=len(held),
+            first=held[:NAMES_LOGGED],
+        )
     chat, is_apart = text.stored.chat, keeps_records_apart(model)
     changes: dict[str, Any] = {"keeps_documents_apart": is_apart}
     if chat and not is_apart:
@@ -263,7 +267,7 @@ def check_omissions(text: ChosenText, encoder: TextEncoder) -> None:
         lost = ", ".join(f"{what} in {count:,}" for what, count in encoder.omitted.items())
         raise UsageError(
             f"the chat template leaves out {lost} of {encoder.counts['records']:,} chats; to train "
-            f"them so, set training.accept_omissions = true, or else {TEMPLATE_ADVICE}"
+            f"on them anyway, set training.accept_omissions = true, or else {TEMPLATE_ADVICE}"
         )
 
 
@@ -282,7 +286,7 @@ def check_amount(text: ChosenText, counts: Counter[str]) -> None:
     elif counts["unanswered"]:
         advice = "give the chats messages of the role assistant that are not empty or untrained"
     elif text.stored.chat:
-        advice = "all chats are held out; add different ones"
+        advice = "all chats are in the validation data; add different ones"
     elif text.plan().shards > 1:
         return
     raise UsageError(

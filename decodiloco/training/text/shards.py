@@ -47,7 +47,7 @@ def check_batch_split(sequences: int, ranks: int) -> None:
     if sequences < ranks:
         raise UsageError(
             f"{ranks} ranks cannot share a batch of {sequences} sequences; use fewer ranks, or "
-            f"open the run with training.batch_sequences of {ranks} or more"
+            f"create the run with training.batch_sequences of {ranks} or more"
         )
 
 
@@ -56,10 +56,10 @@ class TextChanged(UsageError):
 
     def __init__(self, before: str, now: str) -> None:
         super().__init__(
-            f"the training text has changed since the last start ({before[:16]}, now {now}): "
-            "files of training.data differ, or for 'stdlib' the version of Python. Restore the "
-            "text, start a new run, or set here.accept_changed_text = true; then edited files may "
-            "leak held-out text, and `replay retrain` cannot repeat the run"
+            f"the training text has changed since the last start ({before[:16]}, now {now}): files "
+            "of training.data differ, or for 'stdlib' the version of Python. Restore the text, "
+            "start a new run, or set here.accept_changed_text = true; then edited files may leak "
+            "validation text, and `replay retrain` cannot repeat the run"
         )
 
 

@@ -1,4 +1,4 @@
-# Reports the merged model's loss on held-out text.
+# Reports the merged model's loss on validation data.
 apiVersion: batch/v1
 kind: Job
 metadata:

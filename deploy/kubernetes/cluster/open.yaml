@@ -1,4 +1,4 @@
-# Opens the run. The Job also completes if the run is open already; the other roles wait for it.
+# Creates the run. The Job also completes if the run already exists; the other roles wait for it.
 apiVersion: batch/v1
 kind: Job
 metadata:

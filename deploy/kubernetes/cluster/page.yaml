@@ -1,4 +1,4 @@
-# The run's page, on the pod's loopback address only: kubectl port-forward deploy/page 8642
+# The dashboard, on the pod's loopback address only: kubectl port-forward deploy/page 8642
 apiVersion: apps/v1
 kind: Deployment
 metadata:

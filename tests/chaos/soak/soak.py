@@ -115,7 +115,7 @@ async def _inject_and_heal(
     await cluster.heal()
     report.figures.append(await _all_step_again(cluster))
     healed = LossPoint(
-        "held-out loss after the last fault", Moment(position=watcher.position), watcher.tokens
+        "validation loss after the last fault", Moment(position=watcher.position), watcher.tokens
     )
     report.figures += await _drain(cluster)
     report.figures.append(_unexpected_exits(cluster))
@@ -124,7 +124,7 @@ async def _inject_and_heal(
     _report_steps(cluster, report)
     report.notes["longest time without a merge"] = _longest(watcher.merged_at)
     tokens = 0 if watcher.closed is None else watcher.closed.tokens
-    return [healed, LossPoint("last held-out loss", END, tokens)]
+    return [healed, LossPoint("last validation loss", END, tokens)]
 
 
 async def _all_step_again(cluster: SoakCluster) -> SoakFigure:

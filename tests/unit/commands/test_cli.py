@@ -97,7 +97,7 @@ ADDRESSES = (
 def test_an_invalid_nats_address_is_refused(error_of, role, address):
     id_ = () if role == "open" else ("--id", "a")
     line = error_of(role, "--config", "run.toml", *id_, "--set", f"here.nats={address}")
-    assert line == f"{address!r} is no NATS address: write nats://host:port"
+    assert line == f"{address!r} is not a NATS address: write nats://host:port"
     assert error_of("demo", "--dir", "demo", "--nats", address) == line
     assert not Path("demo").exists()
 
@@ -109,7 +109,7 @@ def test_an_invalid_nats_address_is_refused(error_of, role, address):
         ("store", "use memory://name, file:///folder, s3://bucket/prefix"),
         ("file://store", "a folder needs its full path"),
         ("memory://shared", "each process would have a memory of its own"),
-        ("s3://Bucket/x", "is no bucket"),
+        ("s3://Bucket/x", "is not a bucket name"),
         ("s3://user:secret@bucket/x", "keep credentials out of the address"),
     ],
 )

@@ -42,7 +42,7 @@ def test_every_event_has_a_short_text():
         (
             merged(3, fragment=2, version=5, left_out=(left_out(7),)),
             "alarm",
-            "r3 f2 merged to v5, |g| 0.125, 250 ms; left out: 1",
+            "r3 f2 merged to v5, |g| 0.125, 250 ms; excluded: 1",
         ),
         (merged(patch=manifest()), "detail", "r0 f0 merged to v1, |g| 0.125, 250 ms, patch 4.1 kB"),
     ],

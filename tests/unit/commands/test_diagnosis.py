@@ -70,7 +70,7 @@ def test_refusals_are_counted_by_sender_and_reason_while_they_are_recent():
 
 def test_lasting_clipping_is_named_until_that_fragment_merges_without_it():
     clipped = b.merged(fragment=1, clipped="experts.w, for 4 versions")
-    expected = ["clipping keeps removing most of a tensor's movement: experts.w, for 4 versions"]
+    expected = ["clipping keeps removing most of a tensor's update: experts.w, for 4 versions"]
     assert texts(clipped, b.merged(fragment=0)) == texts(clipped, b.closed()) == expected
     assert texts(clipped, b.merged(fragment=1)) == []
 

@@ -90,7 +90,7 @@ def test_the_forecast_is_within_ten_points_of_a_run(up, down, is_free, merge_sec
 def test_a_line_down_that_the_limits_cannot_mend_is_fatal():
     found = outlook(opening_of(end={}), 0.5, 4.0)
     assert (found.forecast.falls_behind, found.forecast.merged_share) == (True, 0.0)
-    assert any("refused as too old" in line for line in found.lines())
+    assert any("rejected as too old" in line for line in found.lines())
     assert not outlook(opening_of(is_free=True, end={}), 0.5, 4.0).forecast.falls_behind
 
 
@@ -100,8 +100,13 @@ def test_a_line_down_that_the_limits_cannot_mend_is_fatal():
         ({}, 0.1, None, []),
         ({"carry": False}, 0.5, "overwrite", ["set adoption.carry = true"]),
         ({"end": {"merges": 12}}, 0.5, "run length", ["a longer run"]),
-        ({}, 4.0, "line up", ["a faster line"]),
-        ({"end": {}}, 4.0, "line up", ["a faster line", "open the run with inner_steps = 30,"]),
+        ({}, 4.0, "line up", ["a faster connection"]),
+        (
+            {"end": {}},
+            4.0,
+            "line up",
+            ["a faster connection", "create the run with inner_steps = 30,"],
+        ),
         ({"window": {"overlap": 1}}, 0.1, None, ["window.overlap is 1"]),
     ],
 )
@@ -187,7 +192,7 @@ def test_the_round_trip_is_not_taken_for_a_low_rate(rate, latency_seconds, size_
     ("up", "put_seconds", "settled", "advice"),
     [
         (0.05, 6.0, (24, "q4", "q4"), []),
-        (0.05, 60.0, (48, "q4", "q4"), ["a shorter round trip", "open the run"]),
+        (0.05, 60.0, (48, "q4", "q4"), ["a shorter round trip", "create the run"]),
         (1.5, 0.5, (12, "q2", "q4"), []),
     ],
 )

@@ -202,7 +202,7 @@ def test_a_link_to_another_state_differs(parent, tmp_path, field):
     _, other, _ = fork(parent, "--at-merge", 7, "--dir", tmp_path / "other")
     forged = opening.parent.model_copy(update={field: getattr(other.parent, field)})
 
-    with pytest.raises(Differs, match="the opening does not have the"):
+    with pytest.raises(Differs, match="the run's manifest does not have the"):
         compare_with_parent(replace(opening, parent=forged), find_source(parent))
 
 

@@ -121,11 +121,11 @@ def test_an_invalid_or_group_readable_key_is_refused(tmp_path):
     text, seed = path.read_text(), read_key(str(path)).seed
     broken = seed[:20] + ("A" if seed[20] != "A" else "B") + seed[21:]
     faults = {
-        text.replace(seed, ""): "is no key",
-        text.replace("# role", "# rule"): "is no key",
+        text.replace(seed, ""): "is not a key",
+        text.replace("# role", "# rule"): "is not a key",
         text.replace(seed, broken): "holds a broken key",
         text.replace("role: learner", "role: king"): "its run, role, id or regions",
-        "": "is no key",
+        "": "is not a key",
     }
     for fault, why in faults.items():
         path.write_text(fault)
@@ -133,7 +133,7 @@ def test_an_invalid_or_group_readable_key_is_refused(tmp_path):
             check_backends(config_of(nats_key=str(path)))
         assert seed[:20] not in str(caught.value)
     path.write_bytes(b"\xff\xfe")
-    with pytest.raises(UsageError, match="is no key"):
+    with pytest.raises(UsageError, match="is not a key"):
         read_key(str(path))
     path.write_text(text)
     path.chmod(0o640)
@@ -203,7 +203,7 @@ def test_store_policies_follow_the_prefixes_of_the_keys(tmp_path):
     assert may("syncer-s1", "DeleteObject") == [f"{root}/{kind}/*" for kind in deletable]
     with pytest.raises(ConfigInvalid, match="is not on S3"):
         store_policies(config_of(), tmp_path)
-    with pytest.raises(ConfigInvalid, match="is no bucket"):
+    with pytest.raises(ConfigInvalid, match="is not a bucket name"):
         store_policies(config_of(store="s3://No_Bucket"), tmp_path)
     bare = store_policies(config_of(store="s3://bucket"), tmp_path)
     assert bare["bucket"]["Statement"][0]["Resource"] == "arn:aws:s3:::bucket/*"

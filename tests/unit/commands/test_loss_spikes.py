@@ -115,8 +115,8 @@ def test_status_gives_the_command_that_rolls_back_to_a_kept_state():
 
     problems = [each for each in report["problems"] if each["kind"] == "loss_spike"]
     assert problem_lines(problems) == [
-        "WARNING    the held-out loss has spiked: 2 at merge 4, the last good one, to 4 at merge 5"
-        "; the nearest kept state is at merge 3",
+        "WARNING    the validation loss has spiked: 2 at merge 4, the last good one, to 4 at merge "
+        "5; the nearest kept state is at merge 3",
         "  to do    roll back with `decodiloco fork runs/real --name real-from-3 --at-merge 3 "
         "--skip-data-until end`",
     ]

@@ -157,7 +157,7 @@ def test_the_problem_names_the_bound_and_the_setting_that_helps(fields, bound, a
     shares = merged_shares(state_of(10, account(5, dropped=5), **fields), {})
 
     (problem,) = low_share_problems(shares)
-    assert problem.text == f"too little work is merged: 50 % of a (bound: {bound})"
+    assert problem.text == f"too little work is merged: 50 % of a (limited by: {bound})"
     assert advice in problem.advice
 
 
@@ -182,7 +182,7 @@ def test_status_page_and_summary_show_the_same_share():
     status = recorded_status(progress.view)
     moment, summary = plain_moment(progress.view, status), summarize(progress, "runs/x")
 
-    line = f"b: {int(100 * status['learners'][1]['share_merged'])} %; bound: overwrite"
+    line = f"b: {int(100 * status['learners'][1]['share_merged'])} %; limited by: overwrite"
     assert line in "\n".join(format_report(report_of(driver)))
     assert f"  {line}" in summary_lines(summary)
     assert moment["learners"][1]["bound"] == "overwrite"
@@ -213,7 +213,7 @@ def test_changed_settings_are_shown_in_status_and_on_the_page():
     status = recorded_status(view)
 
     text = "\n".join(format_report(report_of(driver)))
-    assert "settings   H = 12; deltas in bf16" in text and "from round 1 on: a slow line" in text
+    assert "settings   inner_steps = 12; uploads in bf16" in text and "from round 1 on: a slow line" in text
     assert plain_moment(view, status)["settings"][:2] == [12, "bf16"]
     assert history.timeline()["marks"][-1]["text"] == str(describe(change))
     assert "inner_steps = 12" in str(describe(change))

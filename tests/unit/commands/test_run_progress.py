@@ -82,7 +82,7 @@ def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat():
     driver.write(took_over("syncer-2", 2), fence=2)
     text = advance(progress, driver, 7.5)
     heartbeat(progress, "a", 99, 8.0)
-    assert text == "syncer-2 leads (fence 2), 2.5 s after syncer-1 was killed"
+    assert text == "syncer-2 leads (fencing token 2), 2.5 s after syncer-1 was killed"
     (outage,) = progress.outages
     assert (outage.seconds, outage.steps_made()) == (2.5, {"a": 3, "b": 0})
     assert "STALLED: b" in "\n".join(summary_lines(summarize(progress, "runs/demo")))
@@ -303,7 +303,7 @@ def test_a_scripts_author_reads_of_learners_and_losses_and_the_log_has_the_proto
         f"validation loss 2.5000 at merge 8, from learner {events[2].speaker}",
         "0 % done | a: step 24, silent | b: step 0, starting",
     ]
-    assert logged[0]["event"] == "syncer-1 leads (fence 1)"
+    assert logged[0]["event"] == "syncer-1 leads (fencing token 1)"
 
 
 def test_no_progress_line_interrupts_a_prompt():

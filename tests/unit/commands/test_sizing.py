@@ -81,7 +81,7 @@ def test_the_sample_of_a_large_model_is_bounded_and_has_its_columns(tmp_path):
 
 @pytest.mark.parametrize("model", ["0", "12", "1e99", "1e999"])
 def test_an_absurd_count_is_refused(model):
-    with pytest.raises(UsageError, match="give 1e3 to 1e13"):
+    with pytest.raises(UsageError, match="expected 1e3 to 1e13"):
         estimate_outline(RUN, model)
 
 

@@ -178,7 +178,7 @@ def test_a_line_has_the_same_load_on_a_tape_whatever_the_size_of_its_model(tmp_p
         (("--tape", "x", "--run", "RUN", "--learners", "1"), "run.quorum and run.learners_min"),
         (("--tape", "x", "--run", "RUN", "--set", "sync.quorum=2"), "run synth has 1"),
         (("--tape", "x", "--run", "RUN", "--set", "sync.carry=false"), "run synth has True"),
-        (("--set", "line.up_mbits=20"), "a line needs line.parameters"),
+        (("--set", "line.up_mbits=20"), "set line.parameters"),
         (("--tape", "x", "--run", "RUN", "--set", "costs.failing_step=lost"), "always kept"),
         (("--tape", "x", "--run", "RUN", "--scavenge", "work", "--failures", "3"), "no chips fail"),
         (("--tape", "x", "--run", "RUN", "--days", "3"), "cannot be combined with --days"),

@@ -70,8 +70,8 @@ def test_runs_are_timed_at_the_merges_that_were_evaluated():
         "tokens": 2400,
         "other_tokens": 2000,
         "notes": [],
-        "text": "Run x reached the latest held-out loss of run y 2.5 times sooner: "
-        "4 in 24.0 s against 60.0 s, with 2,400 tokens against 2,000.",
+        "text": "Run x reached the latest validation loss of run y 2.5 times sooner: 4 in 24.0 s "
+        "against 60.0 s, with 2,400 tokens against 2,000.",
     }
 
 
@@ -81,14 +81,14 @@ def test_runs_are_timed_at_the_merges_that_were_evaluated():
         ({"seconds": 50.0}, {}, 0.2, "5.0 times later: 1 in 3.3 min against 40.0 s"),
         ({}, {"losses": [4, 3, 2, 1, 1, 1]}, 1, "about as soon"),
         ({"losses": [2, -1]}, {"losses": [2, 1, 0, -1]}, 2, "2.0 times sooner: -1"),
-        ({"losses": [4, 3]}, {}, None, "has not yet reached the latest held-out loss of run y"),
-        ({"losses": [4, 3]}, {}, None, "Run y reached the latest held-out loss of run x"),
+        ({"losses": [4, 3]}, {}, None, "has not yet reached the latest validation loss of run y"),
+        ({"losses": [4, 3]}, {}, None, "Run y reached the latest validation loss of run x"),
         ({"losses": [4, 1, 7]}, {}, 2, "has since risen to 7"),
         ({}, {"losses": [4, 9]}, None, "did not improve"),
         ({"seconds": 0.0}, {}, None, "before it had trained"),
         ({"every": 2}, {}, 1, "it may have reached that loss at any time after 20.0 s"),
         ({}, {"every": 0}, 1, "training loss, because no merge of y is evaluated"),
-        ({}, {"dataset": b"e"}, 1, "training loss, because the held-out data differ"),
+        ({}, {"dataset": b"e"}, 1, "training loss, because the validation data differs"),
         ({}, {"losses": [4, 3, math.nan, math.inf], "every": 0}, 1, "about as soon: 4"),
         ({}, {"losses": [math.nan], "every": 0}, None, "Run y has no loss"),
         ({"losses": []}, {}, None, "Run x has no loss"),

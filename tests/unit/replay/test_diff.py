@@ -186,7 +186,7 @@ def test_two_runs_name_the_settings_and_tensors_in_which_they_differ():
     assert paths[:3] == ["run.fragments", "run.inner_steps", "run.quorum"]
     assert "tensors.t003" in paths and "first fragments[3]" in paths
     report = lines(found)
-    assert "two runs: these are not tapes of the same run; their openings differ" in report
+    assert "two runs: these are not tapes of the same run; their manifests differ" in report
     assert "    run.fragments: 4 -> 3" in report
 
 
@@ -200,8 +200,8 @@ def test_two_runs_of_one_config_agree_while_their_events_are_equal():
     assert (found.agreed.position, found.divergence is not None) == (3, True)
     report = lines(found)
     assert (
-        "after the openings, both have the same events up to position 3 (00:00:03, merge 0)"
-        in report
+        "after run creation, both have the same events up to position 3 (00:00:03, merge "
+        "0)" in report
     )
 
 
@@ -225,7 +225,7 @@ def test_two_runs_may_diverge_right_after_their_openings():
         tape_of((opened(store="file:///two"), took_over("t"))),
     )
 
-    assert "nothing after the openings is the same" in lines(found)
+    assert "nothing after run creation is the same" in lines(found)
 
 
 def test_two_runs_opened_alike_at_two_times_are_still_two_runs():

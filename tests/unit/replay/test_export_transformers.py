@@ -122,7 +122,7 @@ def test_a_stored_model_needs_no_option(replay, tmp_path, like, out):
     digest = store_model_files(open_store((tmp_path / "store").as_uri()), "trial", files)
     tape = opened_tape(tmp_path, perturb(model), model={"from": "/gone", "files": digest})
 
-    assert "without a tokenizer" in replay("export", tape, "-o", out).stderr
+    assert "has no tokenizer" in replay("export", tape, "-o", out).stderr
     check_same_as_save_pretrained(out, model)
     names = set(weights_in(out))
 

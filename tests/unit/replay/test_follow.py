@@ -81,7 +81,7 @@ def test_an_intact_run_is_followed_until_it_closes(run, threads):
     assert result.unchecked_snapshots == 0
     assert result.bytes_checked > 0
     assert result.format().endswith(
-        "agreed: the run is closed, and every recomputed merge matches the tape"
+        "verified: the run is closed, and every recomputed merge matches the tape"
     )
 
 
@@ -188,7 +188,7 @@ def test_a_blob_deleted_by_retention_is_no_difference(own_run):
     position = records_of(own_run, FragmentMerged)[0].position
     own_run.store.delete(blob_key(own_run, position))
 
-    with pytest.raises(BeyondHorizon, match=f"position {position} is beyond the horizon"):
+    with pytest.raises(BeyondHorizon, match=f"position {position} is no longer stored"):
         follow(own_run, with_horizon(own_run.tape[: position + 4]))
 
 

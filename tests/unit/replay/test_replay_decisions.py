@@ -80,7 +80,7 @@ def test_an_invalid_delta_must_be_left_out_for_the_same_reason(fault):
     assert check_merge(bench.store, order_to_verify(order, event), event, POSITION) > 0
 
     forged = with_reason(event, "not finite: another tensor")
-    with pytest.raises(Differs, match="leaves out the offer at 12: not finite: another") as caught:
+    with pytest.raises(Differs, match="leaves out the delta at 12: not finite: another") as caught:
         check_merge(bench.store, order_to_verify(order, forged), forged, POSITION)
     assert caught.value.position == POSITION
 
@@ -136,7 +136,7 @@ def test_a_full_event_must_list_the_first_invalid_offers():
     again = replace(order, contributions=judged)
     assert check_abandoned_merge(bench.store, again, event, POSITION) == 0
     hidden = abandoned(left_out=made.left_out[1 : LEFT_OUT_MAX + 1])
-    with pytest.raises(Differs, match="the recomputed merge leaves out the offer at 14"):
+    with pytest.raises(Differs, match="the recomputed merge leaves out the delta at 14"):
         check_abandoned_merge(bench.store, again, hidden, POSITION)
 
 
@@ -206,7 +206,7 @@ FORGERIES = {
     "window reason": (with_fields(WindowClosed, reason="why not"), "the tape has why not"),
     "closing reason": (with_fields(RunClosing, reason="tokens"), "reason steps; the tape"),
     "snapshot codec": (recoded_snapshot, "codec raw, not msgpack"),
-    "abandoned round": (abandoned_for_less, "abandoned with 2 usable offers"),
+    "abandoned round": (abandoned_for_less, "abandoned with 2 usable deltas"),
     "future evaluation": (with_event(7, evaluated(step=3, tokens=0)), "evaluates merge 3"),
 }
 

@@ -90,8 +90,13 @@ def test_all_events_and_the_merges_above_the_horizon_are_verified(swept):
     assert 0 < len(above) < len(merges)
     assert result_as_json(result)["horizon"] == swept.horizon.position
     lines = list(report_lines(result, by_fragment=False))
-    assert any(line.startswith(f"horizon: position {swept.horizon.position}") for line in lines)
-    assert f"the {len(above)} kept merges match" in lines[-1]
+    assert any(
+        line.startswith(
+            f"retention has deleted the weights and deltas up to position {swept.horizon.position}"
+        )
+        for line in lines
+    )
+    assert f"and {len(above)} stored merges match" in lines[-1]
 
 
 def test_the_invariants_hold_with_what_is_left(swept):
@@ -174,5 +179,5 @@ def test_a_horizon_that_rises_while_it_is_verified_is_no_difference(swept, tmp_p
             path.unlink()
             write_tape(path, swept.tape)
 
-    with pytest.raises(BeyondHorizon, match=r"position \d+ is beyond the horizon"):
+    with pytest.raises(BeyondHorizon, match=r"position \d+ is no longer stored"):
         verify_run(find_source(path), 1, grown)

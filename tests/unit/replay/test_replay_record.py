@@ -114,7 +114,7 @@ def test_a_stopped_follower_catches_up_and_seals(path):
 
 
 def test_a_follower_stopped_before_the_opening_writes_nothing(path):
-    with pytest.raises(NotReached, match="before the run was opened"):
+    with pytest.raises(NotReached, match="before the run was created"):
         follow(path, (), is_stopped=True)
     assert list(path.parent.iterdir()) == []
 

@@ -68,7 +68,7 @@ def test_each_event_has_a_row_and_each_learner_a_column():
     lines = table(EVENTS)
 
     assert len(lines) == len(EVENTS)
-    assert " ".join(lines[0].split()) == "1 00:00:01 0 run trial opened, store memory://trial"
+    assert " ".join(lines[0].split()) == "1 00:00:01 0 run trial created, store memory://trial"
     at = format_heading(("a", "b"), clocks=False, widths=ColumnWidths()).index
     assert lines[5][at("a  ") :].startswith("r1 f2 on v0: 4 steps 6.1k tokens loss 4.25")
     assert lines[6].index("r1 f2 on v0") > at("a  ") + 20

@@ -242,7 +242,7 @@ def test_a_forged_snapshot_is_detected_by_the_next_merge(copy, run):
     tape, stored = with_forged_snapshot(run, copy, farther, number=0)
     moment = Moment(positions(run, SnapshotStored)[0])
 
-    with pytest.raises(Differs, match="folded from the snapshot of position") as caught:
+    with pytest.raises(Differs, match="replayed from the snapshot of position") as caught:
         rebuilt(tape, moment)
     assert str(stored.position) in str(caught.value)
     assert caught.value.key == snapshot_key(run.name, stored.position, stored.manifest)
@@ -317,8 +317,8 @@ def test_the_command_prints_where_the_fold_started(replay, run, tape):
 
     assert snapshot.pop("snapshot") == position
     assert snapshot == replay("state", tape, "--from-start", "--json").json()
-    assert f"folded from the snapshot of position {position}" in replay("state", tape).stdout
-    assert "folded from the first event" in replay("state", tape, "--from-start").stdout
+    assert f"replayed from the snapshot of position {position}" in replay("state", tape).stdout
+    assert "replayed from the first event" in replay("state", tape, "--from-start").stdout
 
 
 def test_a_moment_is_described():
@@ -330,10 +330,11 @@ def test_a_moment_is_described():
 
 
 def test_the_start_of_a_fold_is_described():
-    assert FoldStart().description == "folded from the first event; the whole chain is checked"
+    assert FoldStart().description == "replayed from the first event; the whole chain is checked"
     assert FoldStart().told == FoldStart().description, "a public alias"
     assert FoldStart(20, 24).description == (
-        "folded from the snapshot of position 20, named at position 24; no later merge confirms it"
+        "replayed from the snapshot of position 20, named at position 24; no later merge confirms "
+        "it"
     )
     assert FoldStart(20, 24, 31).description.endswith(
         "named at position 24; the merge at position 31 agrees"

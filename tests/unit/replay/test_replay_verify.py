@@ -99,7 +99,7 @@ def test_the_table_lists_all_trained_tokens_by_outcome(tape):
     for by_fragment, lines in ((False, 3), (True, 9)):
         report = list(report_lines(result, by_fragment))
         assert len(report) == 2 + 2 + lines + 1
-        assert report[-1].startswith("agreed")
+        assert report[-1].startswith("verified")
 
 
 def test_a_fault_in_any_blob_is_found_and_the_blob_is_named(tmp_path):
@@ -154,7 +154,7 @@ FORGERIES = [
         "recomputed outer gradient norm",
     ),
     ("manifest", with_fields(FragmentMerged, report=manifest()), "recomputed report: digest"),
-    ("contributions", with_fields(FragmentMerged, contributions=(8, 9)), "accounts for the offers"),
+    ("contributions", with_fields(FragmentMerged, contributions=(8, 9)), "accounts for the deltas"),
     ("step", with_fields(FragmentMerged, step=2), "creates version 1 at merge 2"),
     ("round of a merge", with_fields(FragmentMerged, round=2), "round 2 has no closed window"),
     ("unknown fragment", with_fields(FragmentMerged, fragment=9), "round 1 has no closed window"),
@@ -164,8 +164,8 @@ FORGERIES = [
         "1 contributions were merged; the quorum is 2",
     ),
     ("window below quorum", with_fields(WindowClosed, offers=(8,)), "quorum"),
-    ("an offer twice", with_fields(WindowClosed, offers=(8, 8, 9)), "two offers of one learner"),
-    ("not an offer", with_fields(WindowClosed, offers=(3, 9, 10)), "not a pending offer"),
+    ("an offer twice", with_fields(WindowClosed, offers=(8, 8, 9)), "two deltas of one learner"),
+    ("not an offer", with_fields(WindowClosed, offers=(3, 9, 10)), "not a pending delta"),
     ("tokens of an offer", with_fields(DeltaOffered, tokens=399), "would be admitted with"),
     ("version of a round", with_fields(RoundOpened, version=2), "the tape has 2"),
     ("self-test", with_fields(SyncerTookOver, self_test=bytes(32)), "merge self-test"),
@@ -179,7 +179,7 @@ FORGERIES = [
         with_event(7, left("a", incarnation=3, said=1)),
         "finished, but the run is not closed",
     ),
-    ("config", with_fields(RunOpened, config_digest=bytes(32)), "the stored opening holds config"),
+    ("config", with_fields(RunOpened, config_digest=bytes(32)), "the run's manifest holds config"),
 ]
 
 
@@ -210,7 +210,7 @@ def test_the_verdict_on_a_synthetic_tape_claims_only_what_was_checked():
         report_lines(VerificationResult("trial", "here", synthetic=True, closed=True), False)
     )
 
-    assert "agreed: the events are consistent; there are no merges or deltas" in text
+    assert "verified: the events are consistent; there are no merges or deltas" in text
     assert "every digest" not in text
 
 

@@ -124,7 +124,7 @@ def test_residuals_survive_a_kill_and_misreported_ones_are_detected():
     result = retrain(run, changed(run.tape, DeltaOffered, with_fields(residuals=()), number))
     assert not result.ok and result.first_failure.position == list(offers)[number]
     invalid = changed(run.tape, DeltaOffered, with_fields(residuals=(2,)), number)
-    with pytest.raises(Differs, match="residual of 2, which is not a merged offer of learner"):
+    with pytest.raises(Differs, match="residual of 2, which is not a merged delta of learner"):
         retrain(run, invalid)
 
 

@@ -45,7 +45,7 @@ def test_a_changed_cursor_is_detected_at_its_offer(run):
 
 def test_a_merge_of_what_was_never_offered_is_a_difference(run):
     """The last merge, whose residuals no later delta includes."""
-    with pytest.raises(Differs, match="includes 3, which was not offered"):
+    with pytest.raises(Differs, match="includes 3, which was not submitted"):
         retrain(run, changed(run.tape, FragmentMerged, with_fields(contributions=(3,)), -1))
 
 

@@ -71,9 +71,9 @@ def test_a_changed_or_missing_byte_is_detected():
     for offset in range(0, len(payload), 97):
         changed = bytearray(payload)
         changed[offset] ^= 1
-        with pytest.raises(BlobCorrupt, match="do not match the digest"):
+        with pytest.raises(BlobCorrupt, match="does not match the digest"):
             decode_opening(bytes(changed), blob_manifest)
-    with pytest.raises(BlobCorrupt, match="do not match the digest"):
+    with pytest.raises(BlobCorrupt, match="does not match the digest"):
         decode_opening(payload[:-1], blob_manifest)
 
 

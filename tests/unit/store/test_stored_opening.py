@@ -52,7 +52,7 @@ READERS = {
 def test_every_reader_accepts_only_an_opening_that_matches(reader, field):
     READERS[reader](stored(), OPENED)
     other = OPENED.model_copy(update={field: digest("another")})
-    message = f"the stored opening holds {field.split('_')[0]} "
+    message = f"the run's manifest holds {field.split('_')[0]} "
     with pytest.raises((BlobCorrupt, Differs), match=message):
         READERS[reader](stored(), other)
 
@@ -61,7 +61,7 @@ def test_the_opening_of_another_run_is_refused():
     other = OPENED.model_copy(update={"run": "other"})
     assert opening_mismatch(OPENED, OPENING) is None
     assert opening_mismatch(other, OPENING) == (
-        "the stored opening holds run trial, RunOpened says other"
+        "the run's manifest holds run trial, RunOpened says other"
     )
     with pytest.raises(BlobMissing):
         read_opening(stored(), other)

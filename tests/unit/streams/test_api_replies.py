@@ -42,7 +42,7 @@ def test_other_errors_raise_api_error_with_their_code(subject, code):
 
 def test_a_reply_must_be_a_json_object():
     assert parse_api_reply(INFO, reply(state={"last_seq": 3})) == {"state": {"last_seq": 3}}
-    with pytest.raises(TransientError, match="no JSON"):
+    with pytest.raises(TransientError, match="not JSON"):
         parse_api_reply(INFO, Msg(_client=Client(), data=b"[]"))
 
 

@@ -34,8 +34,8 @@ def test_an_invitation_is_read_however_it_was_saved(invitation, tmp_path, saved)
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda text: "", "is damaged: it is not whole"),
-        (lambda text: text[:-30], "is damaged: it is not whole"),
+        (lambda text: "", "is damaged: it is incomplete"),
+        (lambda text: text[:-30], "is damaged: it is incomplete"),
         (lambda text: text[:400] + text[404:], "is damaged: its text was changed"),
         (lambda text: text.replace("-1:", "-2:"), "from a newer decodiloco"),
     ],

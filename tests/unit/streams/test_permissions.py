@@ -185,7 +185,7 @@ def test_an_identity_validates_its_names(name):
         member("learner", "a", name)
     with pytest.raises(BadName):
         Identity(name, "learner", "a", ())
-    with pytest.raises(UsageError, match="no role"):
+    with pytest.raises(UsageError, match="not a role"):
         Identity("r1", "king", "a", ())
 
 

@@ -93,4 +93,4 @@ def test_an_answer_to_another_order_is_a_failure():
     assert isinstance(result, StoredMerge)
     other = replace(result, contributions=tuple(at + 1 for at in result.contributions))
     outcome = request.handle_answer(encode_answer(MergeDone.from_result(other)), 0.0)
-    assert isinstance(outcome, MergeFailed) and "not those of the order" in outcome.why
+    assert isinstance(outcome, MergeFailed) and "not match the request" in outcome.why

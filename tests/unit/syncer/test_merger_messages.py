@@ -94,15 +94,15 @@ def test_a_consistent_result_passes(result):
 @pytest.mark.parametrize(
     ("result", "expected"),
     [
-        (replace(STORED, contributions=(11, 13)), "not those of the order"),
-        (replace(STORED, contributions=(11, 11)), "not those of the order"),
-        (replace(STORED, contributions=(11,)), "not those of the order"),
-        (replace(STORED, left_out=left_out(12)), "not those of the order"),
-        (replace(STORED, contributions=(), left_out=left_out(11, 12)), "are a quorum"),
-        (replace(STORED, doubted=(13,)), "doubts what is not in it"),
+        (replace(STORED, contributions=(11, 13)), "not match the request"),
+        (replace(STORED, contributions=(11, 11)), "not match the request"),
+        (replace(STORED, contributions=(11,)), "not match the request"),
+        (replace(STORED, left_out=left_out(12)), "not match the request"),
+        (replace(STORED, contributions=(), left_out=left_out(11, 12)), "but the quorum is"),
+        (replace(STORED, doubted=(13,)), "marks a delta as suspect that it did not merge"),
         (replace(STORED, outer_gradient_norm=float("inf")), "not finite"),
-        (AbandonedMerge(left_out(13)), "leaves out what was not in the order"),
-        (AbandonedMerge(left_out(11, 11)), "leaves out what was not in the order"),
+        (AbandonedMerge(left_out(13)), "excludes a delta that was not in the request"),
+        (AbandonedMerge(left_out(11, 11)), "excludes a delta that was not in the request"),
         (AbandonedMerge(left_out(11)), "a quorum is left"),
     ],
 )

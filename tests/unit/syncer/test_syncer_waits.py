@@ -59,7 +59,7 @@ async def test_status_shows_that_the_leader_waits_for_the_tape():
     for envelope in await tape.read(0):
         view.apply(envelope)
     lines = format_report(status_report(view, {"syncer/s": waiting}, 0.0))
-    assert "s leads (fence 1), waits for the tape; standby: none" in lines[1]
+    assert "s leads (fencing token 1), waits for the tape; standby: none" in lines[1]
     tape.unblocked.set()
     assert (await next_heartbeat(heartbeats, waits=False)).values["fence"] == 1
     await playing

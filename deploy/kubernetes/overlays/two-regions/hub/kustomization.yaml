@@ -1,4 +1,4 @@
-# The hub of two regions: tape, syncers, evaluator, archive, exporter and page.
+# The hub of two regions: tape, syncers, evaluator, archive, exporter and dashboard.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
