@@ -67,7 +67,7 @@ def counted(codec: str, learners: int = 2) -> BytesPerStep:
 
 
 def table(counts: Mapping[str, BytesPerStep]) -> Iterator[str]:
-    """The table in `docs/explanation/performance.md`, from counts by codec."""
+    """The savings by codec that `docs/explanation/performance.md` quotes."""
     yield "| `codecs.delta` | deltas | versions | checkpoints | times less than all-reduce |"
     yield "|" + "---|" * 5
     for codec, count in counts.items():

@@ -12,7 +12,7 @@ LAWS: Mapping[str, tuple[str, str, tuple[str, ...], float, str]] = {
     "merge from files, q4": ("stored", "seconds", ("n", "K n"), 1e9, "ns"),
     "decode an event": ("record", "decode_seconds", ("1", "M", "P"), 1e6, "µs"),
     "fold an event": ("record", "fold_seconds", ("1", "M", "P", "M P"), 1e6, "µs"),
-    "admit an offer": ("record", "admit_seconds", ("1", "M", "P", "M P"), 1e6, "µs"),
+    "admit a delta": ("record", "admit_seconds", ("1", "M", "P", "M P"), 1e6, "µs"),
     "state digest, per merge": ("record", "digest_seconds", ("1", "M", "P", "M P"), 1e6, "µs"),
     "snapshot": ("record", "snapshot_bytes", ("1", "M", "P", "M P"), 1.0, "bytes"),
     "tape, per merge": ("record", "tape_bytes", ("1", "M", "M/P"), 1.0, "bytes"),

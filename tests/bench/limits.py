@@ -22,7 +22,7 @@ LIMITS = {
     "function has over 4 % of the time, and more is checked than in 0.4.": {
         "core: a simulated seed": 0.95
     },
-    "The stored bits fix the work: compiled loops take 29 %, the operating system 18 %, exact "
+    "The result must keep its bits: compiled loops take 29 %, the operating system 18 %, exact "
     "float64 products 17 % and hashing 15 %.": {
         r"large merge: .*, CPU": 0.95,
         "isotropic: merge of 4 x 4096": 1.6,
@@ -36,16 +36,16 @@ LIMITS = {
     "Deltas that fit into the cache, or few of them, leave PyTorch little to lose. Reading them "
     "once takes up to a third of its time.": {"merge: .* x 1 M": 0.8, "merge: .* x 8 M": 0.3},
     "Reading, hashing and merging share two cores.": {"stream: .*file": 0.45},
-    "Coding, syncer and server share two cores with the training. Blocks of one run differ by over "
+    "Compression, syncer and server share two cores with training. A run's blocks differ by over "
     "10 %.": {"burden: .*(median step,|own time)": 1.06},
     "Two threads that only hash gain 1.77 on this machine, and a merge also waits for the disk.": {
         "large learner: .* up, 2 threads": 1.45,
         "large merge: .*2 threads, disk": 1.5,
     },
-    "Rank 0 joins, hashes and sends the coded bytes of all ranks.": {
+    "Rank 0 joins, hashes and sends the compressed bytes of all ranks.": {
         "large learner: .*busiest rank": 0.4
     },
-    "H now fits the script's length, so this run has 1.6 times the merges of 0.4.": {
+    "H follows the script's length, so this run has 1.6 times the merges of 0.4.": {
         "(watched )?launcher: CPU of other": 0.8
     },
     "Two learners and the servers share two cores, with those further merges. Turns of one release "

@@ -22,14 +22,14 @@ PAGE = ROOT / "docs" / "explanation" / "performance.md"
 RESULTS = PAGE.with_suffix("") / "bench.json"
 
 MAIN_FIGURES = re.compile(
-    r"core:|stream: 4 deltas of 128|memory:|bytes:|burden: 1 rank: (median|longest)|pauses:"
-    r"|load: (256|512|1024) learners.*admitted|replay: state"
-    r"|watch: (indexing|step rate, 50 readers fol)"
-    r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput:|isotropic:"
-    r"|large (learner|merge):|host memory:"
-    r"|(watched )?launcher: (a step|last|exit|CPU of (other|the)|whole|run folder)"
-    r"|start: (decodiloco --help|learner|demo to its first merge$)"
+    r"stream: 4 deltas of 128|memory:|bytes: deltas in bf16|burden: 1 rank: (median|longest)"
+    r"|pauses:|load: (512|1024) learners.*admitted|replay: state|watch: step rate, 50 readers fol"
+    r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput: 2.4|isotropic: .*4096"
+    r"|core: (decode|a round)|large learner: .*(up|down), CPU|large merge: .*(CPU|peak memory)"
+    r"|host memory: DDP|launcher: (last|exit|CPU of (other|the)|whole|run folder)"
+    r"|start: (decodiloco --help|learner)"
 )
+RELEASES = {"19f52c6": "release 0.2", "6a5e653": "release 0.3", "a7ac471": "release 0.4"}
 SHOWN_IN = {"memory": "stream"}  # measured by another suite
 
 Json = Mapping[str, Any]
@@ -89,8 +89,9 @@ def tables_of(results: Json) -> dict[str, str]:
         f"{results['seconds'] / 60:.0f} minutes; {missed} miss their targets."
         + (f" Measured separately: {again}." if again else "")
     )
+    rows = re.sub("|".join(RELEASES), lambda commit: RELEASES[commit[0]], "\n".join(lines))
     reasons = (f"{number}. {reason}" for number, reason in enumerate(LIMITS, start=1))
-    return {"figures": "\n".join([*lines, "", machine]), "limits": "\n".join(reasons)}
+    return {"figures": f"{rows}\n\n{machine}", "limits": "\n".join(reasons)}
 
 
 def _merge_ranges(figures: Sequence[Json]) -> Iterator[str]:

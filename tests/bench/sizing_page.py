@@ -40,15 +40,15 @@ ROWS = {
         "a step, and a cycle of H steps": "{step_seconds:g} s, {steps_seconds:g} s",
     },
     "measured, in CPU ns per parameter": {
-        "a learner codes a delta": "{up_ns:.1f}",
+        "a learner compresses a delta": "{up_ns:.1f}",
         "a learner patches a version": "{down_ns:.1f}",
         "a merge of all deltas, stored": "{merge_ns:.1f}",
         "elements in the sample": lambda x: f"{x['elements'] / 1e6:.0f} M",
     },
     "computed": {
-        "a learner's line, each way": "{up_mbit:,.0f} Mbit/s",
-        "a learner's cores for coding": "{coding_cores:.1f}",
-        "its coding, as a share of the cycle": lambda x: (
+        "a learner's bandwidth, each way": "{up_mbit:,.0f} Mbit/s",
+        "a learner's cores for compression": "{coding_cores:.1f}",
+        "compression, as a fraction of the cycle": lambda x: (
             f"{100 * x['coding_seconds'] / x['steps_seconds']:.0f} %"
         ),
         "its host memory": lambda x: format_size(x["memory_bytes"]),
@@ -58,7 +58,7 @@ ROWS = {
         "merges write, read": lambda x: (
             f"{x['store_write_mbit'] / 1e3:.1f}, {x['store_read_mbit'] / 1e3:.1f} Gbit/s"
         ),
-        "the store's least budget": lambda x: format_size(x["least_budget_bytes"]),
+        "the store's smallest budget": lambda x: format_size(x["least_budget_bytes"]),
         "its default in a bucket": lambda x: (
             f"{format_size(x['store_bytes'])}, {x['keep_merges']} merges"
         ),
