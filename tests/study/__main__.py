@@ -16,7 +16,7 @@ from tests.study.plan import ALL_PARTS, planned_runs, select_cases
 from tests.study.results import Result
 from tests.study.settings import Study
 
-PAGES = [Path(f"docs/explanation/{name}.md") for name in ("study", "ablations", "codecs")]
+PAGES = [Path(f"docs/explanation/{name}.md") for name in ("study", "codecs")]
 RESULTS = Path("docs/explanation/study/results.jsonl")
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)

@@ -22,7 +22,7 @@ from tests.study.chart import Chart, Point, Series, even_ticks, svg_of
 from tests.study.results import Result
 from tests.study.summary import Summary, spread_of
 
-LOSS = "held-out loss, nats per byte"
+LOSS = "validation loss, nats per byte"
 
 
 def figures_of(results: Sequence[Result]) -> dict[str, str]:
@@ -73,7 +73,8 @@ def _adoption(summary: Summary) -> Chart:
         for kind in ADOPTED
     ]
     ticks = even_ticks([f"{steps:g}" for steps in TRANSFERS_STEPS])
-    return Chart("Adoption", "steps of a transfer, each way", LOSS, ticks, _series(summary, lines))
+    title = "Applying merged weights"
+    return Chart(title, "steps of a transfer, each way", LOSS, ticks, _series(summary, lines))
 
 
 def _momentum(summary: Summary) -> Chart:

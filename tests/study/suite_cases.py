@@ -83,10 +83,10 @@ ROWS = [*LANGUAGE_ROWS, SuiteCase("large"), *MUON_ROWS, *SMALL_ROWS]
 NESTEROV_ROWS = [row for row in ROWS if row.learners == 2 or row.task == "muon"]
 
 DETUNED = {
-    "a tenth of the rate": {"rate": 0.1},
-    "half the rate": {"rate": 0.5},
-    "twice the rate": {"rate": 2},
-    "a constant rate": {"has_constant_rate": True},
+    "a tenth of the learning rate": {"rate": 0.1},
+    "half the learning rate": {"rate": 0.5},
+    "twice the learning rate": {"rate": 2},
+    "a constant learning rate": {"has_constant_rate": True},
     "a quarter of the steps": {"length": 0.25},
 }
 DETUNED_ROWS = {
@@ -101,7 +101,7 @@ UNEVEN_ROWS = [
     ("failures of 1.2 M chips", _llama(4, disturbance="failures"), "undisturbed", _llama(4)),
     ("the same", _llama(8, disturbance="failures"), "undisturbed", _llama(8)),
     (
-        "half of the windows missed",
+        "half of the merges missed",
         _llama(4, disturbance="missed"),
         "H = 48",
         _llama(4, inner_steps=48),
@@ -120,12 +120,12 @@ UNEVEN_ROWS = [
         "one learner",
         _llama(1),
     ),
-    ("one on a home line, 1 / 1.8 of the time", _sooner, "one learner", _llama(1)),
+    ("home connection, 1.8 times sooner", _sooner, "one learner", _llama(1)),
     ("the same", _sooner, "one machine", _llama().alone),
-    ("the same on fast lines", _sooner.undisturbed, "one learner", _llama(1)),
+    ("the same on a fast network", _sooner.undisturbed, "one learner", _llama(1)),
     ("the same, both batches on one", _sooner.undisturbed.undivided, "one learner", _llama(1)),
     (
-        "one on a home line, 1 / 1.25 of the time",
+        "home connection, 1.25 times sooner",
         replace(_sooner, length=0.8),
         "one learner",
         _llama(1),

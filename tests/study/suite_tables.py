@@ -1,4 +1,4 @@
-"""Renders the tables of study.md, codecs.md and the README. Pure."""
+"""Renders the tables of study.md and codecs.md. Pure."""
 
 from __future__ import annotations
 

@@ -141,7 +141,7 @@ def _quorum(summary: Summary) -> Iterator[str]:
 
 def _adoption(summary: Summary) -> Iterator[str]:
     yield from format_header(
-        "transfer, steps", "adoption", "loss", "against overwrite", "steps between versions",
+        "transfer, steps", "method", "loss", "against overwrite", "steps between versions",
         "work merged %",
     )  # fmt: skip
     for steps in TRANSFERS_STEPS:
