@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from decodiloco.launch.summary import next_commands, summary_lines
+from decodiloco.launch.summary import summary_lines
 from tests.support.documented_commands import commands_in
 from tests.tidy.repository import ROOT, text_of
 
@@ -25,10 +25,9 @@ FIRST_RUN = "docs/tutorial/first-run.md"
 GUIDES = ("status", "watch", "verify", "export", "configure")
 # The guides speak of longer runs than the test's demo, and of files that a reader would have.
 ON_THE_DEMO = {
-    r"\bRUN\b|runs/monday|runs/tuesday|runs/two": "runs/demo",
+    r"\bRUN\b|runs/two": "runs/demo",
     r"backup/run\.tape|runs/one": "runs/demo/run.tape",
     r"--merge \d+": "--merge 12",
-    r"--from \d+ --to \d+": "--from 20 --to 40",
 }
 # These need a live run, or take as long as the demo.
 SKIPPED = re.compile(r"decodiloco (status|track|up)|--follow| watch \S+$|replay retrain")
@@ -89,7 +88,6 @@ def test_the_commands_of_a_guide_succeed_on_a_finished_demo(page, finished_demo,
     config = tmp_path / "runs/demo/run.toml"  # it names the store of the original
     config.write_text(config.read_text().replace(str(finished_demo), str(config.parent)))
     lines = [typed.line for typed in commands_in(page) if typed.is_complete]
-    lines.sort(key=lambda line: "--shrink" in line)  # it deletes what the others read
     for placeholder, value in ON_THE_DEMO.items():
         lines = [re.sub(placeholder, value, line) for line in lines]
     lines = [line for line in dict.fromkeys(lines) if not SKIPPED.search(line)]
@@ -114,24 +112,23 @@ def test_the_first_tutorial_quotes_the_summary_of_a_demo(finished_demo):
         "outages": [{"syncer": "syncer-1", "learners_stepped": dict.fromkeys("ab", 1)}],
     }
 
-    printed = [*summary_lines(summary), *next_commands(summary, ".venv/bin/")]
+    printed = summary_lines(summary)
 
-    wanted = {masked(line) for line in quoted if line and not line.startswith("The run is in")}
-    assert wanted - {masked(line) for line in printed} == set()
+    assert {masked(line) for line in quoted} - {masked(line) for line in printed} == set()
 
 
 @pytest.mark.long
 def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_path):
     shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
-    (tmp_path / "tests").symlink_to(ROOT / "tests")
     commands = list(typed_in(PAGE.read_text(encoding="utf-8")))
     assert len(commands) > 12
+    functions = "".join(f"{typed.command}; " for typed in commands if "() {" in typed.command)
 
     code = 0
     for number, typed in enumerate(commands):
         prints_status = typed.command == STATUS
         is_followed = number + 1 < len(commands) and commands[number + 1].command == STATUS
-        done = run_in(tmp_path, f"(exit {code}); {typed.command}")
+        done = run_in(tmp_path, f"{functions}(exit {code}); {typed.command}")
         output = f"$ {typed.command}\n{done.stdout}{done.stderr}"
         assert "Traceback" not in output, output
         assert prints_status or is_followed or done.returncode == 0, output
