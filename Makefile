@@ -15,6 +15,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALLED := $(VENV)/.installed
+SITE := $(VENV)/site
 LOWEST := $(VENV)/lowest
 LOWEST_PIP := $(LOWEST)/bin/python -m pip --disable-pip-version-check
 PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
@@ -30,7 +31,7 @@ export PIP_COMPILE ?= 0
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: setup demo check test test-long chaos soak compose-test compose-small compose-chaos \
-  kube-test slurm-test geo-test geo-short fuzz audit bench bench-quick docs study clean \
+  kube-test slurm-test geo-test geo-short fuzz audit bench bench-quick docs site study clean \
   check-format check-lint check-types check-imports check-tidy test-full test-lowest gpu-test
 
 setup: $(INSTALLED)
@@ -168,6 +169,18 @@ bench-quick: setup
 docs: setup
 	$(BIN)/python docs/generate.py
 
+# The manual as a web site in site/, built in a small venv of its own. A broken link fails it.
+site: $(SITE)/.installed
+	rm -rf site
+	$(SITE)/bin/sphinx-build -q --fail-on-warning --fresh-env -c docs/site -d $(SITE)/cache . site
+	@echo "Open site/index.html in a browser."
+
+$(SITE)/.installed: constraints.txt | $(VENV)/bin/python
+	$(BIN)/python -m venv $(SITE)
+	$(SITE)/bin/python -m pip --disable-pip-version-check install --quiet -c constraints.txt \
+	  sphinx myst-parser furo
+	@touch $@
+
 # Skips the runs that are in docs/explanation/study/results.jsonl. For one part:
 # STUDY="--part rules --seeds 1". To rerun all, name another file: STUDY="--results mine.jsonl".
 study: setup
@@ -175,6 +188,6 @@ study: setup
 
 # Keeps runs/.
 clean:
-	rm -rf $(VENV) dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) dist site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	rm -f .coverage .coverage.*
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -303,7 +303,7 @@ OTHER_LIMITS = f"""
 | one request to a gateway's store, or its answer | {gateway_s3.BODY_BYTES_MAX:,} bytes | refused |
 | unfinished uploads of a guest | {gateway_s3.UPLOADS_MAX} | the oldest ends |
 | connections to a gateway without an invitation | {server.UNPROVEN_MAX} | an old one ends |
-| a guest's blobs on the host | [its quota](../how-to/invite.md#disk) | refused |
+| a guest's blobs on the host | [its quota](operations.md#guest-quotas) | refused |
 """
 
 
@@ -312,11 +312,11 @@ def _sized(size: int, most: int) -> None:
 
 
 def limits_page() -> str:
-    """The body of docs/reference/config.md."""
+    """The last section of docs/reference/config.md."""
     lines = [
         "Input above these limits is refused with a typed error. Tests check both sides of each.",
-        "Limits on single fields are listed in [Events](events.md) and",
-        "[Config](config.md), waits in [Times](times.md).\n",
+        "Limits on single fields are listed in [Events](events.md) and above, and",
+        "time-outs in [Times](../contributing/times.md).\n",
         "| what | at most | constant |",
         "|---|---|---|",
     ]

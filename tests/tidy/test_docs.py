@@ -37,7 +37,7 @@ def test_every_link_leads_somewhere(path):
 
 @pytest.mark.parametrize("name", sorted(GENERATED_PAGES))
 def test_a_reference_page_is_up_to_date(name):
-    assert text_of(f"docs/reference/{name}.md") == GENERATED_PAGES[name](), "run: make docs"
+    assert text_of(f"docs/{name}") == GENERATED_PAGES[name](), "run: make docs"
 
 
 def test_every_decision_has_its_reason_and_its_cost():
@@ -65,3 +65,16 @@ def test_the_index_links_to_every_page():
 def test_every_source_file_that_a_page_names_exists(path):
     named = re.findall(r"`((?:streams|decodiloco|replay|tests)/[\w/]+\.py)`", text_of(path))
     assert set(named) - set(tracked()) == set()
+
+
+def test_the_manual_and_the_readme_stay_short():
+    sizes = [len(text_of(path).splitlines()) for path in PAGES if path.startswith("docs/")]
+
+    assert len(sizes) <= 55 and sum(sizes) <= 8500
+    assert len(text_of("README.md").splitlines()) <= 130
+
+
+def test_the_algorithm_points_to_files_that_exist():
+    named = set(re.findall(r"\w+/[\w/]+\.py", text_of("decodiloco/algorithm.py")))
+
+    assert named and named - set(tracked()) == set()

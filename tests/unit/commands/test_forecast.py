@@ -1,6 +1,5 @@
 """What `doctor` measures and forecasts, against the real state machines on synthetic runs."""
 
-import runpy
 from dataclasses import replace
 
 import pytest
@@ -21,7 +20,6 @@ from replay.goodput.synthetic_cluster import SyntheticCluster, SyntheticLine
 from replay.goodput.synthetic_tape import synthetic_records
 from tests.support.builders import sealed, settings_changed
 from tests.support.line_runs import STEP_TOKENS, final_state, sized_opening
-from tests.tidy.repository import ROOT
 
 INNER_STEPS = 12
 STEPS, FREE_STEPS = 180, 32 * VERSIONS_MIN  # H rises only in a run that is long enough
@@ -214,9 +212,3 @@ def test_the_steps_follow_an_end_that_was_set_later(end, steps):
     assert (
         outlook_of(outline, MeasuredBandwidth(1.0, 1.0, 0.0, 0.0), 0.0, None, None).steps == steps
     )
-
-
-def test_the_table_of_the_how_to_follows_the_rule():
-    generator = runpy.run_path(str(ROOT / "docs" / "generate.py"))
-    page = generator["SLOW_LINES"].read_text(encoding="utf-8")
-    assert page == generator["slow_lines_page"](), "run: make docs"
