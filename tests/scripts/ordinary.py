@@ -1,4 +1,4 @@
-"""The example scripts as they are without the README's diffs."""
+"""The example scripts as they are without the tutorial's diffs."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ def diffs_in(page):
 
 def ordinary_script(name):
     text, before = (EXAMPLES / name).read_text(), ""
-    diffs = dict(zip(CHANGED_LINES, diffs_in("README.md"), strict=True))
+    diffs = dict(zip(CHANGED_LINES, diffs_in("docs/tutorial/your-script.md"), strict=True))
     for line in diffs.get(name, diffs["train_transformers.py"]):  # TRL's trainers need no more
         assert line.startswith("-") or line[1:] in text, line
         if line.startswith("+"):

@@ -246,9 +246,9 @@ def test_only_the_same_command_continues_a_run_and_only_an_unfinished_one(tmp_pa
 
 
 def test_the_documented_diffs_are_all_that_the_examples_change():
-    diffs = diffs_in("README.md")
+    diffs = diffs_in("docs/tutorial/your-script.md")
 
-    assert diffs == diffs_in("docs/tutorial/your-script.md")
+    assert diffs_in("README.md") == diffs[:1]
     assert [sum(x.startswith("+") for x in each) for each in diffs] == [*CHANGED_LINES.values()]
     for name in CHANGED_LINES:
         assert not any(
