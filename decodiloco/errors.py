@@ -9,8 +9,8 @@ Failure
 │   └── Disagreement              two things that must be equal are not
 ├── UsageError                 2
 │   ├── ConfigInvalid             a setting that is unknown, missing or out of bounds
-│   ├── ConfigDiffers             this config is not the one that the run was opened with
-│   ├── LayoutDiffers             this model is not the one that the run was opened with
+│   ├── ConfigDiffers             this config is not the one that the run was created with
+│   ├── LayoutDiffers             this model is not the one that the run was created with
 │   ├── ModelUnfit                a model that cannot be trained here, and why
 │   ├── NotExportable             a run does not fit a transformers model, or none is named
 │   └── RulesUnknown              the run uses a rules version that this build does not support
@@ -29,6 +29,7 @@ Failure
 from __future__ import annotations
 
 import sys
+import warnings
 
 from streams.errors import AskedWrongly as AskedWrongly
 from streams.errors import Corrupt, StreamMissing, TransientError, UsageError
@@ -60,11 +61,11 @@ class ConfigInvalid(UsageError):
 
 
 class ConfigDiffers(UsageError):
-    """This config is not the one that the run was opened with."""
+    """This config is not the one that the run was created with."""
 
 
 class LayoutDiffers(UsageError):
-    """This model is not the one that the run was opened with."""
+    """This model is not the one that the run was created with."""
 
 
 class ModelUnfit(UsageError):
@@ -115,3 +116,8 @@ def check_system() -> None:
     """Raises UsageError on Windows, which lacks the signals and file locks that a run needs."""
     if sys.platform == "win32":
         raise UsageError("native Windows is not supported; use WSL 2 (`wsl --install`)")
+
+
+def warn(message: str) -> None:
+    """A Python warning, with the prefix by which the launcher tells ours from a script's."""
+    warnings.warn(f"decodiloco: {message}", RuntimeWarning, stacklevel=2)

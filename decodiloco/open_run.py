@@ -1,10 +1,9 @@
-"""Opens a run: stores the model's parameters as version 0, then writes the first event."""
+"""Creates a run: stores the model's parameters as version 0, then writes the first event."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -22,6 +21,7 @@ from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RA
 from decodiloco.connect.backends import Backends, disk_folder, opened_store
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
+from decodiloco.errors import warn
 from decodiloco.exact import Floats
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.fragments.model_identity import is_pruned, model_name, transformers_config
@@ -67,7 +67,7 @@ def open_run(
     exist_ok: bool = False,
     group: dist.ProcessGroup | None = None,
 ) -> None:
-    """Open the run that the config describes, with this model's parameters as version 0.
+    """Create the run that the config describes, with this model's parameters as version 0.
 
     Frozen parameters and buffers are not stored. Their checksums are, and `join` compares them.
     If `decodiloco fork` has stored a run of this name, that is opened and the model is not used.
@@ -131,7 +131,7 @@ def _one_rank_first(run: str, group: dist.ProcessGroup | None) -> Iterator[None]
 
 
 def open_fork(config: Config) -> bool:
-    """Opens the run if `decodiloco fork` has stored it; False for any other run that is not open.
+    """Creates the run if `decodiloco fork` has stored it; False for any other run that is not open.
 
     Raises what `open_run` raises for a run that exists or has existed; needs no model.
     """
@@ -152,7 +152,7 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
         tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
         if connection.identity is not None and connection.identity.role == "learner":
             await wait_until_open(RunAddress(url, run.name), "learner", OPEN_WAIT_SECONDS)
-            raise _exists_error(config)  # its key cannot open a run, so another machine has
+            raise _exists_error(config)  # its key cannot create a run, so another machine has
         backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
         await check_tape(backends, may_read_archive=True)
         if opened := await _opened_config(config, tape, store):
@@ -291,11 +291,9 @@ def _warn_if_zeros_fill(run: RunConfig, tensor: LayoutTensor, array: Floats) -> 
         causes.append("the isotropic outer step")
     if not (causes and is_pruned(array)):
         return False
-    warnings.warn(
-        f"decodiloco: run {run.name}: tensor {tensor.model_name} looks pruned, and "
+    warn(
+        f"run {run.name}: tensor {tensor.model_name} looks pruned, and "
         f"{' and '.join(causes)} will fill its zeros; to keep them, mask the gradients and create "
-        f"a new run with {', '.join(KEEP_ZEROS)}",
-        RuntimeWarning,
-        stacklevel=1,
+        f"a new run with {', '.join(KEEP_ZEROS)}"
     )
     return True

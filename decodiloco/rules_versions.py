@@ -68,7 +68,7 @@ class RuleSet:
 
     fits_bandwidth: bool = _since(3)
     """The run follows `[run.adapt]`. Windows wait for every learner that can answer in time and for
-    no other; a learner on a slow line offers its fragments in turn. Otherwise windows fit the
+    no other; a learner on a slow connection offers its fragments in turn. Otherwise windows fit the
     median learner, and each learner answers every open round."""
 
     discounts_stale_deltas: bool = _since(3)
@@ -96,7 +96,7 @@ class RuleSet:
     """Learners may store the running statistics of their norms."""
 
     measures_latency: bool = _since(4)
-    """Learners report the latency of their line apart from its rate. Otherwise the rate includes
+    """Learners report their latency apart from their bandwidth. Otherwise the bandwidth includes
     it, and a long round trip lowers the codec."""
 
     checksums_patches: bool = _since(4)

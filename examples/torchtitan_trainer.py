@@ -37,7 +37,7 @@ class Learner(Trainer):
 
     def forward_backward_step(self, *, labels, **others):
         loss = super().forward_backward_step(labels=labels, **others)
-        # This is a share of the mean over all micro-batches and ranks. Some ranks share a batch.
+        # This is a fraction of the mean over all micro-batches and ranks. Some ranks share a batch.
         dims = self.parallel_dims
         shares = self.gradient_accumulation_steps * dims.world_size // dims.tp
         self.session.record(labels.numel() // (dims.tp * dims.cp), loss * shares, self.step)

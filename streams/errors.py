@@ -2,7 +2,7 @@
 
     Failure
     ├── Corrupt              1  data was altered or damaged
-    │   ├── Unreadable          bytes that are no event, envelope or message
+    │   ├── Unreadable          bytes that are not an event, envelope or message
     │   ├── ChainBroken         a record of a tape does not follow the one before it
     │   └── SegmentCorrupt      a segment of an archive was altered, or is missing
     ├── UsageError           2  an invalid name, address or setting
@@ -15,13 +15,15 @@
         └── PermissionDenied
             ├── KeyRefused
             ├── InvitationRevoked
-            └── RunForked       an invitation's host has gone on to a fork of the run
+            └── RunForked       an invitation's host has moved to a fork of the run
 
-A bug raises AssertionError instead. An offer that is refused raises nothing: the tape records it.
+A bug raises AssertionError instead. A delta that is refused raises nothing: the tape records it.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 
@@ -48,7 +50,7 @@ class Corrupt(Failure):
 
 
 class Unreadable(Corrupt):
-    """Bytes that are no event, envelope or message."""
+    """Bytes that are not an event, envelope or message."""
 
 
 class ChainBroken(Corrupt):
@@ -109,6 +111,16 @@ class InvitationRevoked(PermissionDenied):
 
 class RunForked(PermissionDenied):
     """The run's host serves a fork of it. Joining again with the same invitation joins that."""
+
+
+@contextmanager
+def os_errors_as(kind: type[Failure], what: str, advice: str = "") -> Iterator[None]:
+    """Turns an OSError into a `kind` with the message "what: the system's reason; advice"."""
+    try:
+        yield
+    except OSError as error:
+        message = f"{what}: {error.strerror or error}"
+        raise kind(f"{message}; {advice}" if advice else message) from None
 
 
 # The names of these classes up to release 0.4.

@@ -57,7 +57,7 @@ class Adoption(EventPart):
 
 
 class LeftOut(EventPart):
-    """An offer, by its position, that the merge excluded, and why."""
+    """A delta, by its position, that the merge excluded, and why."""
 
     position: Count
     reason: Reason
@@ -84,7 +84,7 @@ class Traffic(EventPart):
 class LineRates(EventPart):
     """Bytes per second from a learner to the store, and back; 0 while not measured.
 
-    A latency is the time of a request without bytes. While it is 0, the rate includes that time.
+    A latency is the time of a request without bytes. While it is 0, the bandwidth includes it.
     """
 
     up: Count

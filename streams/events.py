@@ -36,8 +36,8 @@ from streams.manifest import Digest, Manifest
 
 Fact = EventBase  # old public name
 
-# How the reason begins if an offer was under way when the run closed, or when a window closed with
-# an older offer of its learner.
+# How the reason begins if a delta was under way when the run closed, or when a window closed with
+# an older delta of its learner.
 HARMLESS_REFUSALS = ("the run is closed", "overlaps: begins at step")
 
 
@@ -102,15 +102,16 @@ class LearnerLost(EventBase):
 class DeltaOffered(EventBase):
     """A learner's delta is durable in the store. It covers the learner's last `inner_steps`.
 
-    `adopted` lists adoptions that count from here on. `held` lists adoptions that were made, but
-    are reported in the `adopted` of a later message, once an older offer of their fragment is sent;
+    `adopted` lists the merges that the learner has applied. `held` lists applied merges that
+    are reported in the `adopted` of a later message, once an older delta of their fragment is sent;
     `replay retrain` needs them if the learner dies before that. `residuals` are positions of merged
-    offers of this learner and fragment: this delta contains their encoding error. `loss` is what
+    deltas of this learner and fragment: this delta contains their encoding error. `loss` is what
     the training loop reported; it may be NaN or infinite. `cooldown` is the factor that the learner
-    asks for on the outer rate: below 1 if its own rate stays high at the end of the run.
-    `low_rate` is its highest rate of the last H to 2 H steps over a tenth of its peak, at most 1.
-    Under Adam it has a second such factor: the root mean square of the delta's active elements over
-    a tenth of rate * √`inner_steps`. Only a script that shares its length reports `work`.
+    asks for on the outer learning rate: below 1 if its own stays high at the end of the run.
+    `low_rate` is its highest learning rate of the last H to 2 H steps over a tenth of its peak, at
+    most 1. Under Adam it has a second such factor: the root mean square of the delta's active
+    elements over a tenth of lr * √`inner_steps`. Only a script that shares its length reports
+    `work`.
     """
 
     kind = "delta_offered"
@@ -140,7 +141,7 @@ class DeltaOffered(EventBase):
     work: ScriptWork | None = None
 
     def __eq__(self, other: object) -> bool:
-        """Two copies of an offer are equal even if its loss is NaN."""
+        """Two copies of a delta are equal even if its loss is NaN."""
         if not isinstance(other, DeltaOffered):
             return NotImplemented
         if math.isnan(self.loss) and math.isnan(other.loss):
@@ -152,7 +153,7 @@ class DeltaOffered(EventBase):
 
 
 class DeltaRefused(EventBase):
-    """An offer that admission refused, and why."""
+    """A delta that admission refused, and why."""
 
     kind = "delta_refused"
     learner: Name
@@ -170,7 +171,7 @@ class DeltaRefused(EventBase):
 class CheckpointStored(EventBase):
     """A learner's inner optimizer moments and random states are durable in the store.
 
-    `residuals` are positions of offers whose encoding error is stored too, because no merged delta
+    `residuals` are positions of deltas whose encoding error is stored too, because no merged delta
     contains it yet. For a learner of several ranks, `manifest` is the blob of rank 0 and `parts`
     are those of the other ranks, in rank order.
     """
@@ -190,8 +191,8 @@ class CheckpointWritten(EventBase):
     """A checkpoint is durable on the learner's own disk. Never written under rules 1 and 2.
 
     Fields are as in CheckpointStored, which follows with the same manifests if the checkpoint is
-    uploaded too. `held` lists adoptions up to this step that no message has reported yet. With them
-    and `tokens_trained`, `replay retrain` recomputes the checkpoint without that disk.
+    uploaded too. `held` lists merges applied up to this step that no message has reported yet. With
+    them and `tokens_trained`, `replay retrain` recomputes the checkpoint without that disk.
     """
 
     kind = "checkpoint_written"
@@ -208,7 +209,7 @@ class CheckpointWritten(EventBase):
 
 
 class RunOpened(EventBase):
-    """The first event of a run. It names the stored opening: config, layout, first fragments."""
+    """The first event of a run. It names the stored manifest: config, layout, first fragments."""
 
     kind = "run_opened"
     run: Name
@@ -245,7 +246,7 @@ class MessageRefused(EventBase):
 
 
 class WindowClosed(EventBase):
-    """A merge begins: `offers` are the positions of the offers in it. None is added later."""
+    """A merge begins: `offers` are the positions of the deltas in it. None is added later."""
 
     kind = "window_closed"
     round: Count
@@ -265,8 +266,8 @@ class FragmentMerged(EventBase):
     the parameters are those of the last version plus the decoded patch, and `residual` is what the
     patch lacks of the outer step. `weighting` says whether stale contributions got less weight.
     With `cycle_steps`, which is H, a weight is the tokens of at most so many steps.
-    `attendance` is the share of the cluster's tokens per second that the window's learners train.
-    `clipped` names a tensor that has lost most of its movement in several versions in a row.
+    `attendance` is the fraction of the cluster's tokens per second that the window's learners
+    train. `clipped` names a tensor that has lost most of its movement in several versions in a row.
     """
 
     kind = "fragment_merged"
@@ -333,7 +334,7 @@ class SettingsChanged(EventBase):
 
 
 class EvaluationReported(EventBase):
-    """The held-out loss of the merged model at these versions.
+    """The validation loss of the merged model at these versions.
 
     An evaluator reports nats per token, and a learner what its script has computed.
     """

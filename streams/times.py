@@ -36,14 +36,14 @@ API_RETRY_SECONDS = 0.5  # for the reply to an idempotent request; then: the req
 # For the reply to an append, plus the time to send its bytes at 1 MB/s; then: the outcome is
 # unknown, and is read from the tape.
 APPEND_SECONDS = 3.0  # less than a cluster needs to elect a leader, so that read adds no time
-APPEND_CONFIRM_SECONDS = 60.0  # for the outcome of an append; then: trouble: check the server
+APPEND_CONFIRM_SECONDS = 60.0  # for the outcome of an append; then: an error: check the server
 # For a leader that knows the end of the tape; then: another check; the last one raises an error.
 END_CHECK_PAUSE_SECONDS = 0.3
 STREAM_SECONDS = 10.0  # for a stream to be created or deleted; then: server unreachable
 CALL_SECONDS = 2.0  # for the reply of another process to a call; then: the call returns no reply
 
 # Inboxes:
-SEND_SECONDS = 10.0  # for an inbox to store a message; then: trouble; it may be sent again
+SEND_SECONDS = 10.0  # for an inbox to store a message; then: an error; it may be sent again
 SEND_ATTEMPT_SECONDS = 3.0  # for the reply to one attempt to send a message; then: the next attempt
 INBOX_SECONDS_MAX = 7 * 24 * 3600.0  # for a syncer to read a message; then: the message is deleted
 # For the same message to arrive again; then: it is stored again, but admitted only once.

@@ -21,7 +21,7 @@ import typer
 from decodiloco.cli.options import ConfigArgument, Settings, find_config
 from decodiloco.process.command_line import AsJson
 from streams.atomic_file import write_atomically
-from streams.errors import TransientError, UsageError
+from streams.errors import TransientError, UsageError, os_errors_as
 from streams.json_text import to_json
 from streams.sanitize import sanitize, sanitize_lines
 
@@ -93,7 +93,7 @@ def init(
             model = str(Path(model).absolute())
         if data not in (None, "stdlib") and "://" not in data and not data.startswith("~"):
             data = str(Path(data).absolute())
-    try:
+    with os_errors_as(TransientError, f"cannot write into {folder}", "name another folder"):
         earlier = config.read_text("utf-8-sig", "replace") if config.exists() else None
         text = _template("first_run" if model is None else "fine_tuning")
         if earlier is not None:
@@ -114,10 +114,6 @@ def init(
             typer.echo(f"kept {schema}; `decodiloco config --schema` prints the current one")
         if _NO_END.search(text):
             write_atomically(config, _with_end(text, config))
-    except OSError as error:
-        raise TransientError(
-            f"cannot write into {folder}: {error.strerror}; name another folder"
-        ) from None
     typer.echo(f"wrote {config}; start the run with: {_change_folder(folder)}decodiloco up")
 
 
@@ -216,9 +212,7 @@ def _survey(path: Path) -> Survey:
     for line in lines:
         typer.echo(f"WARNING: {line}", err=True)
     if lines:
-        typer.echo(
-            f"after editing {path}, run `decodiloco init` in its folder to update end.tokens"
-        )
+        typer.echo(f"after editing {path}, run `decodiloco init` beside it to update the end")
     return survey
 
 

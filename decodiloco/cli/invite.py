@@ -45,7 +45,7 @@ def invite(
 ) -> None:
     """Write an invitation to a run of `up --listen`: one secret file, valid at once.
 
-    For a name that is invited already, it has the same keys and the run's current address.
+    For a name that is already invited, it has the same keys and the run's current address.
     """
     from decodiloco.launch import invitations
 
@@ -68,7 +68,7 @@ def join(
     settings: Settings = None,
     wait_seconds: WaitForOpen = HOST_WAIT_SECONDS,
 ) -> None:
-    """Train in another machine's run. Config, model and text come from the run.
+    """Train in another machine's run. Config, model and data come from the run.
 
     With `-- COMMAND`, your script trains instead, on its own data, and is restarted if it dies.
     An invitation never carries code or a command.
@@ -81,9 +81,7 @@ def join(
 
     command = given_command(context)
     if MARK.decode() in str(path):
-        raise UsageError(
-            "save the invitation to a file and pass its path; arguments are not private"
-        )
+        raise UsageError("pass the invitation as a file, since other users can see arguments")
     invitation = read_invitation(path)
     if invitation is None:
         raise UsageError(f"{path} is not a readable invitation; `decodiloco invite` writes one")

@@ -201,7 +201,7 @@ def keys(
 
     The first call also creates keys for the operator, syncers s1 and s2, an evaluator and a viewer.
     A learner sends to one region: here.region, or REGION in ID@REGION. A region with a leaf key has
-    its inbox and a mirror of the tape on its own NATS server (docs/how-to/regions.md).
+    its inbox and a mirror of the tape on its own NATS server.
     """
     import asyncio
 
@@ -245,7 +245,7 @@ def set_(
 ) -> None:
     """Change settings of a live run, from its next round on.
 
-    Its end, inner and outer rates, momentum, inner_steps, quorum, codecs, gates and retention can
+    Its end, both learning rates, momentum, inner_steps, quorum, codecs, gates and retention can
     change; `none` removes an end. Learners follow without a restart. For other settings, use fork.
     """
     import asyncio

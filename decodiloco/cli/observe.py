@@ -193,9 +193,7 @@ def doctor(
     dtype: Annotated[
         WeightsDtype, typer.Option(help="Dtype of the weights.")
     ] = WeightsDtype.float32,
-    learners: Annotated[
-        int | None, _count("How many learners (model replicas) to plan for.")
-    ] = None,
+    learners: Annotated[int | None, _count("Learners to plan for; default: the run's.")] = None,
     ranks: Annotated[int, _count("GPUs per learner.")] = 1,
     cores: Annotated[int | None, _count("CPU cores per host; default: as here.")] = None,
     device: Annotated[
@@ -206,8 +204,8 @@ def doctor(
 ) -> None:
     """Check the installation, time-outs, NATS server, store and permissions from this machine.
 
-    Measures the line to the store, and forecasts the merged share of a learner here. Times one
-    fragment, and computes the line, cores, mergers, memory, disk and store that the run needs.
+    Measures the bandwidth to the store, and forecasts how much of this machine's training would be
+    merged. Also estimates the bandwidth, cores, mergers, memory and storage that the run needs.
     """
     from decodiloco.config.loading import load_config, read_tables
     from decodiloco.launch.config import local_config

@@ -43,7 +43,7 @@ def evaluator(
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
-    """Report the merged model's loss on held-out text until the run is closed."""
+    """Report the merged model's loss on validation text until the run is closed."""
     loaded, process_id = prepare_process(find_config(run, config), settings, "evaluator", id_)
     from decodiloco.training.evaluator import run_evaluator
 
@@ -60,9 +60,9 @@ def tokenize(
         typer.Option("--follow", help="Only stay two blocks ahead of each learner, until the end."),
     ] = False,
 ) -> None:
-    """Tokenize all text of an open run into its store. Run it again to continue.
+    """Tokenize all text of a run into its store. Run it again to continue.
 
-    Optional: learners tokenize what they miss. Afterwards they need no access to the text, if
+    Optional: learners tokenize what is missing. Afterwards they need no access to the text, if
     they set here.text=run. `up --listen` runs it with --follow.
     """
     loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
@@ -73,7 +73,7 @@ def tokenize(
     from decodiloco.training.text.blocks import fill_cache
 
     opened = asyncio.run(opened_config(loaded, "tokenize", wait_seconds))
-    is_followed = follow and opened.run.model.source  # the byte decoder's learners hold all text
+    is_followed = follow and opened.run.model.source  # the built-in GPT's learners hold all text
     counts = asyncio.run(follow_learners(opened)) if is_followed else fill_cache(opened)
     typer.echo(
         "{tokens:,} training tokens in {blocks:,} blocks, {new_blocks:,} new".format(**counts)

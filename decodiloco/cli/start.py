@@ -75,9 +75,7 @@ def demo(
     as_json: AsJson = False,
     model: Annotated[
         str | None,
-        typer.Option(
-            help="A Hugging Face model, by name or folder; default a small byte-level GPT."
-        ),
+        typer.Option(help="A Hugging Face model, by name or folder; default: the built-in GPT."),
     ] = None,
     settings: Settings = None,
     page: WithPage = True,
@@ -132,7 +130,7 @@ def up(
 ) -> None:
     """Run a whole cluster on this machine, to the end of its run.
 
-    With `-- COMMAND`, each learner is that command, with an equal share of the GPUs, and no config
+    With `-- COMMAND`, each learner is that command, with an equal number of the GPUs, and no config
     is needed. The same command continues an interrupted run.
 
     Without here.store, the store and the NATS server are in the run folder.
@@ -181,8 +179,8 @@ def show_config(
 ) -> None:
     """Print every setting with its value, default and origin. Credentials are left out.
 
-    The origin is file, --set, default, auto (chosen for this run), or opening (left out here, and
-    fixed when the run was opened). The opening is read from the store; no server is needed.
+    The origin is file, --set, default, auto (chosen for this run), or opening (not set here, and
+    fixed at run creation). The run's values are read from its store; no server is needed.
     """
     from decodiloco.config.loading import read_tables
     from decodiloco.config.origins import config_schema, list_settings
@@ -250,7 +248,7 @@ def open_(
         bool, typer.Option("--exist-ok", help="Succeed if the run exists with the same config.")
     ] = False,
 ) -> None:
-    """Open a run: store the config's model as version 0 and write the first event. Run it once."""
+    """Create a run: store the config's model as version 0 and write the first event."""
     loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
     from decodiloco.training.opening import open_built_in_run
 

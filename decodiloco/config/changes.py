@@ -152,7 +152,7 @@ def staleness_limit(run: RunConfig, delay_seconds: float, cycle_seconds: float) 
 
     `delay_seconds` is the learner's time for a download, a step and an upload, and a fragment gets
     a version each `cycle_seconds`. The times count twice: a download ends before the next one
-    begins, and the averages lag behind a line that slows down.
+    begins, and the averages lag behind a connection that slows down.
     """
     usual = run.merge.staleness_versions_max
     extra = (run.adapt.staleness_versions_max or 0) - usual

@@ -22,7 +22,7 @@ Origin = Literal["file", "--set", "default", "auto", "opening"]
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One setting. `conflict` is True if the run was opened with another value, `opened`."""
+    """One setting. `conflict` is True if the run was created with another value, `opened`."""
 
     key: str
     value: Any

@@ -1,4 +1,4 @@
-"""Settings that are chosen at opening: by `preset`, `training.recipe` and `outer.method`.
+"""Settings that are chosen at run creation: by `preset`, `training.recipe` and `outer.method`.
 
 The recipe has the best ones for the small models of docs/explanation/study.md. A change affects
 only new runs, because an opening stores every value.

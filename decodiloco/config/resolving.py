@@ -1,6 +1,6 @@
-"""Combines a config with the settings that its run was opened with.
+"""Combines a config with the settings that its run was created with.
 
-Defaults apply when a run is opened. After that, a key that the config leaves out has the opening's
+Defaults apply when a run is created. After that, a key that the config leaves out has the opening's
 value, and a key that an older opening lacks has the value that describes the older release.
 """
 
@@ -29,7 +29,7 @@ RELEASED_VALUES: Mapping[str, Any] = {
 """What earlier releases did, for every setting whose default does something else."""
 
 OUTER_KEYS = ("outer.method", "outer.lr", "outer.momentum")
-"""The settings whose "auto" becomes a value at opening; after that it counts as left out."""
+"""The settings whose "auto" becomes a value at run creation; after that it counts as left out."""
 
 
 def resolve_config(config: Config, opened: RunConfig) -> Config:

@@ -34,9 +34,7 @@ MergeRuleName = Literal["radial", "mean", "trimmed", "median"]
 class WindowConfig(ConfigTable):
     """When a round is opened, and how long it waits for learners (paper section 3.2, Eq. 3)."""
 
-    gamma: Share = Field(
-        0.8, description="Fraction of a round's spare time that is spent waiting for stragglers."
-    )
+    gamma: Share = Field(0.8, description="Fraction of spare time spent awaiting stragglers.")
     overlap: Literal["auto"] | WholePositive = Field(
         "auto",
         description="Maximum number of unmerged rounds; `auto` is the smallest that leaves one "
@@ -138,7 +136,7 @@ class OuterConfig(ConfigTable):
 
     @property
     def allows_for_absences(self) -> bool:
-        """The step shrinks with a window's attendance, so no window waits for slow learners."""
+        """The step shrinks with a window's participation, so no window waits for slow learners."""
         return not self.is_papers
 
     @property
@@ -272,7 +270,7 @@ class CodecsConfig(ConfigTable):
 
     @model_validator(mode="after")
     def _follow_named_codec(self) -> CodecsConfig:
-        """The value does not count as given, so a run that was opened with another one fits."""
+        """The value does not count as given, so a run that was created with another one fits."""
         given = self.model_fields_set
         if "fragment" not in given:
             self.__dict__["fragment"] = self.delta if self.delta in ("q4", "q2") else "fp32"
@@ -288,7 +286,7 @@ class CodecsConfig(ConfigTable):
 
 
 class AdaptConfig(ConfigTable):
-    """How far a run departs from its settings to fit slow lines. Chosen at opening if left out."""
+    """How far a run departs from its settings to fit slow connections. Chosen at run creation."""
 
     codecs: bool | None = Field(
         None,

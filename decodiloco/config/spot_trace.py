@@ -18,6 +18,7 @@ from pathlib import Path
 
 from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
+from streams.errors import os_errors_as
 
 POINTS_MAX = 10_000_000
 TRACE_BYTES_MAX = 256 * 2**20
@@ -45,13 +46,10 @@ def read_trace(path: Path) -> Availability:
 
 
 def _read_text(path: Path) -> str:
-    try:
-        with path.open("rb") as file:
-            payload = bytearray()
-            while len(payload) <= TRACE_BYTES_MAX and (chunk := file.read(2**20)):
-                payload += chunk
-    except OSError as error:
-        raise ConfigInvalid(f"trace {path}: {error.strerror or error}") from None
+    with os_errors_as(ConfigInvalid, f"trace {path}"), path.open("rb") as file:
+        payload = bytearray()
+        while len(payload) <= TRACE_BYTES_MAX and (chunk := file.read(2**20)):
+            payload += chunk
     if len(payload) > TRACE_BYTES_MAX:
         raise ConfigInvalid(f"trace {path}: larger than {TRACE_BYTES_MAX:,} bytes")
     if payload.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):

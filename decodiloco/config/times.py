@@ -10,8 +10,8 @@ if TYPE_CHECKING:
     from decodiloco.config.run_times import TimesConfig
 
 # The start of any process:
-OPEN_WAIT_SECONDS = 900.0  # for the run to be opened; then: the command fails
-OPEN_POLL_SECONDS = 0.1  # for the run to be opened, between looks at the tape; then: another look
+OPEN_WAIT_SECONDS = 900.0  # for the run to be created; then: the command fails
+OPEN_POLL_SECONDS = 0.1  # for the run to be created, between looks at the tape; then: another look
 HOST_WAIT_SECONDS = 12 * 3600.0  # for an invitation's host to answer; then: the guest fails
 
 # The syncer:
@@ -19,7 +19,7 @@ HOST_WAIT_SECONDS = 12 * 3600.0  # for an invitation's host to answer; then: the
 TAPE_APPEND_SECONDS_MAX = 600.0
 
 # The learner:
-# For the versions of a merge to evaluate, or the transfer of a held-out loss or of statistics;
+# For the versions of a merge to evaluate, or the transfer of a validation loss or of statistics;
 # then: a warning; the learner goes on without.
 REPORT_SECONDS_MAX = 60.0
 # For a message to appear on the tape; then: it is sent again with the same number.
@@ -75,7 +75,7 @@ ARCHIVE_AGE_SECONDS = 10.0
 ARCHIVE_STOP_SECONDS_MAX = 20.0
 # For a sign of the store or a disk for `status`; see --wait; then: it reports what NATS knows.
 STATUS_STORE_SECONDS = 1.4
-# For a sign of the store for `status --watch` and the page; then: the report stays incomplete.
+# For a sign of the store for `status --watch` and the dashboard; then: the report stays incomplete.
 STATUS_SLOW_STORE_SECONDS = 5.0
 # For a store that has answered `status` to be compared with the tape; then: it reports that the
 # store hangs.
@@ -85,7 +85,7 @@ DIAGNOSIS_SECONDS = 2.0  # for the next diagnosis by the leader; then: new probl
 PROBLEM_RECENT_SECONDS = 300.0
 # For a round to be merged, or ten times its pace if that is longer; then: a problem is reported.
 ROUND_STALLED_SECONDS = 30.0
-# For more steps for the token rate of a learner; then: older steps no longer count.
+# For more steps for the throughput of a learner; then: older steps no longer count.
 RATE_WINDOW_SECONDS = 10.0
 # For a disk or NATS monitoring port to answer the exporter; then: its size is left out.
 DISK_PROBE_SECONDS = 3.0
@@ -102,7 +102,7 @@ SIGKILL_SECONDS = 5.0  # for a process to exit after SIGKILL; then: it is abando
 GATEWAY_NAME_SECONDS = 5.0  # for a gateway to name its run; then: the invitation's run is used
 GATEWAY_PROOF_SECONDS = 10.0  # for a new connection to prove an invitation; then: it is closed
 TOKENS_POLL_SECONDS = 1.0  # for the run's host to store a block of text; then: another look
-# For the store, in `config` or for a finished run's summary; then: the opening is not read.
+# For the store, in `config` or for a finished run's summary; then: its manifest is not read.
 CONFIG_STORE_SECONDS_MAX = 3.0
 FADED_SECONDS = 2.0  # for a heartbeat, on the demo's screen; then: it shows `silent`
 

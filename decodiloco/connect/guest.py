@@ -12,6 +12,7 @@ from structlog.contextvars import bind_contextvars
 
 from decodiloco.config import Config
 from decodiloco.config.times import GATEWAY_NAME_SECONDS, HOST_WAIT_SECONDS
+from decodiloco.connect.backends import connect_role
 from decodiloco.errors import (
     BlobMissing,
     LifeEnded,
@@ -23,7 +24,7 @@ from decodiloco.errors import (
 from decodiloco.health.problems import format_age
 from decodiloco.process.logs import get_logger
 from streams.access.invitation import Invitation, read_invitation
-from streams.errors import RunForked, ServerUnreachable, TransientError
+from streams.errors import InvitationRevoked, RunForked, ServerUnreachable, TransientError
 
 HOST_POLL_SECONDS = 1.0  # for an invitation's host, between requests; then: another request
 HOST_LOG_SECONDS = 300.0  # for an invitation's host; then: another line in the log
@@ -85,6 +86,15 @@ def stay(
             if not isinstance(error, RunForked):  # following it has said so
                 get_logger("guest").info("rejoining", reason=str(error))
         gc.collect()  # the model that `train` built
+
+
+async def check_invitation(config: Config, learner: str) -> None:
+    """Raises InvitationRevoked, which no restart fixes. Any other failure to connect may pass."""
+    try:
+        await (await connect_role(config.here.nats_endpoint, learner, 0)).close()
+    except TransientError as error:
+        if isinstance(error, InvitationRevoked):
+            raise
 
 
 def _served_run(config: Config) -> str:

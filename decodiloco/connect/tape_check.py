@@ -52,7 +52,7 @@ _NAME = re.compile(r"([1-9][0-9]{0,14})-[0-9a-f]{16}")
 async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
     """Raises TapeBehind or TapeLost if the store proves events that the tape does not have.
 
-    Raises ChainBroken if the tape has lost its beginning. A run that was never opened passes. So
+    Raises ChainBroken if the tape has lost its beginning. A run that was never created passes. So
     does a region's mirror, which may lag for any time: the syncers check the tape itself.
     Returns the last position that was compared, or 0.
     """
@@ -216,7 +216,7 @@ class Evidence:
 
 
 def key_after_opening(store: BlobStore, run: str) -> str | None:
-    """A key that proves that the run was opened. An interrupted `open` leaves none."""
+    """A key that proves that the run was created. An interrupted `open` leaves none."""
     for kind in KINDS_AFTER_OPENING:
         limit = PAGE_KEYS if kind == "checkpoint" else 1
         for key in store.keys_after(prefixes_of(run)[kind], "", limit):

@@ -1,4 +1,4 @@
-"""Lets a command start before its run is opened, since schedulers start processes in any order."""
+"""Lets a command start before its run is created, since schedulers start processes in any order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from streams.nats.connection import Connection
 from streams.nats.link import NoResponders
 from streams.tape import read_existing
 
-OPEN_LOG_SECONDS = 30.0  # for the run to be opened; then: a line in the log, a look at the store
+OPEN_LOG_SECONDS = 30.0  # for the run to be created; then: a line in the log, a look at the store
 CHECKED_ROLES = ("evaluator", "archive")
 """These refuse an old tape here. Syncer and learner check it themselves; the exporter shows it."""
 

@@ -96,6 +96,6 @@ def is_pruned(array: Floats) -> bool:
 
 
 def _ties(sample: Floats) -> float:
-    """The share of nonzero weights that have the size of the next one."""
+    """The fraction of nonzero weights that have the size of the next one."""
     sizes = np.abs(sample[sample != 0])
     return float(np.mean(sizes[1:] == sizes[:-1]))

@@ -19,7 +19,7 @@ from streams.access.accounts import accounts_text
 from streams.access.key_file import MODE, Key, make_key, read_key
 from streams.access.permissions import Identity
 from streams.atomic_file import sync_file, sync_folder, write_atomically
-from streams.errors import TransientError
+from streams.errors import TransientError, os_errors_as
 
 FOLDER = "access"
 OPERATOR = "operator"
@@ -68,7 +68,7 @@ class AccessFolder:
     @contextmanager
     def changing(self) -> Iterator[None]:
         """Locks the folder. Afterwards the NATS accounts are those of its keys, and durable."""
-        try:
+        with os_errors_as(TransientError, f"cannot write into {self.path}"):
             self.path.mkdir(mode=0o700, exist_ok=True)
             with (self.path / "lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
@@ -84,10 +84,6 @@ class AccessFolder:
                     sync_file(path)
                 sync_folder(self._revoked)
                 sync_folder(self.path)
-        except OSError as error:
-            raise TransientError(
-                f"cannot write into {self.path}: {error.strerror or error}"
-            ) from None
 
     def nats_config(self) -> str:
         """What the folder's NATS server must add to its configuration."""

@@ -274,9 +274,7 @@ class Acceptor:
         self.release(descriptor)
         if len(self._unproven) >= self._cap:
             oldest = max(self._groups.values(), key=_crowding)[0]
-            self._warn(
-                f"dropping connections without an invitation, starting with {oldest.group[0]}"
-            )
+            self._warn(f"dropping uninvited connections, starting with {oldest.group[0]}")
             self._drop(oldest.descriptor)
         deadline = self._loop.call_later(GATEWAY_PROOF_SECONDS, self._drop, descriptor)
         new = _Unproven(accepted, descriptor, (address, "silent"), deadline)

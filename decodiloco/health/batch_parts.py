@@ -10,8 +10,7 @@ from streams.event_parts import BatchPart, PartLimit
 _ADVICE: Mapping[PartLimit, str] = {
     "script": "If the script can train on smaller batches, pass split_batches=True to `join` or "
     "the callback",
-    "setting": "The run has divide=steps, as all runs of release 0.4 do; create one with "
-    "divide=auto",
+    "setting": "The run has divide=steps, like all runs of 0.4; create one with divide=auto",
     "data": "To divide batches, use a DataLoader with a batch_size over an indexed dataset, or "
     "session.batch_size in a loop by steps",
     "groups": "This trainer needs whole batches; use fewer learners, or train longer",

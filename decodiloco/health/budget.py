@@ -9,14 +9,13 @@ from __future__ import annotations
 import math
 import os
 import shutil
-import warnings
 from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote
 
 from decodiloco.config import RetentionConfig, RunConfig
-from decodiloco.errors import ConfigInvalid
+from decodiloco.errors import ConfigInvalid, warn
 from decodiloco.fragments.layout import Layout
 from decodiloco.health.problems import format_size
 from decodiloco.protocol.pace import model_bytes
@@ -162,13 +161,12 @@ class StoreBudget:
         if free < peak + taken < math.inf:  # `status` reports the growth of a run without a limit
             learners = f", and its learners' disks {format_size(taken)}" if taken else ""
             is_least = peak <= MB * self.least_mb(RetentionConfig())
-            message = (
-                f"decodiloco: run {run.name}: the disk of {store_url} has {format_size(free)} "
+            warn(
+                f"run {run.name}: the disk of {store_url} has {format_size(free)} "
                 f"free, but the store takes up to {format_size(peak)}{learners}, with checkpoints "
                 f"as large as AdamW's; {'' if is_least else 'keep less with retention.budget_mb, '}"
                 "free some space, or move here.store or here.disk to another disk"
             )
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     def overrun(self) -> str:
         """A warning if more learners have joined than the run's budget holds; otherwise empty."""

@@ -1,4 +1,4 @@
-"""Finds spikes in the held-out loss, one evaluation at a time. Pure, and of bounded size.
+"""Finds spikes in the validation loss, one evaluation at a time. Pure, and of bounded size.
 
 A spike is a rise that is sudden, large, and unlike the rises before it. docs/how-to/status.md
 states the rule.
@@ -13,7 +13,7 @@ from decodiloco.store.run.opening import Opening
 
 RISE_SHARE = 0.1
 UNSETTLED_RISE_SHARE = 0.25
-RISE_MIN = 0.05  # nats; near zero a share says nothing
+RISE_MIN = 0.05  # nats; near zero a fraction says nothing
 NOISE_FACTOR = 3
 RECOVERED_SHARE = 0.02
 SUDDEN_VERSIONS = 4  # bad deltas reach the model one fragment at a time

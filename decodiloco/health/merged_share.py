@@ -1,7 +1,7 @@
 """Each learner's merged share, what bounds it, and the setting that helps. Pure.
 
-`status`, the page, the summary of a local run and the leader's diagnosis all use it. A *cycle* is
-the time in which every fragment has one round: H steps at the run's pace.
+`status`, the dashboard, the summary of a local run and the leader's diagnosis all use it. A *cycle*
+is the time in which every fragment has one round: H steps at the run's pace.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from decodiloco.rules_versions import rules_of
 from streams.heartbeats import Heartbeat
 
 HEALTHY_SHARE = 0.8
-UNBOUNDED_SHARE = 0.95  # from here on, only a line that does not keep up is named
+UNBOUNDED_SHARE = 0.95  # from here on, only a connection that does not keep up is named
 FRAGMENT_GAP = 0.05  # a fragment is named if it is this far below its learner's share
 OVERDUE_CYCLES = 3
-STOP_CYCLES = 2  # the most that one stop loses of a learner whose line keeps up
-EXCUSED_LOAD_MAX = 3.0  # a slow line takes part less often, so its work may wait longer
+STOP_CYCLES = 2  # the most that one stop loses of a learner whose connection keeps up
+EXCUSED_LOAD_MAX = 3.0  # a slow connection takes part less often, so its work may wait longer
 SPEED_MAX = 1e6  # relative to the pace; keeps products finite whatever a learner reports
-JUDGED_CYCLES, JUDGED_VERSIONS = 4, 2  # of the learner and of the run, before a share is a problem
+JUDGED_CYCLES, JUDGED_VERSIONS = 4, 2  # of the learner and of the run, before it is judged
 SHARE_KEYS = ("share_merged", "worst_fragment", "worst_fragment_share", "bound", "advice")
 
 _ADVICE = {
@@ -127,7 +127,7 @@ def _share_of(state: RunState, learner: Learner, pace: Pace, is_interrupted: boo
     totals = {fate: sum(each[fate] for each in fates) for fate in fates[0]}
     merged, counted = totals["merged"], sum(counts)
 
-    if max(load.up, load.down) > 1:  # then the line has made the tail long
+    if max(load.up, load.down) > 1:  # then the connection has made the tail long
         tail = 0.0
     bound = None
     if merged < UNBOUNDED_SHARE * (counted - tail) or max(load.up, load.down) > 1:
@@ -149,7 +149,7 @@ def _share_of(state: RunState, learner: Learner, pace: Pace, is_interrupted: boo
 
 
 def _is_far(state: RunState, learner: Learner, pace: Pace) -> bool:
-    """Whether fewer bits would not help this learner's line."""
+    """Whether fewer bits would not help this learner's connection."""
     if learner.line is None:
         return False
     line = Line.of(learner.line, state.config, state.layout, pace.step_seconds)
@@ -157,7 +157,7 @@ def _is_far(state: RunState, learner: Learner, pace: Pace) -> bool:
 
 
 def _misses_lost_work(state: RunState, fates: Mapping[str, int], counted: int, tail: float) -> bool:
-    """Whether ended incarnations cost as much as the tail, or the share would do without them."""
+    """Whether ended incarnations cost as much as the tail, or enough is merged without them."""
     lost: float = fates["lost"]
     if not rules_of(state.rules).drops_the_last_steps:  # then the tail may count as lost
         lost = min(lost, counted - fates["merged"] - tail)
@@ -176,7 +176,7 @@ def _bound(
     if learner.upload_seconds is None:
         return "no offer admitted"
     upload, fetch = learner.upload_seconds, learner.fetch_seconds or 0.0
-    # What the line does not explain is coding and queueing. Older runs do not measure the line.
+    # What the connection does not explain is encoding and queueing. Older runs do not measure it.
     rest = max(upload - load.up * pace.pace_seconds, fetch - load.down * pace.pace_seconds)
     if max(rest, pace.merge_seconds) > pace.pace_seconds:
         if pace.merge_seconds >= rest:

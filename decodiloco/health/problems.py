@@ -15,6 +15,7 @@ _EXPLAINED = {
     "line down": "download bandwidth",
     "the lines have room": "there is spare bandwidth",
     "no offer admitted": "no delta accepted",
+    "late offers": "late deltas",
     "coding": "compression",
     "q4": "q4 (4-bit)",
     "q2": "q2 (2-bit)",
@@ -115,8 +116,7 @@ KINDS = {
     "disk_unwritable": ProblemKind(
         "warning",
         "a learner cannot write its disk",
-        "free space or set here.disk; until then it downloads more, and a crash loses optimizer "
-        "state",
+        "free space or set here.disk; else it downloads more, and a crash loses optimizer state",
     ),
     "disk_filling": ProblemKind(
         "warning",
@@ -166,7 +166,7 @@ class Problem:
 
 
 def for_guest(problem: Problem) -> Problem:
-    """As an invited machine shows it, which can mend only what is wrong with a learner."""
+    """As an invited machine shows it, which can fix only what is wrong with a learner."""
     if problem.kind in _OF_LEARNERS:
         return problem
     advice = "wait; if it persists, ask the run's host to check its status"

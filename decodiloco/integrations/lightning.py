@@ -57,7 +57,7 @@ class _EitherCallback:
 
 
 class LightningLearner(_EitherCallback):
-    """Opens the run if necessary, joins it, and stops the trainer at its end.
+    """Creates the run if necessary, joins it, and stops the trainer at its end.
 
         Trainer(callbacks=[LightningLearner()]).fit(module, loader)
 

@@ -44,7 +44,7 @@ _STATE_KEPT = ("best_metric", "best_global_step", "best_model_checkpoint", "num_
 
 
 class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips this extra
-    """Opens the run if necessary, joins it, and stops the trainer at its end or on SIGTERM.
+    """Creates the run if necessary, joins it, and stops the trainer at its end or on SIGTERM.
 
         trainer.add_callback(TransformersLearner(trainer))
 

@@ -58,7 +58,7 @@ class Generations:
 
 
 def run_defaults(trainer: Any) -> dict[str, Any]:
-    """The settings with which the trainer opens a run. Call it before training."""
+    """The settings with which the trainer creates a run. Call it before training."""
     is_generating = Generations.of(trainer) is not None
     return {"reference_digest": _reference_digest(trainer), "evaluates_reward": is_generating}
 

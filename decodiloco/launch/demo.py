@@ -100,7 +100,7 @@ def demo_tables(
 
 
 def _without_decoder_settings(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """A demo's tables for a model with `from`, whose size decides these settings at opening."""
+    """A demo's tables for a model with `from`, whose size decides these settings in `open`."""
     dropped = ("model", "window", "times")
     run = {key: value for key, value in tables["run"].items() if key not in dropped}
     kept = ("data", "evaluate_merges")

@@ -29,11 +29,11 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import BLOB_KINDS, prefixes_of
 from decodiloco.store.run.stored_opening import find_opening
-from streams.errors import Failure, TransientError, UsageError
+from streams.errors import Failure, TransientError, UsageError, os_errors_as
 
 
 def stored_settings(config: Config, limit_seconds: float | None = None) -> RunConfig | None:
-    """The settings that the run was opened with; None unless the store has exactly one opening."""
+    """The settings that the run was created with; None unless the store has exactly one opening."""
     with _open(config, limit_seconds) as store:
         opening = find_opening(store, config.run.name)
     return opening.run if opening else None
@@ -53,7 +53,7 @@ def check_finished_run(folder: Path, requested: Config) -> None:
 
 
 def is_replaceable(folder: Path, config: Config) -> bool:
-    """Whether the run was never opened, or has its tape in this folder and merged nothing.
+    """Whether the run was never created, or has its tape in this folder and merged nothing.
 
     A merge is stored before it is recorded, so a store with only version 0 proves it. An empty
     store under a tape proves nothing: it may not be mounted.
@@ -77,15 +77,11 @@ def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None
     kept = next(path for n in count(1) if not (path := folder / f"untrained-{n}").exists())
     if holds_tape(folder):
         _delete_blobs(config)
-    try:
+    with os_errors_as(TransientError, f"folder {kept}", "choose another with --dir"):
         kept.mkdir()
         for name in ("run.tape", "nats", "logs", "summary.json", "run.toml"):
             if (folder / name).exists():
                 (folder / name).rename(kept / name)
-    except OSError as error:
-        raise TransientError(
-            f"folder {kept}: {error.strerror}; choose another with --dir"
-        ) from None
     note(f"the earlier run here merged nothing; starting over. Its logs are in {kept}")
 
 

@@ -33,7 +33,7 @@ from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, STORED_TEX
 from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.atomic_file import write_atomically
-from streams.errors import TransientError, UsageError
+from streams.errors import TransientError, UsageError, os_errors_as
 from streams.json_text import to_json
 from streams.nats.server import NatsServer, stop_orphan
 
@@ -87,13 +87,9 @@ def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
 
     Raises TransientError if it is not writable, UsageError if another process has the lock.
     """
-    try:
+    with os_errors_as(TransientError, f"folder {folder}", "choose another one with --dir"):
         (folder / "logs").mkdir(parents=True, exist_ok=True)
         lock = (folder / "lock").open("a")
-    except OSError as error:
-        raise TransientError(
-            f"folder {folder}: {error.strerror}; choose another one with --dir"
-        ) from None
     with lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -178,7 +174,7 @@ def follow_moved_fork(folder: Path) -> None:
 def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = None) -> None:
     """Raise ConfigDiffers, listing the differences, if the folder holds another run.
 
-    `opened` has the values that were chosen at opening, which run.toml lacks.
+    `opened` has the values that were chosen at run creation, which run.toml lacks.
     """
     existing = existing_config(folder)
     if existing is None:
@@ -304,9 +300,5 @@ def embedded_port(folder: Path, nats_url: str) -> int | None:
 
 def write_file(path: Path, text: str) -> None:
     """Write a small file so that neither a reader nor a power cut finds part of it."""
-    try:
+    with os_errors_as(TransientError, f"cannot write {path}", "check the disk"):
         write_atomically(path, text)
-    except OSError as error:
-        raise TransientError(
-            f"cannot write {path}: {error.strerror or error}; check the disk"
-        ) from None

@@ -30,6 +30,7 @@ from streams.errors import (
     StreamMissing,
     TransientError,
     UsageError,
+    os_errors_as,
 )
 from streams.nats.connection import connect
 from streams.nats.provision import provision_consumers
@@ -63,9 +64,7 @@ def invite(
         guests = access.guests()
         key = next((each for each in guests if each.identity.id == name), None)
         if key is not None and key.identity.role != identity.role:
-            raise UsageError(
-                f"{key.identity} is already invited; choose another name, or revoke it"
-            )
+            raise UsageError(f"{key.identity} is already invited; revoke it, or use another name")
         if key is None and len(guests) >= GUESTS_MAX:
             raise UsageError(f"run {run.name} has {GUESTS_MAX} invitations; revoke some")
         is_known, key = key is not None, key or make_key(access.path, identity)
@@ -120,10 +119,7 @@ def revoke(folder: Path, name: str) -> Iterator[str]:
     if others := ", ".join(map(str, admits)):
         yield f"WARNING: {name} is still invited to a fork or parent; revoke it there too: {others}"
     if not config.here.store.startswith("file://"):
-        yield (
-            f"its keys for {config.here.store} are not managed by this run: revoke them at the "
-            "provider"
-        )
+        yield (f"its keys for {config.here.store} still work: revoke them at the provider")
 
 
 async def provision_guests(config: Config, access: AccessFolder) -> None:
@@ -233,10 +229,7 @@ def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[s
 
         policy, file = policy_of(identity, *parse_s3_url(config.here.store)), f"{path}.policy.json"
         _write(Path(file), json.dumps(policy, indent=1))
-        yield (
-            f"{file} lists the permissions that they need; --store-profile adds them to the "
-            "invitation"
-        )
+        yield (f"{file} lists their permissions; --store-profile adds the keys to the invitation")
 
 
 def _check_output(path: Path, identity: Identity) -> None:
@@ -248,13 +241,9 @@ def _check_output(path: Path, identity: Identity) -> None:
     except UsageError:
         return
     if path.exists() and (found is None or found.id != identity.id):
-        raise UsageError(
-            f"{path} exists and is not an invitation for {identity.id}; use another -o"
-        )
+        raise UsageError(f"{path} exists and is not {identity.id}'s invitation; use another -o")
 
 
 def _write(path: Path, text: str) -> None:
-    try:
+    with os_errors_as(UsageError, f"cannot write {path}", "choose another with -o"):
         write_secret(path, text)
-    except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}; choose another with -o") from None

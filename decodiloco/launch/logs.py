@@ -94,7 +94,7 @@ class ScriptOutput:
 
     def __init__(self, path: Path, shows_info: bool) -> None:
         self._log, self._shows_info = LogReader(path), shows_info
-        self._shown_bar = b""
+        self._shown_bar, self._previous = b"", ""
         self._bar_seconds = float("-inf")
 
     def new_lines(self, now_seconds: float, has_ended: bool = False) -> Iterator[str]:
@@ -113,8 +113,12 @@ class ScriptOutput:
         return sanitize(_visible(prompt))
 
     def _readable(self, line: str) -> str:
+        previous, self._previous = self._previous, line
+        if _OWN_WARNING in previous and line.startswith("  "):  # Python adds a line of source
+            return ""
         if (entry := entry_in(line)) is None:
-            return sanitize(line.expandtabs())
+            warning = line.partition(_OWN_WARNING)[2]
+            return sanitize(f"decodiloco warning: {warning}" if warning else line.expandtabs())
         # A host shows the state of its run itself, and knows that it has started a syncer.
         is_about_run = "problem" in entry or entry.get("waits_for") in ("syncer", "tape")
         if (entry["level"] == "info" or is_about_run) and not self._shows_info:

@@ -23,7 +23,7 @@ from streams.address import redacted_address
 from streams.errors import TransientError, UsageError
 from streams.nats.server import NatsServer
 
-PAGE_EXIT_SECONDS = 6.0  # for the page to exit after SIGTERM; then: it gets SIGKILL
+PAGE_EXIT_SECONDS = 6.0  # for the dashboard to exit after SIGTERM; then: it gets SIGKILL
 LOOPBACK = "127.0.0.1"
 
 
@@ -142,9 +142,7 @@ def _listen(port: int | None) -> socket.socket:
         return socket.create_server((LOOPBACK, port or 0))
     except OSError as error:
         why = str(error.strerror).partition(" (while")[0]
-        raise TransientError(
-            f"cannot listen on port {port}: {why}; choose another --page-port"
-        ) from None
+        raise TransientError(f"cannot listen on port {port}: {why}; set --page-port") from None
 
 
 async def _wait_for_connection(listener: socket.socket) -> None:

@@ -83,10 +83,7 @@ def print_summary(
             summary, _programs_folder(), with_export=with_export, with_shrink=has_store
         ):
             print(f"  {command}")
-        print(
-            "To double the training length in a new run: "
-            f"{_programs_folder()}{fork_command(summary)}"
-        )
+        print(f"To double the training length: {_programs_folder()}{fork_command(summary)}")
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
 

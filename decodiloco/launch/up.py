@@ -105,7 +105,7 @@ def _train(
         workload = BuiltInTrainer(machine, requested)
     folder, config = machine.folder, workload.config
     if existing_config(folder) is None:
-        opened = settings_if_readable(config)  # the run may have been opened by hand
+        opened = settings_if_readable(config)  # the run may have been created by hand
         learners = opened.learners_min if opened else max(1, machine.size.learners)
         config = with_learners(config, learners, bool(command))
     _note_options(folder, machine.size)

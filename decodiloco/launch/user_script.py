@@ -20,7 +20,7 @@ from decodiloco.config.resolving import continued_config
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.backends import disk_folder
 from decodiloco.connect.close import SENDER, random_incarnation
-from decodiloco.connect.guest import stay
+from decodiloco.connect.guest import check_invitation, stay
 from decodiloco.connect.tape_check import last_position
 from decodiloco.connect.wait_for_open import wait_for_open
 from decodiloco.launch.cluster import LocalMachine
@@ -188,6 +188,7 @@ def run_guest(
 
     async def run() -> None:
         scripts = ScriptLearners([spec], supervisor, display, shows_info=True)
+        scripts.on_failure = partial(check_invitation, config)
         rotating = asyncio.ensure_future(keep_rotating(folder, display.note))
         try:
             await scripts.run()

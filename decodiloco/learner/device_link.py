@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import threading
-import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -19,7 +18,7 @@ from typing import Any
 
 import torch
 
-from decodiloco.errors import DeviceFailed
+from decodiloco.errors import DeviceFailed, warn
 from decodiloco.fragments.part import is_dtensor
 from decodiloco.learner.pinned import PinnedPool, free_copied, keep_until
 from decodiloco.store.byte_buffer import TensorPool
@@ -232,11 +231,10 @@ class DeviceLink:
             self.is_async = False
             # The lock is never released, so exactly one thread warns.
             if self._first_warning.acquire(blocking=False):
-                message = (
-                    f"decodiloco: copies between {self.device} and the host will pause training, "
+                warn(
+                    f"copies between {self.device} and the host will pause training, "
                     f"for lack of {what} ({first_line(error)}); for full speed, {advice}"
                 )
-                warnings.warn(message, RuntimeWarning, stacklevel=1)
 
     def _pageable(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
         size_bytes = _size_bytes((shape, dtype))

@@ -63,7 +63,7 @@ def read_opening(store: BlobStore, run: RunConfig, opened: RunOpened | None) -> 
     """
     if opened is None:
         raise UsageError(
-            f"run {run.name} is not open; open it with decodiloco.open_run or `decodiloco open`"
+            f"run {run.name} does not exist; use decodiloco.open_run or `decodiloco open`"
         )
     opening = stored_opening.read_opening(store, opened)
     difference = first_difference(run, opening.run)

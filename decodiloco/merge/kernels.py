@@ -46,8 +46,8 @@ def input_array(item: Any) -> Any:
     return types.Array(item, 1, "C", readonly=True)
 
 
-def output_array(item: Any, dimensions: int = 1) -> Any:
-    return types.Array(item, dimensions, "C")
+def output_array(item: Any) -> Any:
+    return types.Array(item, 1, "C")
 
 
 FLOAT32_INPUT = input_array(types.float32)

@@ -50,7 +50,7 @@ class Stamped(Generic[E]):
 
 @dataclass(slots=True)
 class OfferRecord:
-    """An offer and its fate. `reason` says why it was not merged; it is untrusted text."""
+    """An offer and its outcome. `reason` says why it was not merged; it is untrusted text."""
 
     position: int
     time_seconds: float
@@ -83,7 +83,7 @@ class RoundRecord:
     """A round. `opened` is None, and `attempts` may be empty, if the fold began after them.
 
     `offers` are those of its fragment that no earlier round settled, in tape order. So a late offer
-    is listed by the round that decided its fate, which is not the round that it was made for.
+    is listed by the round that decided its outcome, which is not the round that it was made for.
     """
 
     round: int

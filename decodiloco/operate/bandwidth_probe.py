@@ -1,4 +1,4 @@
-"""Measures the line to the store: its latency with tiny blobs, and its rate with large ones."""
+"""Measures the latency to the store with tiny blobs, and the bandwidth with large ones."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BANDWIDTH_PROBE_SECONDS_MAX = 8.0
 SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 16 * 1024, 16 * 1024 * 1024
 REQUESTS = 5  # the fastest gives the latency: the others have also waited for something else
 BATCH_LATENCIES = 20  # a batch that takes so many hides its latency
-STREAMS = 8  # over a long round trip, fewer connections take many seconds to fill a line
+STREAMS = 8  # over a long round trip, fewer connections take many seconds to fill a connection
 FRAGMENTS_MIN = 48  # so many have spent a token bucket's burst
 GROWTH_MAX = 8  # from one batch to the next
 # One direction ends at the first of these limits, or after its time.
@@ -84,7 +84,7 @@ def measure_bandwidth(
             return seconds_of(put, [secrets.token_bytes(16) + noise for _ in range(count)])
 
         def read_seconds(size: int) -> float:
-            """The line down may be far faster than the one that the blob came by."""
+            """Downloads may be far faster than the upload of the blob was."""
             count = math.ceil(size / len(largest[1]))
             return seconds_of(read, [size // count] * count * STREAMS)
 
@@ -103,7 +103,7 @@ def steady_rate(
 ) -> float:
     """Bytes per second over the last half of the time, when a token bucket's burst is spent.
 
-    A batch is one transfer on each connection. They begin small, so that a slow line
+    A batch is one transfer on each connection. They begin small, so that a slow connection
     is not held for minutes, and grow until they hide the latency and have a fragment's size.
     """
     batches: list[tuple[int, float]] = []
@@ -120,7 +120,7 @@ def steady_rate(
         is_enough = is_long and moved >= FRAGMENTS_MIN * fragment_bytes
         if is_enough or seconds > left_seconds:
             break
-        if not is_long:  # a few long batches: TCP needs several round trips to fill the line
+        if not is_long:  # a few long batches: TCP needs several round trips to fill the connection
             growth = min(GROWTH_MAX, min(left_seconds, 2 * long_seconds) / net_seconds)
             size = min(int(growth * size), BLOB_BYTES_MAX)
         elif 2 * seconds <= left_seconds:
@@ -130,7 +130,7 @@ def steady_rate(
         if late_bytes and late_seconds + seconds > spent / 2:
             break
         late_bytes, late_seconds = late_bytes + size, late_seconds + seconds
-    # On a far line a lost packet can spoil the last batch, so a long one before it counts too.
+    # On a far link a lost packet can spoil the last batch, so a long one before it counts too.
     others = (size / seconds for size, seconds in batches if is_far and seconds > spent / 4)
     return max([late_bytes / late_seconds, *others])
 

@@ -101,9 +101,7 @@ def check_version(found: str, address: str) -> str:
     """The server's version as text. Raises TransientError if it is too old."""
     if is_older(found, VERSION_NEEDED):
         needed = ".".join(map(str, VERSION_NEEDED))
-        raise TransientError(
-            f"{address} runs NATS {found}; upgrade every server to {needed} or later"
-        )
+        raise TransientError(f"{address} runs NATS {found}; every server needs {needed} or later")
     return f"NATS {found}"
 
 
@@ -118,7 +116,7 @@ def check_store_folder(config: Config) -> None:
 
 
 def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandwidth | None]:
-    """Put and read blobs, and measure the line with them.
+    """Put and read blobs, and measure the connection with them.
 
     Only the policies of learners and the operator allow that. Other roles must be able to list.
     """
@@ -153,7 +151,7 @@ def fragment_bytes(outline: RunOutline) -> tuple[int, int]:
 async def _check_run(connection: Connection, config: Config, last: int, is_mirror: bool) -> str:
     """Check the configuration of the run's streams and the permission to publish to its inbox."""
     run, region = config.run.name, config.here.region
-    report = f"run {run} is open, its tape ends at {last}"
+    report = f"run {run} exists, its tape ends at {last}"
     identity = connection.identity
     if identity is None or identity.role in ("learner", "syncer", "operator"):
         regions = identity.regions if identity else config.run.regions

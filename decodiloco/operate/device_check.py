@@ -164,9 +164,7 @@ class DeviceTrial:
         output = self._run(
             "`up`", "decodiloco", "up", *options, "--", sys.executable, "-m", *script
         )
-        if warning := re.search(
-            r"WARNING: (learner \S+ (trains on|will not be restarted).*)", output
-        ):
+        if warning := re.search(r"WARNING: (learner \S+ (trains on|will not be).*)", output):
             raise DeviceFailed(warning[1])
         finding = self._finding()
         self._run("`verify`", "decodiloco", "verify", run)

@@ -278,7 +278,7 @@ def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
 
 
 def _estimate_any_outline(run: RunConfig, dtype: Dtype) -> RunOutline:
-    """A machine that cannot read the model's config can still measure its line."""
+    """A machine that cannot read the model's config can still measure its bandwidth."""
     try:
         return estimate_outline(run, None, dtype)
     except Failure as failure:
@@ -316,8 +316,7 @@ def _add_sizing(
     }
     needs = found | {"store_bytes": budget.peak_bytes(run.retention, run.end.steps or math.inf)}
     found["warnings"] = [
-        f"{key[:-6]}: the run needs {format_size(needs[key])}, but this machine has "
-        f"{format_size(free)}"
+        f"{key[:-6]}: the run needs {format_size(needs[key])}; {format_size(free)} are available"
         for key, free in available.items()
         if isinstance(free, int) and free < needs[key] < math.inf
     ]

@@ -1,7 +1,7 @@
-"""Forecasts what becomes of a learner's work on a given line. Pure.
+"""Forecasts what becomes of a learner's work on a given connection. Pure.
 
-It assumes that a learner on a fast line sets the pace, at the same step time. Durations are in
-steps, and a *cycle* is H of them. Factors without a name are fitted to synthetic runs.
+It assumes that a learner on a fast connection sets the pace, at the same step time. Durations are
+in steps, and a *cycle* is H of them. Factors without a name are fitted to synthetic runs.
 """
 
 from __future__ import annotations
@@ -94,13 +94,13 @@ def settled_settings(
     speeds: LearnerSpeeds,
     steps: float | None,
 ) -> TrafficSettings:
-    """The settings that a run goes to from `now`, if this line is the one that it fits."""
+    """The settings that a run goes to from `now`, if this connection is the one that it fits."""
     load = now.load(layout, line := speeds.line(opened, layout))
     if max(load.up, load.down) <= 1:
         return now
     run_steps = steps if opened.end.tokens else None  # a run knows no other length
     fitted = fit_line(opened, layout, line, run_steps)
-    return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower line
+    return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower connection
 
 
 def forecast(
@@ -177,13 +177,13 @@ def _round_share(load: NetworkLoad) -> float:
 def _kept_share(
     run: RunConfig, layout: Layout, settings: TrafficSettings, speeds: LearnerSpeeds
 ) -> float:
-    """The share of the work that adoption does not overwrite, in the steady state."""
+    """The fraction of the work that adoption does not overwrite, in the steady state."""
     if run.adoption.carry:
         return 1.0
     load = settings.load(layout, speeds.line(run, layout))
     if load.down > 1:
         return 0.15 / load.down
-    # From a copy to the adoption of its merge, in cycles. On a full line an upload waits for one.
+    # From a copy to the adoption of its merge, in cycles. On a full link an upload waits for one.
     uploads = UPLOADS_AT_ONCE if load.up > 1 else 1
     away = (uploads * load.up + (1 + load.down / 2) * load.down) / layout.fragments
     away += _fixed_steps(speeds) / settings.inner_steps

@@ -264,7 +264,7 @@ def _stated(run: RunConfig) -> dict[str, Any]:
 
 
 def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
-    """Opens the run on a server that runs already and needs no new keys. The next commands."""
+    """Creates the run on a server that runs already and needs no new keys. The next commands."""
     here, place = config.here, quote(str(folder))
     if here.nats == EMBEDDED_NATS_URL:
         access = AccessFolder(folder)

@@ -21,7 +21,7 @@ from streams.access.accounts import accounts_text
 from streams.access.key_file import key_path, make_key
 from streams.access.permissions import ROLES, Identity, Role, check_roster
 from streams.address import add_key_files
-from streams.errors import UsageError
+from streams.errors import UsageError, os_errors_as
 
 ROSTER_FILE = "roster.json"
 ACCOUNTS_FILE = "accounts.conf"
@@ -67,12 +67,10 @@ def make_keys(config: Config, folder: Path, wanted: Sequence[KeyRequest]) -> lis
     defaults = [KeyRequest(role, id_) for role, id_ in DEFAULT_KEYS] if not roster else []
     new = [each.identity(config) for each in (*defaults, *wanted)]
     _check_no_duplicates(folder, list(roster.values()), new)
-    try:
+    with os_errors_as(
+        UsageError, f"cannot create folder {folder}", "choose another one with --out"
+    ):
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    except OSError as error:
-        raise UsageError(
-            f"cannot create folder {folder}: {error.strerror}; choose another one with --out"
-        ) from None
     paths = []
     for identity in new:
         key = make_key(folder, identity)

@@ -168,8 +168,8 @@ async def restore(
     """Restore the tape and create consumers for `learners`. Resumes an interrupted restore.
 
     `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
-    SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was opened with
-    other settings; BlobMissing if the newest versions are gone; TransientError if there is no
+    SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was created
+    with other settings; BlobMissing if the newest versions are gone; TransientError if there is no
     archive; and StreamExists if the server already has events of this run; with `replace`,
     unarchived ones.
     """

@@ -37,7 +37,7 @@ from streams.events import RetentionAsked
 
 
 class BestMerge(TypedDict):
-    """The merge with the lowest held-out loss, and whether its state is whole."""
+    """The merge with the lowest validation loss, and whether its state is whole."""
 
     step: int
     loss: float

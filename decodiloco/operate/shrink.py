@@ -145,7 +145,5 @@ class _LastWriter:
     async def _append(self, event: Event) -> None:
         batch = compose_batch(self.state, [EventDraft(lambda _: event)], self._writer, time.time())
         if not isinstance(await append_confirmed(self._backends.tape, batch), Appended):
-            raise TransientError(
-                f"run {self.state.run}: a syncer still writes its tape; stop that first"
-            )
+            raise TransientError(f"run {self.state.run}: a syncer is still running; stop it first")
         self.state = fold(self.state, batch[0])

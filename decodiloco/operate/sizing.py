@@ -1,4 +1,4 @@
-"""What a run needs of lines, cores, memory and disks: computed from one timed fragment.
+"""What a run needs of connections, cores, memory and disks: computed from one timed fragment.
 
 Each function `time_*` times what a learner does to a fragment on its way up and down, with the
 learner's own code.
@@ -106,10 +106,9 @@ def sizing_of(
 ) -> dict[str, Any]:
     """What `--json` prints. Cores and rates are those that keep the pace of H steps.
 
-    Each rank codes its share of every fragment, and a host merges on all its cores. The cycle is
-    that without mergers and on fast lines; the shared one has the syncer, and learners without
-    GPUs, on one host.
-    `write_rate` is the store's in bytes per second, if known.
+    Each rank encodes its shard of every fragment, and a host merges on all its cores. The cycle is
+    that without mergers and on fast connections; the shared one has the syncer, and learners
+    without GPUs, on one host. `write_rate` is the store's in bytes per second, if known.
     """
     layout, now, retention = outline.layout, outline.settings, outline.run.retention
     count, steps = (
@@ -251,7 +250,7 @@ def _cpu_seconds(work: Callable[[], object]) -> float:
 
 
 def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob, float]:
-    """The delta, and the CPU seconds of coding it with an earlier one's residual."""
+    """The delta, and the CPU seconds of encoding it with an earlier one's residual."""
     if max(each.size for each in live.values()) >= kernel_loading.LARGE_ELEMENTS_MIN:
         with suppress(Exception):  # a learner then codes without the compiled loops, too
             kernel_loading.load_codecs()

@@ -4,7 +4,7 @@ Loading takes half a second, and several seconds on a machine that has not compi
 numpy definition gives the same bits, so a process that must not wait can defer the merge's kernels
 and load them in the background once it merges.
 
-The loops of q4 and q2 are loaded in the background once a large tensor is coded, or many small
+The loops of q4 and q2 are loaded in the background once a large tensor is encoded, or many small
 ones. So nobody waits for the compiler, and a process that codes little never imports numba.
 """
 
@@ -84,7 +84,7 @@ def codec_kernels_for(elements: int) -> ModuleType | None:
 
 
 def load_codecs() -> ModuleType:
-    """Loads the codecs' kernels in this thread; every later coding uses them."""
+    """Loads the codecs' kernels in this thread; every later encoding uses them."""
     global _codec_kernels
     _codec_kernels = importlib.import_module(_CODEC_KERNELS)
     return _codec_kernels

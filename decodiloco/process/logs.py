@@ -13,7 +13,7 @@ import structlog
 from streams.json_text import to_json
 
 
-def configure_logging(level: str = "info", **bound: Any) -> None:
+def configure_logging(**bound: Any) -> None:
     """Sets up logging for this process; JSON lines have the `bound` fields, such as run and id."""
     pretty = sys.stderr.isatty()
     renderer: Any = (
@@ -30,9 +30,7 @@ def configure_logging(level: str = "info", **bound: Any) -> None:
             _shorten if pretty else _order_keys,
             renderer,
         ],
-        wrapper_class=structlog.make_filtering_bound_logger(
-            logging.getLevelNamesMapping()[level.upper()]
-        ),
+        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
         logger_factory=lambda *_: structlog.PrintLogger(sys.stderr),
         cache_logger_on_first_use=False,
     )

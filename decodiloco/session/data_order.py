@@ -192,24 +192,24 @@ class ShardedBatches(ResumableBatches):
     A stream has no ring: all learners read it, and take their stripes, or take turns.
     """
 
-    def __init__(self, loader: Any, deal: DataShard, cursor: Any, use_state: bool = False) -> None:
+    def __init__(self, loader: Any, shard: DataShard, cursor: Any, use_state: bool = False) -> None:
         super().__init__(loader, 0, cursor, use_state)
-        self._deal = deal
+        self._shard = shard
         self._repeated: list[Any] = []
-        if deal.slot >= deal.learners and not self._passes.can_choose:
-            self._first_pass = deal.slot * PASSES_PER_SLOT
+        if shard.slot >= shard.learners and not self._passes.can_choose:
+            self._first_pass = shard.slot * PASSES_PER_SLOT
             warn(
-                f"a stream is sharded between run.learners_min = {deal.learners} learners, so a "
+                f"a stream is sharded between run.learners_min = {shard.learners} learners, so a "
                 "further one may repeat their batches; raise that setting, or pass a function "
                 "from the slot to that learner's loader"
             )
 
     def __next__(self) -> Any:
-        self._repeated = self._repeated or [self._next_distinct()] * self._deal.repeats
+        self._repeated = self._repeated or [self._next_distinct()] * self._shard.repeats
         return self._repeated.pop()
 
     def _next_distinct(self) -> Any:
-        slot, learners, run_passes, repeats, stripe = self._deal
+        slot, learners, run_passes, repeats, stripe = self._shard
         if not self._passes.can_choose:
             read, block = super().__next__, self._passes.block
             while borders := stripe():
@@ -226,8 +226,8 @@ class ShardedBatches(ResumableBatches):
         if not self._passes.can_choose:
             return super()._open_pass()
         self._passes.shuffle(self.passes)
-        batches = list(islice(self.loader.batch_sampler, 0, None, self._deal.repeats))
-        order = sharded_order(self._deal.slot, self._deal.learners, len(batches))
+        batches = list(islice(self.loader.batch_sampler, 0, None, self._shard.repeats))
+        order = sharded_order(self._shard.slot, self._shard.learners, len(batches))
         return self._passes.choose([batches[place] for place in order], self._at.batches)
 
 

@@ -51,10 +51,7 @@ class ShownWeights:
     def keep(self, has_batch: bool) -> None:
         """Until `hide`. A loop that `has_batch` makes its next step from the merged weights."""
         if has_batch and self._stale_steps > STALE_STEPS_MIN + STALE_SHARE_MAX * self._steps:
-            warn(
-                "evaluations are too frequent to keep their weights for saving; evaluate after the "
-                "step"
-            )
+            warn("evaluations are too frequent for saving their weights; evaluate after the step")
             self.hide()
             return
         self._marked = [*map(fingerprint, parameters := self._parameters())]

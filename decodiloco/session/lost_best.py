@@ -40,8 +40,7 @@ class LostBestWatch:
         was_replaced, self._is_replaced = self._is_replaced, False
         if was_replaced and self.may_save and self._state.has_best():
             warn(
-                "the script was killed before `state` saved the best result, "
-                f"{sign * self._lowest:.6g}, so the best file may have "
-                f"{sign * self._state.lowest_loss:.6g}; compare it with `decodiloco export RUN "
-                "--best -o best`"
+                f"killed before `state` saved the best result, {sign * self._lowest:.6g}, so the "
+                f"best file may have {sign * self._state.lowest_loss:.6g}; compare it with "
+                "`decodiloco export RUN --best -o best`"
             )

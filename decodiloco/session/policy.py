@@ -229,10 +229,10 @@ class SharedLength(OwnLength):
             return StripedBatches(data, 0 if is_shared else view.slot, cursor, source).seeded(seed)
         if not is_shared:
             return ResumableBatches(data, view.slot, cursor, use_state).seeded(seed)
-        deal = DataShard(
+        shard = DataShard(
             view.slot, learners, lambda: int(run_passes()), repeats, lambda: self.member.view.stripe
         )
-        return ShardedBatches(data, deal, cursor, use_state).seeded(seed)
+        return ShardedBatches(data, shard, cursor, use_state).seeded(seed)
 
     def divide(self, batch: ScriptBatch) -> None:
         """Chooses the part anew, from that of the last incarnation if there is one."""

@@ -46,9 +46,7 @@ class FileTurns:
                 return
             except (BlockingIOError, PermissionError):
                 if not look:
-                    REAL_HOST.logger("learner").info(
-                        "waiting for another script on this machine to finish writing its files"
-                    )
+                    REAL_HOST.logger("learner").info("waiting for another script's file writes")
                 time.sleep(TURN_POLL_SECONDS)
         if turn == LAST_LINES:
             warn(

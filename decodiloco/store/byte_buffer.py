@@ -24,7 +24,7 @@ from decodiloco.process.logs import get_logger
 from decodiloco.process.resources import free_memory_bytes
 
 MEMORY_BYTES_MAX = 128 * 1024 * 1024
-"""A larger buffer is in memory only if all such buffers together fit into a share of the free."""
+"""A larger buffer is in memory only if all such buffers fit into a fraction of what is free."""
 
 FREE_MEMORY_SHARE = 0.5
 

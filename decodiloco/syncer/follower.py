@@ -118,7 +118,7 @@ def fold_checked(state: RunState, envelope: Envelope) -> RunState:
     if isinstance(event, FragmentMerged) and event.state_digest != state_digest(state):
         raise Disagreement(
             f"run {state.run}, position {envelope.position}: the writer's state differs from the "
-            "one replayed here; compare with `replay verify`"
+            "one replayed here; compare with `decodiloco verify`"
         )
     return fold(state, envelope)
 

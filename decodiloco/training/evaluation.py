@@ -1,4 +1,4 @@
-"""The loss of given parameters on held-out text: deterministic, in float32."""
+"""The loss of given parameters on validation text: deterministic, in float32."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ IGNORED = -100  # the target that `cross_entropy` skips
 
 
 def held_out_loss(gpt: Gpt, corpus: Corpus, tokens: int, sequences: int = SEQUENCES) -> float:
-    """Mean cross-entropy (nats per token) on about `tokens` tokens of the held-out text.
+    """Mean cross-entropy (nats per token) on about `tokens` tokens of the validation text.
 
     Reads whole windows at even distances over all of the text, the same ones each time. Each
     token's loss is float32, their sum float64, so `sequences` (read at once) moves the result
@@ -91,7 +91,7 @@ def keeps_records_apart(model: Any) -> bool:
 
 
 def logits_of(output: Any) -> torch.Tensor:
-    """Float32 logits (tokens, vocabulary) from the byte decoder or a Hugging Face model."""
+    """Float32 logits (tokens, vocabulary) from the built-in GPT or a Hugging Face model."""
     logits: torch.Tensor = output if isinstance(output, torch.Tensor) else output.logits
     return logits.float().flatten(0, 1)
 

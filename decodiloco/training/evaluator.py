@@ -1,4 +1,4 @@
-"""The evaluator: a process that follows the tape and reports the merged model's held-out loss.
+"""The evaluator: a process that follows the tape and reports the merged model's validation loss.
 
 It reads tape and store and sends to an inbox like a learner; syncer and learners never wait
 for it. It evaluates on the CPU in float32 with one thread, whatever the learners train on, so

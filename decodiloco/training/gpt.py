@@ -1,6 +1,6 @@
 """The built-in model: a small decoder over bytes.
 
-The initial parameters are drawn from `model.seed` and stored when the run is opened, so learners
+The initial parameters are drawn from `model.seed` and stored when the run is created, so learners
 with another version of torch need not draw the same values.
 """
 

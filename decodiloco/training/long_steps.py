@@ -54,9 +54,7 @@ class StopNotice:
         """There is nothing to save any more, so a signal exits, also one that came earlier."""
         self.is_graceful = False
         if self.reason is not None:
-            self.exit_process(
-                3, "stopped while the host is unreachable; the same command joins again"
-            )
+            self.exit_process(3, "stopped while the host is unreachable; the same command rejoins")
 
     def exit_process(self, code: int, message: str = "") -> NoReturn:
         """Prints `message`, if any, to stderr and exits immediately.

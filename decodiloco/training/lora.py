@@ -34,7 +34,7 @@ from decodiloco.training import hf_model
 from decodiloco.training.hf_model import CONFIG_FILE, pretrained_model
 from decodiloco.training.ranks import Ranks
 from decodiloco.training.text.hf_source import fetch_folder, import_hf, refusing
-from streams.errors import TransientError, UsageError
+from streams.errors import TransientError, UsageError, os_errors_as
 
 ADAPTER_CONFIG = "adapter_config.json"
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -246,7 +246,7 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
     """A folder with the weights, which the processes and runs of a machine share.
 
     Stored weights are copied below `disk`. An interrupted copy continues, and a damaged one is
-    mended.
+    fixed.
     """
     source = files.read(BASE_FILE)
     match json.loads(source):
@@ -262,12 +262,9 @@ def base_folder(files: ModelFiles, disk: str | None = None) -> Path:
         for name, digests in pieces.items():
             _complete(folder / name, digests, files, call)
 
-    try:
+    what = f"the base model cannot be copied to {folder}"
+    with os_errors_as(TransientError, what, "make room, or set here.disk"):
         DiskWatch(folder.as_uri()).run(copy)
-    except OSError as error:
-        raise TransientError(
-            f"the base model cannot be copied to {folder}: {error}; make room, or set here.disk"
-        ) from None
     return folder
 
 

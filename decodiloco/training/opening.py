@@ -1,4 +1,4 @@
-"""Opens a run of the built-in trainer, with the byte decoder or the model of `model.from`.
+"""Creates a run of the built-in trainer, with the built-in GPT or the model of `model.from`.
 
 The latter is loaded here, and what later processes need of it is stored.
 """

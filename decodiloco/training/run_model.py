@@ -1,4 +1,4 @@
-"""The model of an open run and its held-out tokens, for the byte decoder or `model.from`.
+"""The model of an open run and its validation tokens, for the built-in GPT or `model.from`.
 
 `opened_config` completes a config from its run's opening, before the model is built and the text is
 read.
@@ -43,7 +43,7 @@ EVALUATED_TOKENS_AT_ONCE = 512  # each has a logit for the whole vocabulary
 
 @dataclass(frozen=True, slots=True, eq=False)
 class EvaluationTask:
-    """A model, held-out windows to read `sequences` at a time, and the digest of their text."""
+    """A model, validation windows to read `sequences` at a time, and the digest of their text."""
 
     model: nn.Module
     windows: NDArray[Any]
@@ -80,7 +80,7 @@ def evaluation_task(config: Config) -> EvaluationTask:
 
 
 def byte_task(run: RunConfig, corpus: Corpus) -> EvaluationTask:
-    """The task for the byte decoder."""
+    """The task for the built-in GPT."""
     windows = even_windows(corpus.held_out, run.model.context, run.training.evaluate_tokens)
     return EvaluationTask(build_gpt(run.model), windows, SEQUENCES, corpus.digest)
 

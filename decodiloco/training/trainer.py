@@ -1,4 +1,4 @@
-"""The built-in trainer: a learner that trains the model of `[run.model]` on its share of the text.
+"""The built-in trainer: a learner that trains the model of `[run.model]` on its shard of the text.
 
 A plain loop around a `Session`, which handles rounds, deltas and adoptions.
 """

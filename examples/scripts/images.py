@@ -21,7 +21,7 @@ def parse_options():
 
 
 def load_images(options):
-    """The loaders of the training images and of the held-out ones."""
+    """The loaders of the training images and of the validation ones."""
     read = _stripes if options.data is None else lambda *part: _fashion(options.data, *part)
     training, held_out = read("train", options.images), read("t10k", options.images // 6)
     return DataLoader(training, 64, shuffle=True), DataLoader(held_out, 250)

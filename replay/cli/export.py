@@ -74,7 +74,7 @@ def export(
 ) -> None:
     """Write the merged model, by default the newest, as a folder that `from_pretrained` loads.
 
-    The folder has the weights, config and tokenizer. The built-in decoder is written as a GPT-2.
+    The folder has the weights, config and tokenizer. The built-in GPT is written as a GPT-2.
     A run of a PEFT adapter is written as that adapter, and a script's own module as a state dict.
     """
     from replay.export.choice import best_evaluation, exported_model

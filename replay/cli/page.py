@@ -1,4 +1,4 @@
-"""`replay watch`: the page, served or as one file. Imports are deferred to keep --help fast."""
+"""`replay watch`: the dashboard, served or as one file. Imports are deferred for a fast --help."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def watch(
     as_json: AsJson = False,
     socket_on_stdin: Annotated[bool, typer.Option("--socket-on-stdin", hidden=True)] = False,
 ) -> None:
-    """Serve a page that shows a run, live and at any earlier position, until stopped.
+    """Serve a dashboard that shows a run, live and at any earlier position, until stopped.
 
     It only reads the run. A long tape gets an index, TAPE.index, which may be deleted at any time.
 

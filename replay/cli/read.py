@@ -193,13 +193,13 @@ def table(
     store_endpoint: StoreEndpoint = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write a run's merges, offers, learners or evaluations as CSV or Parquet, or a trace.
+    """Write a run's merges, deltas, learners or evaluations as CSV or Parquet, or a trace.
 
     In CSV, text that a spreadsheet would take for a formula gets a leading apostrophe. Parquet has
-    the unchanged values. The columns are listed in docs/how-to/watch.md.
+    the unchanged values.
 
     A trace is a timeline for Perfetto: a track of rounds for each fragment, a track of incarnations
-    and offers for each learner, and an arrow from each contribution to its merge.
+    and deltas for each learner, and an arrow from each contribution to its merge.
     """
     from replay.tables.write import write_table
     from replay.tape.source import SinglePass

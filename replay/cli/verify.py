@@ -85,7 +85,7 @@ def verify(
 ) -> None:
     """Verify a run: check its hash chain and every digest, and recompute every merge.
 
-    Reads every blob that the tape names. Reports the first difference and exits with 1.
+    Reads all weights and deltas of the run. Reports the first difference and exits with 1.
 
     --follow continues across server and syncer restarts, and exits with 0 on SIGTERM. It only
     reads: a viewer's key is enough.
@@ -269,9 +269,7 @@ def retrain(
     ] = None,
     evaluate: Annotated[
         int | None,
-        typer.Option(
-            min=1, metavar="MERGES", help="Report the validation loss every MERGES merges."
-        ),
+        typer.Option(min=1, metavar="MERGES", help="Report validation loss every MERGES merges."),
     ] = None,
     store: StoreOption = None,
     store_endpoint: StoreEndpoint = None,
@@ -279,7 +277,7 @@ def retrain(
 ) -> None:
     """Retrain the learners of a run and compare every delta with the tape.
 
-    The learners read the same text from the same cursors, adopt the same versions at the same
+    The learners read the same text from the same cursors, apply the same merges at the same
     steps, and stop and rejoin as recorded. Each merge is recomputed from their deltas.
 
     If this machine has the recorded fingerprint (processor, versions, threads), every delta, every

@@ -168,7 +168,7 @@ class Comparison:
 def compare(one: ComparedTape, other: ComparedTape) -> Comparison:
     """Reads both tapes to the end and compares them."""
     first, record_b = one.next(), other.next()
-    assert first is not None and record_b is not None, "a tape holds at least its opening"
+    assert first is not None and record_b is not None, "a tape holds at least RunOpened"
     same_run = first.digest == record_b.digest
     opening = () if same_run else _opening_changes(one, first, other, record_b)
     for side, opened in ((one, first), (other, record_b)):

@@ -3,7 +3,7 @@
 `byte_decoder_as_gpt2` writes the built-in decoder as what it exactly is: a GPT-2 with zero biases
 and the exact GELU.
 
-`best_evaluation` finds the merge with the lowest held-out loss on a tape.
+`best_evaluation` finds the merge with the lowest validation loss on a tape.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def _tokenizer() -> dict[str, object]:
 
 
 def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
-    """The first evaluation with the lowest loss on the held-out text that was used last.
+    """The first evaluation with the lowest loss on the validation text that was used last.
 
     Raises NotReached if there is none, and BeyondHorizon if retention deleted its state.
     """

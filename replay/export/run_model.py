@@ -76,9 +76,7 @@ def _adapter(
     if not merged:
         name = config.get("base_model_name_or_path") or ""
         if any(each.quantization for each in state.opening.untrained or ()):
-            note(
-                "the adapter was trained on a quantized base; load it the same way, or use --merged"
-            )
+            note("the adapter was trained on a quantized base; quantize yours, or use --merged")
         if not is_stored:
             adapter.check_base(state.opening.untrained or (), note)
         elif name.startswith("/") and not Path(name).is_dir():

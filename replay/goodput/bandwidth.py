@@ -6,7 +6,7 @@ step; the decoupled method one fragment in each step (H = P). Both are
 
     Gbit/s = payload * 2(D - 1)/D / ((hidden + spread * e) * step),   e = (1 - CU)/CU.
 
-`hidden` is the share of a step behind which a payload can be sent; `spread` how many steps share
+`hidden` is the fraction of a step behind which a payload can be sent; `spread` how many steps share
 an exposed second. Both are fitted to the paper's 1 s, 2 sites rows: the paper states neither.
 """
 

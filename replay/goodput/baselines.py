@@ -86,7 +86,7 @@ class Timeline:
         return self._sum_until(time, self._stepped, weighted=False)
 
     def worked_until(self, time: float) -> float:
-        """Like `stepped_until`, weighted by the share of active slices."""
+        """Like `stepped_until`, weighted by the fraction of active slices."""
         return self._sum_until(time, self._worked, weighted=True)
 
     def time_after_steps(self, stepped_seconds: float) -> float:

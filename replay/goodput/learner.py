@@ -20,7 +20,7 @@ import numpy as np
 from replay.goodput.settings import Scenario
 
 TIME_CLASSES = (
-    "useful",  # steps, weighted by the share of active slices
+    "useful",  # steps, weighted by the fraction of active slices
     "missing",  # slices that are down while the others step
     "lost_step",  # the step in which a chip failed, if costs.failing_step is "lost"
     "detection",  # until a failure is noticed
@@ -36,7 +36,7 @@ TAIL = 1e-13
 
 @dataclass(frozen=True, slots=True)
 class SteppingIntervals:
-    """Intervals of uninterrupted stepping, each with its share of active slices.
+    """Intervals of uninterrupted stepping, each with its fraction of active slices.
 
     Stored as parallel lists because 2.4 million chips produce hundreds of thousands of intervals.
     """
@@ -259,8 +259,8 @@ def _mean_of_scale_one(a: float, c: float) -> float:
 class ClusterOutcome:
     """Shares of all allocated time, from 0 to 1.
 
-    `shares` has every class of `TIME_CLASSES` and sums to 1. `up_at_least[k]` is the share of time
-    in which at least k learners step at once (k = 0 .. M).
+    `shares` has every class of `TIME_CLASSES` and sums to 1. `up_at_least[k]` is the fraction of
+    time in which at least k learners step at once (k = 0 .. M).
     """
 
     shares: dict[str, float]
@@ -269,12 +269,12 @@ class ClusterOutcome:
 
     @property
     def goodput(self) -> float:
-        """The share of chip time spent in useful steps."""
+        """The fraction of chip time spent in useful steps."""
         return self.shares["useful"]
 
     @property
     def uptime(self) -> float:
-        """The share of time in which at least one learner steps."""
+        """The fraction of time in which at least one learner steps."""
         return self.up_at_least[1]
 
 

@@ -37,6 +37,7 @@ from replay.goodput.paper import CHIPS, TABLE_1, TABLE_13, UTILISATIONS, PaperRo
 from replay.goodput.rounds import RoundsOutcome
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
 from replay.progress import progress
+from streams.errors import os_errors_as
 
 CHECKPOINT_FAILURES = 20_000
 WIDTH = 110
@@ -267,7 +268,7 @@ def write_plot(path: Path, cells: Sequence[Cell]) -> None:
     for cell in cells:
         clocks.setdefault(cell.clock, []).append(cell)
     suffix = path.suffix.lower()
-    try:
+    with os_errors_as(Unwritable, str(path)):
         if suffix == ".png":
             _png(path, clocks)
         elif suffix == ".svg":
@@ -276,8 +277,6 @@ def write_plot(path: Path, cells: Sequence[Cell]) -> None:
             path.write_text(html_of(clocks), encoding="utf-8")
         else:
             raise ConfigInvalid(f"--plot {path}: the name must end in .html, .svg or .png")
-    except OSError as error:
-        raise Unwritable(f"{path}: {error.strerror or error}") from None
 
 
 def html_of(clocks: dict[str, list[Cell]]) -> str:

@@ -325,7 +325,7 @@ class RoundsLearner:
         self.up_free_at = self.down_free_at = 0.0
         self.upload_seconds = self.up_seconds + sync.upload_seconds  # with queueing, averaged
         self.uploads = 0  # under way
-        self.is_absent = False  # a window has waited in vain, and no offer has come since
+        self.is_absent = False  # a window has timed out, and no offer has come since
         self.skipped: dict[int, tuple[int, int]] = {}  # by fragment: windows in a row, last round
         self.index = 0  # the current or next stepping interval
         self.step_fraction = 0.0  # less than 1 if a failure interrupts the step

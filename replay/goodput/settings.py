@@ -105,7 +105,7 @@ class SyncSettings(ConfigTable):
 
 
 class NetworkSettings(ConfigTable):
-    """Each learner's own line to the store. Set the size and both rates, or none of them."""
+    """Each learner's own connection to the store. Set the size and both rates, or none of them."""
 
     parameters: float = Field(0.0, ge=0, le=1e15, description="Model size; 0: no bandwidth limit.")
     up_mbits: float = Field(0.0, ge=0, le=1e9, description="Mbit/s to the store.")
@@ -165,7 +165,7 @@ class Scenario(ConfigTable):
         return self.line.parameters > 0 and learner >= self.cluster.learners - slow
 
     def line_seconds(self, learner: int) -> tuple[float, float]:
-        """How long one fragment occupies a learner's line, up and down."""
+        """How long one fragment occupies a learner's connection, up and down."""
         if not self.has_line(learner):
             return 0.0, 0.0
         line, elements = self.line, math.ceil(self.line.parameters / self.sync.fragments)

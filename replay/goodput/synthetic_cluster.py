@@ -49,7 +49,7 @@ PAUSE_SECONDS_MIN = 1e-9  # a shorter gap between two intervals is a rounding er
 
 @dataclass(frozen=True, slots=True)
 class SyntheticLine:
-    """The line of a base learner, by number, from `begins_seconds` on: bytes per second."""
+    """The connection of a base learner, by number, from `begins_seconds` on: bytes per second."""
 
     learner: int
     up: float
@@ -69,7 +69,7 @@ class SyntheticCluster:
     `failures`: the failure model for M learners, if any. Step and network times of the run do not
     come from it.
     `availability`: the number of extra learners over time, if any.
-    `lines`: in the order of time. On a line, transfers queue, and their time comes on top of
+    `lines`: in the order of time. On a connection, transfers queue, and their time comes on top of
     `upload_seconds` and `fetch_seconds`. Without one, a transfer's size makes no difference.
     `has_constant_rate`: whether the learners ignore the schedule, and so ask for a cooldown.
     `batch_shares`: of the run's batch, for the first base learners.
@@ -143,7 +143,7 @@ def cluster_of(
 
 
 def lines_of(scenario: Scenario, parameters: int, big_steps: float) -> tuple[SyntheticLine, ...]:
-    """The scenario's lines for a model of this size, at the same bits per parameter and step."""
+    """The scenario's links for a model of this size, at the same bits per parameter and step."""
     line = scenario.line
     scale = MBIT_BYTES * parameters / (max(1.0, line.parameters) * big_steps)
     slow = filter(scenario.has_line, range(scenario.cluster.learners))

@@ -50,14 +50,14 @@ class LearnerPlan:
 
 
 class TransferQueue:
-    """One direction of a learner's line. `rates` has the time and the rate of each change."""
+    """One direction of a learner's connection. `rates` has the time and the rate of each change."""
 
     def __init__(self, rates: Sequence[tuple[float, float]]) -> None:
         self._rates = rates
         self._free_at = 0.0
 
     def transfer(self, now: float, size_bytes: int) -> tuple[float, float]:
-        """The seconds until the transfer ends, and those of them in which it has the line."""
+        """The seconds until the transfer ends, and those of them in which it has the connection."""
         begins = max(now, self._free_at)
         rates = [rate for since, rate in self._rates if since <= begins]
         line_seconds = size_bytes / rates[-1] if rates else 0.0

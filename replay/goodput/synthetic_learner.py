@@ -276,7 +276,7 @@ class SyntheticLearner:
 
 
 def batch_with_share(batch_sequences: int, share: float) -> int:
-    """The batch size for a share of active slices: rounded, and at least 1."""
+    """The batch size for a fraction of active slices: rounded, and at least 1."""
     return max(1, round(batch_sequences * share))
 
 

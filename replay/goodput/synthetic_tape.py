@@ -41,6 +41,7 @@ from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.tape.source import STORE_NAME, TAPE_NAME
 from streams.envelope import Envelope
+from streams.errors import os_errors_as
 from streams.events import FragmentMerged, LearnerJoined, RunClosed
 
 STORE_URL = "memory://synthetic"  # a placeholder: readers use the store next to the tape
@@ -136,10 +137,8 @@ def write_synthetic(
     tape = folder / TAPE_NAME
     if tape.exists():
         raise ConfigInvalid(f"{tape} already exists; choose another folder")
-    try:
+    with os_errors_as(Unwritable, str(folder)):
         (folder / STORE_NAME).mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise Unwritable(f"{folder}: {error.strerror or error}") from None
     with closing(open_store((folder / STORE_NAME).resolve().as_uri())) as store:
         opening = store_opening(run, trained_tensors(build_gpt(run.model)), store)
     records = synthetic_records(opening, cluster, seed)

@@ -41,7 +41,7 @@ from streams.events import (
 from streams.manifest import Manifest
 
 STORE_REASONS = ("missing", "unreachable", "corrupt")
-STRIKE_POINTS = 4  # penalty points for an unusable delta; a doubted one adds 1, a good one -1
+STRIKE_POINTS = 4  # penalty points for an unusable delta; a suspect one adds 1, a good one -1
 
 SLOWER_UPLOAD_FACTOR = 1.5  # of the fastest upload
 SLOWER_STEP_FACTOR = 4.0  # of the paced step
@@ -200,7 +200,7 @@ class Ledger:
         answered = {offer.learner for offer in offers if offer.round == event.round}
         return [name for name in self.live_learners() if name not in answered]
 
-    def awaited_in_vain(self, event: WindowClosed) -> list[str]:
+    def timed_out(self, event: WindowClosed) -> list[str]:
         """Those without an answer that are neither too slow nor silent since a missed window."""
         missing = self.without_answer(event)
         if not missing or self.rules < 3 or self.closing_at:
@@ -407,7 +407,7 @@ class Ledger:
                     ),
                 )
             case WindowClosed():
-                for name in self.awaited_in_vain(event):
+                for name in self.timed_out(event):
                     self.learners[name].has_missed_window = True
                 round_ = self.rounds[event.round]
                 round_.window, round_.quorum = event.offers, self.quorum
@@ -460,7 +460,7 @@ class Ledger:
 
 @dataclass(slots=True)
 class Durations:
-    """Moving averages over the admitted offers of a learner id, and its newest line rates."""
+    """Moving averages over the admitted offers of a learner id, and its newest bandwidths."""
 
     step_seconds: float | None = None
     upload_seconds: float | None = None

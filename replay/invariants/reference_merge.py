@@ -255,7 +255,7 @@ def find_outlier(
 
 
 def fades_min(deltas: Deltas) -> Float64s:
-    """The share of its weight that each delta keeps, however much a tensor of it is clipped."""
+    """The fraction of its weight that each delta keeps, however much a tensor of it is clipped."""
     lengths = np.array([np.linalg.norm(vector) for vector in _vectors(deltas)])
     far = 8 * np.quantile(lengths[lengths > 0], 0.5, method="lower") if lengths.any() else 1.0
     return np.asarray(far / np.maximum(far, lengths))

@@ -61,7 +61,7 @@ class RoundsInOrder(Invariant):
 
 
 class ParticipationAsReported(Invariant):
-    """A round's shares and a merge's attendance follow from the speeds that learners reported."""
+    """A round's shares and a merge's participation follow from the learners' reported speeds."""
 
     name = "participation as reported"
 
@@ -102,7 +102,7 @@ class VersionsIncreaseByOne(Invariant):
 
 
 class WindowHoldsWaitingOffers(Invariant):
-    """A window holds exactly the offers waiting at its position, one per learner, by id."""
+    """A window holds exactly the deltas waiting at its position, one per learner, by id."""
 
     name = "window by position"
 
@@ -138,7 +138,7 @@ class QuorumReached(Invariant):
         self.require(not fault, fault, position)
         missing = ledger.without_answer(event)
         if event.reason == "all awaited answered" and ledger.rules >= 3 and not ledger.closing_at:
-            healthy = ledger.awaited_in_vain(event)
+            healthy = ledger.timed_out(event)
             self.require(not healthy, f"round {event.round} did not wait for {healthy}", position)
             return
         if event.reason == "all answered":
@@ -177,7 +177,7 @@ class SettingsWithinLimits(Invariant):
 
 
 class OffersJudgedOnce(Invariant):
-    """A merge takes or leaves out each offer of its window once, and takes at least K."""
+    """A merge takes or leaves out each delta of its window once, and takes at least K."""
 
     name = "judged once"
 
@@ -219,13 +219,13 @@ class StepsMergedOnce(Invariant):
 
 
 class BaseVersionWasAdopted(Invariant):
-    """An offer starts from the version its learner adopted, no older than its times explain."""
+    """A delta starts from the version its learner applied, no older than its times explain."""
 
     name = "base is real"
 
     def __init__(self) -> None:
         super().__init__()
-        self._allowed: dict[int, int] = {}  # versions behind, by position of a pending offer
+        self._allowed: dict[int, int] = {}  # versions behind, by position of a pending delta
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
@@ -256,12 +256,12 @@ class BaseVersionWasAdopted(Invariant):
         self.require(event.base_version == version, fault, position)
         first = event.learner_step - event.inner_steps
         fault = f"{event.learner} submits from step {first} on, but applied at step {anchor}"
-        carries = ledger.opening.run.adoption.carry  # steps before the adoption are offered again
+        carries = ledger.opening.run.adoption.carry  # then earlier steps are submitted again
         self.require(first >= anchor or carries, fault, position)
 
 
 class VersionsNeverDecrease(Invariant):
-    """Within an incarnation, adopted versions exist and never decrease."""
+    """Within an incarnation, applied versions exist and never decrease."""
 
     name = "no version back"
 
@@ -350,7 +350,7 @@ class CountersIncrease(Invariant):
 
 
 class RefusalsHaveReasons(Invariant):
-    """A refused offer has a reason and comes from a learner that has joined."""
+    """A refused delta has a reason and comes from a learner that has joined."""
 
     name = "refusals tell why"
 

@@ -21,7 +21,7 @@ from streams.events import (
 )
 
 Offers = Mapping[int, DeltaOffered] | Mapping[int, PendingOffer]
-"""Unsettled offers by position."""
+"""Unsettled deltas by position."""
 
 
 def self_test_fault(event: SyncerTookOver, expected: bytes) -> str:
@@ -35,7 +35,7 @@ def self_test_fault(event: SyncerTookOver, expected: bytes) -> str:
 
 
 def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
-    """A window holds offers for its fragment, one per learner; a quorum answered its round."""
+    """A window holds deltas for its fragment, one per learner; a quorum answered its round."""
     known = [offers[each] for each in event.offers if each in offers]
     if len(known) < len(event.offers) or any(each.fragment != event.fragment for each in known):
         return (
@@ -51,7 +51,7 @@ def window_fault(event: WindowClosed, offers: Offers, quorum: int) -> str:
 
 
 def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> str:
-    """A merge takes or leaves out each offer of its closed window once, and takes a quorum."""
+    """A merge takes or leaves out each delta of its closed window once, and takes a quorum."""
     judged = sorted((*event.contributions, *(each.position for each in event.left_out)))
     if not window:
         return f"round {event.round} has no closed window to merge"
@@ -66,7 +66,7 @@ def merge_fault(event: FragmentMerged, window: Sequence[int], quorum: int) -> st
 
 
 def abandon_fault(event: MergeAbandoned, window: Sequence[int], quorum: int) -> str:
-    """A merge is abandoned only when fewer offers of its window than the quorum are usable."""
+    """A merge is abandoned only when fewer deltas of its window than the quorum are usable."""
     left_out = {each.position for each in event.left_out}
     if not window or not left_out <= set(window) or len(left_out) < len(event.left_out):
         return f"round {event.round} has no closed window with the deltas {sorted(left_out)}"

@@ -113,7 +113,7 @@ class SnapshotRoundTrip(Invariant):
 
 
 class StateMatchesLedger(Invariant):
-    """Versions, fence, incarnations, penalty points and offers match an independent ledger."""
+    """Versions, fence, incarnations, penalty points and deltas match an independent ledger."""
 
     name = "state as told"
 

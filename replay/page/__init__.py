@@ -1,1 +1,1 @@
-"""The page that shows a run: its history, index, server and single-file report."""
+"""The dashboard that shows a run: its history, index, server and single-file report."""

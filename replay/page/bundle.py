@@ -21,7 +21,7 @@ from replay.page.moments import Plain
 from replay.progress import ReportProgress, ignore_progress
 from streams.json_text import to_json
 
-BUNDLE_BYTES = 134_000  # with the page, under 200 kB
+BUNDLE_BYTES = 134_000  # with the dashboard, under 200 kB
 STOPS_MIN, STOPS_MAX = 8, 256  # of merges, and as many of other events
 LEARNER_ROWS_MAX = 16_384  # more never fit, so they are not computed
 STORE_FAILURES_MAX = 3
@@ -99,7 +99,7 @@ def _pack(data: Plain) -> str:
 
 
 def render_page(bundle: str = "") -> str:
-    """The page of a server or, with a bundle in base64, a report.
+    """The dashboard of a server or, with a bundle in base64, a report.
 
     Its content security policy allows only this script and style, and a report no connection.
     """

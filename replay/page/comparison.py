@@ -50,7 +50,7 @@ class RunCurves:
 
     @property
     def dataset(self) -> str | None:
-        """The digest of the newest held-out data; None until a merge of this run is evaluated."""
+        """The digest of the newest validation data; None until a merge of this run is evaluated."""
         points = self.history.index.evaluations.points
         return points[-1][3] if points and points[-1][1] > self.start.step else None
 
@@ -135,7 +135,7 @@ def _race(
         return result | {"text": f"Run {(other if ours else run).label} has no loss to compare."}
     target, state = theirs[-1].loss, other.history.view.state
     which = "final" if state.closed and theirs[-1].step == state.step else "latest"
-    goal = f"the {which} {kind} loss of run {other.label}"
+    goal = f"the {which} {kind.replace('held-out', 'validation')} loss of run {other.label}"
     hit, their_hit = (next((p for p in each if p.loss <= target), None) for each in (ours, theirs))
     assert their_hit is not None
     result.update(target=target, reached=hit is not None)

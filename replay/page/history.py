@@ -1,4 +1,4 @@
-"""The reducer of the page: the view that `status` uses, a time axis, lanes and an index.
+"""The reducer of the dashboard: the view that `status` uses, a time axis, lanes and an index.
 
 `Keyframes` has compressed copies of a run's view at regular positions, from which any other is
 folded. The syncer's snapshots do not serve: they lack times, lie far apart, and retention deletes
@@ -35,7 +35,7 @@ from streams.errors import Unreadable
 from streams.events import EvaluationReported
 from streams.sanitize import sanitize
 
-# For the next event, or ten times the pace if that is longer; then: the page's time axis stops.
+# For the next event, or ten times the pace if that is longer; then: the time axis stops.
 PAGE_PAUSE_SECONDS = 60.0
 CELLS_MAX = 500
 STEP_MIN, START_STEP_MAX = 0.001, 0.4  # seconds on the axis between two events
@@ -76,7 +76,7 @@ class TimeAxis:
     It always advances, even if a clock jumps back, and skips long pauses.
 
     The axis is cut into equal cells. The first and last event of each are kept as knots, between
-    which the page interpolates.
+    which the dashboard interpolates.
     """
 
     knots: list[Knot] = field(default_factory=list)
@@ -179,9 +179,7 @@ class Lanes:
         if type(event) is events.FragmentMerged or type(event) is events.MergeAbandoned:
             for each in event.left_out:
                 if offer := before.offers.get(each.position):
-                    text = (
-                        f"learner {offer.learner}: excluded from round {event.round}: {each.reason}"
-                    )
+                    text = f"{offer.learner}: excluded from round {event.round}: {each.reason}"
                     self._mark(offer.learner, "refused", True, text, state.position)
 
     def _follow_learner(self, id_: str, state: RunState) -> None:

@@ -3,7 +3,7 @@
 `IndexFile` is the index of a long tape as a file beside it: magic, blake3 of the rest, msgpack. It
 is a cache. One that cannot be read or written costs time, and is never an error.
 
-A `Feed` is where the page gets its events; `RecordedFeed` is that of a recorded tape.
+A `Feed` is where the dashboard gets its events; `RecordedFeed` is that of a recorded tape.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ async def open_live_feed(source: TapeSource) -> AsyncIterator[LiveFeed]:
     """Raises ServerUnreachable, PermissionDenied or StreamMissing."""
     assert source.address is not None
     store = source.stores.requested or source.stores.configured
-    # Without `recorded_folder`, an outage does not advise `replay show`: the page reads the file.
+    # Without `recorded_folder`, an outage does not advise `replay show`: the file is read anyway.
     address = replace(source.address, store=store, recorded_folder=None)
     async with (
         open_reader(address, STATUS_SLOW_STORE_SECONDS) as reader,

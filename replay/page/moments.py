@@ -1,4 +1,4 @@
-"""What the page shows of one position and of one round, as plain values."""
+"""What the dashboard shows of one position and of one round, as plain values."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def recorded_status(view: RunView) -> StatusReport:
 
 
 def plain_moment(view: RunView, status: StatusReport) -> Plain:
-    """The part of a view's status that the page shows, with the time and the state digest."""
+    """The part of a view's status that the dashboard shows, with the time and the state digest."""
     return {
         **{key: rounded(status[key]) for key in _STATUS_KEYS},
         "settings": [status["settings"][key] for key in _SETTINGS_KEYS],
@@ -111,7 +111,7 @@ def plain_round(record: RoundRecord, norms: Mapping[int, ContributionNorm], note
 
 
 def rounded(value: Any, digits: int = 4) -> Any:
-    """A float with the significant digits that the page shows; any other value as it is."""
+    """A float with the significant digits that the dashboard shows; any other value as it is."""
     return float(f"{value:.{digits}g}") if isinstance(value, float) else value
 
 

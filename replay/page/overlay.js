@@ -23,7 +23,7 @@ class Overlay extends Plot {
       this.add(`line dashed ${RUN_COLOURS[at + 1]}`, [`M0 ${y(target)}H${this.width}`]);
     });
     const entries = curves.map(({ index, run, loss, points }) => {
-      const name = `${run}, ${loss}`,
+      const name = `${run}, ${loss.replace("held-out", "validation")}`,
         colour = RUN_COLOURS[index],
         isDotted = loss === "held-out";
       const marks = points.map((point) => ({

@@ -1,6 +1,6 @@
-"""The page's HTTP server, socket and token. It only reads, and bounds what browsers can ask.
+"""The dashboard's HTTP server, socket and token. It only reads, and bounds what browsers can ask.
 
-/                       the page
+/                       the dashboard
 /updates                server-sent events: the run now
 /timeline               the drawings of the whole run, and its comparison with others
 /moment?position=P      the run after a position; or ?step=T, after a merge
@@ -32,13 +32,13 @@ from streams.errors import Failure, UsageError
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
-PAGE_ANSWER_SECONDS = 10.0  # for tape or store, for a browser's request; then: the page says so
-PAGE_CLOSE_SECONDS = 1.0  # for open requests, when the page stops; then: they are cancelled
+PAGE_ANSWER_SECONDS = 10.0  # for tape or store, for a browser's request; then: it gets an error
+PAGE_CLOSE_SECONDS = 1.0  # for open requests, when the dashboard stops; then: they are cancelled
 READERS_MAX = 128
 REST_PER_WORK = 4
 HEADERS = {
     "Cache-Control": "no-store",
-    "Content-Security-Policy": "frame-ancestors 'none'",  # the rest of the policy is in the page
+    "Content-Security-Policy": "frame-ancestors 'none'",  # the rest of the policy is in the HTML
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Accel-Buffering": "no",
@@ -90,11 +90,9 @@ class PageRoutes:
         if self._token is not None:
             given = request.query.get("token", "").encode(errors="replace")
             if not secrets.compare_digest(given, self._token.encode()):
-                raise web.HTTPForbidden(text="open the address that `replay watch` printed")
+                raise web.HTTPForbidden(text="open the address that `decodiloco watch` printed")
         elif not _names_loopback(request):
-            raise web.HTTPForbidden(
-                text="open the dashboard as localhost, or serve it with --token"
-            )
+            raise web.HTTPForbidden(text="open the dashboard as localhost, or use --token")
         try:
             return await handler(request)
         except Failure as error:
@@ -142,7 +140,7 @@ class PageRoutes:
 
 @asynccontextmanager
 async def serving(watcher: RunWatcher, listener: Listener) -> AsyncIterator[None]:
-    """Serves the page. On exit, tells the open pages that it stops, and why."""
+    """Serves the dashboard. On exit, tells the open pages that it stops, and why."""
     routes = PageRoutes(watcher, listener.token)
     app = web.Application(middlewares=[routes.guard])
     app.on_response_prepare.append(_add_headers)

@@ -20,7 +20,7 @@ from streams.errors import ChainBroken, Failure, TransientError, UsageError
 from streams.json_text import to_json
 from streams.sanitize import sanitize
 
-PAGE_REFRESH_SECONDS = 1.0  # for the next update of the page; then: the tape's end is read
+PAGE_REFRESH_SECONDS = 1.0  # for the next update of the dashboard; then: the tape's end is read
 PAGE_STOP_SECONDS = 4.0  # for the copy that a stopping page leaves in browsers; then: none is sent
 KEEP_ALIVE = b": no change\n\n"
 
@@ -28,7 +28,7 @@ KEEP_ALIVE = b": no change\n\n"
 class RunWatcher:
     """Publishes updates whose `mode` is indexing, live, recorded, unreachable or stopped.
 
-    `find` resolves the run's place anew; `arguments` name it in the commands that the page shows.
+    `find` resolves the run's place anew; `arguments` name it in the commands on the dashboard.
     `compared` has the place and watcher of each run of a comparison, this one first.
     """
 

@@ -81,9 +81,7 @@ class RetrainedModel:
         """That of a recorded merge, with our blobs. Raises Differs if a delta was not added."""
         for position in event.contributions:
             if position not in self._offers:
-                raise Differs(
-                    f"version {event.version} includes {position}, which was not submitted"
-                )
+                raise Differs(f"version {event.version} includes the unknown delta {position}")
         order = merge_order(before, event.round, event.contributions)
         _, last = self._merged.get(event.fragment, (None, order))
         return replace(

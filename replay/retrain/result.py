@@ -122,7 +122,7 @@ class IncarnationResult:
 
 @dataclass(frozen=True, slots=True)
 class ValidationLoss:
-    """The held-out loss (nats per token) of the merged model after `step` merges."""
+    """The validation loss (nats per token) of the merged model after `step` merges."""
 
     step: int
     tokens: int
@@ -277,9 +277,7 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         if row.distances:
             yield _format_distances(row)
     for point in result.losses:
-        yield (
-            f"validation loss {point.loss:.4f} after {point.step:,} merges, {point.tokens:,} tokens"
-        )
+        yield (f"validation loss {point.loss:.4f} at merge {point.step:,}, {point.tokens:,} tokens")
     if result.first_difference is not None and result.first_failure is None:
         yield f"first difference: {format_difference(result.first_difference)}"
     if not (result.ok or result.is_text_checked):

@@ -274,7 +274,7 @@ class Workload(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BuiltInWorkload:
-    """The byte decoder, as the built-in trainer trains it."""
+    """The built-in GPT, as the built-in trainer trains it."""
 
     run: RunConfig
     corpus: Corpus

@@ -192,7 +192,7 @@ class StateAt:
     def running_statistics(self) -> tuple[int, dict[str, Array]]:
         """The merge nearest to this one for which a learner stored any, and their flat values.
 
-        Of several, those with the lowest held-out loss; for the final model, the first.
+        Of several, those with the lowest validation loss; for the final model, the first.
         """
         inherited = self._state.opening.buffers
         kept, losses, is_closed = KeptStates(), {}, False

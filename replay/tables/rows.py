@@ -88,7 +88,7 @@ class IncarnationRow(NamedTuple):
 
 
 class EvaluationRow(NamedTuple):
-    """A held-out loss. Only losses of one `dataset_digest` are comparable."""
+    """A validation loss. Only losses of one `dataset_digest` are comparable."""
 
     step: int
     position: int
@@ -207,7 +207,7 @@ def incarnation_rows(envelopes: Iterable[Envelope]) -> Iterator[IncarnationRow]:
 
 
 def evaluation_rows(envelopes: Iterable[Envelope]) -> Iterator[EvaluationRow]:
-    """One row per held-out loss, in tape order."""
+    """One row per validation loss, in tape order."""
     for envelope in envelopes:
         if isinstance(event := envelope.event, EvaluationReported):
             yield EvaluationRow(

@@ -21,7 +21,7 @@ from replay.errors import PlaceUnknown, TapeCorrupt, TapeUnsealed
 from streams.chain import Chain, check_follows
 from streams.codec import ENVELOPE_BYTES_MAX, decode_envelope, pack, unpack
 from streams.envelope import Envelope
-from streams.errors import BadName, Unreadable
+from streams.errors import BadName, Unreadable, os_errors_as
 from streams.framing import COUNT, LENGTH, SEAL_BYTES, encode_file_header, encode_seal
 from streams.subjects import check_name
 
@@ -189,7 +189,5 @@ class TapeFileScan:
 
 def open_tape_file(path: Path) -> BinaryIO:
     """Opens a tape file for reading. Raises PlaceUnknown with the operating system's reason."""
-    try:
+    with os_errors_as(PlaceUnknown, f"tape file {path}"):
         return path.open("rb", buffering=READ_AHEAD_BYTES)
-    except OSError as error:
-        raise PlaceUnknown(f"tape file {path}: {error.strerror or error}") from None

@@ -20,6 +20,7 @@ from streams.atomic_file import write_atomically
 from streams.chain import Chain
 from streams.codec import encode_envelope
 from streams.envelope import Envelope
+from streams.errors import os_errors_as
 from streams.framing import encode_record, encode_seal
 
 
@@ -114,7 +115,5 @@ def _lock(file: BinaryIO, path: Path) -> None:
 
 @contextmanager
 def _errors_as_unwritable(path: Path) -> Iterator[None]:
-    try:
+    with os_errors_as(Unwritable, f"tape file {path}"):
         yield
-    except OSError as error:
-        raise Unwritable(f"tape file {path}: {error.strerror or error}") from None

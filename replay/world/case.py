@@ -156,7 +156,7 @@ def draw_scenario(
         rows = newest.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))
         cache_mb = newest.choice((0, cache_mb))
         if newest.random() < SLOW_LINES_SHARE:
-            learners = _with_slow_lines(run, learners)
+            learners = _with_slow_links(run, learners)
         if newest.random() < RULES_4_SHARE:
             outer = OuterConfig(method="isotropic", lr=1.25, momentum=0.5)
             rules = Random(f"rules 5 {seed}").choice((4, 5, 5))
@@ -224,7 +224,7 @@ def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
     return run.model_copy(update=changes)
 
 
-def _with_slow_lines(
+def _with_slow_links(
     run: RunConfig, learners: tuple[LearnerConfig, ...]
 ) -> tuple[LearnerConfig, ...]:
     """The first half have transfers of a few rounds, so that the run fits itself to them."""

@@ -140,7 +140,7 @@ class WorldChecks:
         self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
 
     def on_warning(self, name: str, text: str) -> None:
-        """A syncer or a merger has warned. Only slow lines and stale deltas need no fault."""
+        """A syncer or a merger has warned. Only slow connections and stale deltas need no fault."""
         state = self.tape.state
         if text.startswith("waiting for learners"):  # the others still load the model
             is_true = len(state.learners) < max(state.config.quorum, state.config.learners_min)

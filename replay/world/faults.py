@@ -267,7 +267,7 @@ class ActiveFault:
         self._cluster.network.hangs_until[service] = self._cluster.scheduler.now + self._seconds
 
     def _roll_back_log(self, is_empty: bool) -> None:
-        """The server comes up with a shorter tape, and a start script opens the run again.
+        """The server comes up with a shorter tape, and a start script creates the run again.
 
         The copy lacks at least one merged round, since the store proves no less. When the fault
         ends, an operator stops all processes and restores the whole tape.

@@ -110,7 +110,7 @@ class ModelStaysBounded(Invariant):
 
 
 class LossIsNoVerdict(Invariant):
-    """From rules 2 on, no offer is refused for the loss that it reports."""
+    """From rules 2 on, no delta is refused for the loss that it reports."""
 
     name = "loss is no verdict"
 
@@ -140,9 +140,9 @@ class HonestNormsPass(Invariant):
 
 
 class OffersAreWellFormed(Invariant):
-    """No offer of a shipped learner is refused for its round, base, counters or adoptions.
+    """No delta of a shipped learner is refused for its round, base, counters or applied merges.
 
-    A leaving learner does not wait for verdicts, so a refused offer can take with it the adoption
+    A leaving learner does not wait for verdicts, so a refused delta can take with it the adoption
     that the next one builds on.
     """
 
@@ -167,21 +167,21 @@ class OffersAreWellFormed(Invariant):
 
 
 class ResidualsMergedOnce(Invariant):
-    """A residual is that of a merged offer of the same learner and fragment, and is merged once."""
+    """A residual is that of a merged delta of the same learner and fragment, and is merged once."""
 
     name = "residuals once"
 
     def __init__(self) -> None:
         super().__init__()
         self._merged: dict[int, tuple[str, int]] = {}
-        self._merged_with: dict[int, int] = {}  # residual -> the merged offer that contained it
+        self._merged_with: dict[int, int] = {}  # residual -> the merged delta that contained it
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         if isinstance(event, DeltaOffered):
             owner = event.learner, event.fragment
             for residual in event.residuals:
-                fault = f"{residual} is not a merged offer of learner and fragment {owner}"
+                fault = f"{residual} is not a merged delta of learner and fragment {owner}"
                 self.require(self._merged.get(residual) == owner, fault, position)
         if isinstance(event, FragmentMerged):
             for offer in event.contributions:
@@ -202,7 +202,7 @@ class DisksSpareDownloads(Invariant):
 
 
 class CheckpointsWithinBudget(Invariant):
-    """Checkpoints from a disk take a tenth of the delta bytes, except to leave or to prove life."""
+    """Checkpoints from a disk take a tenth of the delta bytes, unless to leave or show liveness."""
 
     name = "checkpoints within budget"
 

@@ -130,7 +130,7 @@ class _SplitTensors(TrainedTensors):
 
 
 def split_tensors(model: ToyModel) -> TrainedTensors:
-    """What opens a run in which the large tensors are split by rows, like those of a real model."""
+    """What creates a run whose large tensors are split by rows, like those of a real model."""
     trained = trained_tensors(model)
     return _SplitTensors(trained.specs, trained.tensors, trained.read, trained.module)
 

@@ -80,5 +80,5 @@ class SettingsFollowTheRound(Invariant):
         first, last = self._rounds.get(step, (0, 0))
         before = [opened.training.lr, *(rate for since, rate in self._rates if since <= first)]
         allowed = [before[-1], *(rate for since, rate in self._rates if first < since <= last)]
-        fault = f"at merge {step} a learner reads the rate {settings.training.lr}, not {allowed}"
+        fault = f"at merge {step} a learner reads the lr {settings.training.lr}, not {allowed}"
         self.require(settings.training.lr in allowed, fault, position)

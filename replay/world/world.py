@@ -217,7 +217,7 @@ class World:
         tape.liveness.require(
             self._run_until(has_progressed, seconds),
             f"in {seconds:.0f} s without faults, versions {before} became {tape.state.versions}; "
-            f"learners with an unrecorded offer: {self._unrecorded(offers)}",
+            f"learners with an unrecorded delta: {self._unrecorded(offers)}",
             self.checks.position,
         )
 

@@ -42,7 +42,7 @@ class Endpoint:
 
     @property
     def invitation(self) -> Invitation | None:
-        """That of a guest, whose messages speak of its host: it cannot mend the servers there."""
+        """That of a guest, whose messages speak of its host: it cannot fix the servers there."""
         return self.key.invitation if self.key else None
 
     @property

@@ -40,7 +40,7 @@ from streams.times import (
 
 STREAM_RETRY_SECONDS = 2.0  # for the reply to a stream's creation; then: the request is repeated
 ELECTION_SECONDS = 30.0  # for a cluster that started to elect a leader; then: server unreachable
-PEERS_SECONDS = 10.0  # for enough servers for a new stream; then: trouble: too few servers
+PEERS_SECONDS = 10.0  # for enough servers for a new stream; then: an error: too few servers
 HEADER_BYTES_MAX = 1024  # NATS counts headers as part of a message
 NAME_IN_USE = 10058
 SUBJECTS_OVERLAP = 10065

@@ -23,9 +23,11 @@ from typing import IO
 
 import psutil
 
-from streams.errors import TransientError, UsageError
+from streams.errors import TransientError, UsageError, os_errors_as
 
-START_SECONDS_MAX = 15.0  # for a local nats-server to start; then: trouble, with the end of its log
+START_SECONDS_MAX = (
+    15.0  # for a local nats-server to start; then: an error, with the end of its log
+)
 STOP_SECONDS_MAX = 10.0  # for a local nats-server to stop; then: it is killed
 PROBE_SECONDS = 1.0  # for a local nats-server to answer a probe; then: it is probed again
 VERSION_NEEDED = (2, 14)
@@ -81,11 +83,9 @@ class NatsServer:
         """
         binary = find_binary()
         folder = folder.resolve()
-        try:
+        with os_errors_as(UsageError, f"cannot run a NATS server in {folder}"):
             folder.mkdir(parents=True, exist_ok=True)
             lock = (folder / "lock").open("w")
-        except OSError as error:
-            raise UsageError(f"cannot run a NATS server in {folder}: {error.strerror}") from None
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             stop_orphan(folder)
@@ -130,9 +130,7 @@ class NatsServer:
         ports = self.folder / f"nats-server_{self.pid}.ports"
         while True:
             if self._process.poll() is not None:
-                raise TransientError(
-                    f"nats-server does not start in {self.folder}: {self._log_tail()}"
-                )
+                raise TransientError(f"nats-server failed in {self.folder}: {self._log_tail()}")
             with suppress(OSError, ValueError, LookupError):
                 url = json.loads(ports.read_text())["nats"][0]
                 port = int(url.rpartition(":")[2])

@@ -172,7 +172,7 @@ def test_a_guest_is_not_advised_to_open_the_run(tmp_path):
 @pytest.mark.advice("replay record -o", "replay record ...", "decodiloco track ...")
 async def test_the_advice_for_problems_works_on_a_live_run(tmp_path):
     async with watched_cluster(tmp_path) as (cluster, follower):
-        assert "run tiny is open" in run(advice(KINDS["store_denied"].advice, "doctor"))
+        assert "run tiny exists" in run(advice(KINDS["store_denied"].advice, "doctor"))
         texts = " ".join([*(each.advice for each in KINDS.values()), *_ADVICE.values()])
         for role in ("syncer", "merger", "learner"):
             cluster.launch(role, *arguments_of(advice(texts, role, ID=f"{role}-1")))

@@ -248,7 +248,7 @@ def test_traffic_is_that_of_the_position_in_the_page_and_the_report(page, tmp_pa
     def check():
         expect(cells.nth(1)).to_have_text(f"{last} MB")
         expect(page.locator("#learners td").nth(5)).to_contain_text("%")
-        expect(page.locator("#diagnosis")).to_contain_text("deltas in")
+        expect(page.locator("#diagnosis")).to_contain_text("merges every")
         expect(page.locator("#traffic tr").last).to_contain_text("9.01 PB")
         page.keyboard.press("Home")
         expect(page.get_by_role("heading", name="Traffic")).to_be_hidden()

@@ -110,7 +110,7 @@ def test_a_guest_that_is_started_first_stays_through_start_restart_and_fork(tmp_
         host.wait_for_merges()
         host.stop()
         if patience:
-            host.wait_until(lambda: "joins again" in host.log("guest"), "the guest has left")
+            host.wait_until(lambda: "rejoining" in host.log("guest"), "the guest has left")
         host.up("first")
         host.wait_for_merges()
         host.stop()
@@ -124,6 +124,20 @@ def test_a_guest_that_is_started_first_stays_through_start_restart_and_fork(tmp_
     assert "run first continues as its fork second" in said
     assert NOT_FOR_GUESTS.findall(said) == [], said
     assert [each.learner for each in select_events(open_tape(host.run), LearnerJoined)] == ["home"]
+
+
+def test_the_script_of_a_revoked_guest_is_not_restarted(tmp_path):
+    with Host(tmp_path, command=("--", sys.executable, "-m", SCRIPT)) as host:
+        host.up("first")
+        host.guest = host.start("guest", "decodiloco", "join", host.invite("home"), *host.command)
+        host.wait_for_merges()
+
+        assert decodiloco("revoke", "home", host.run).returncode == 0
+
+        assert host.guest.wait(150) == 3
+    output = host.log("guest").replace(str(tmp_path), "")
+    assert output.endswith("was revoked: ask its host for a new one\n"), output
+    assert "restart" not in output
 
 
 @pytest.mark.exhaustive

@@ -100,7 +100,7 @@ def test_doctor_checks_the_rights_of_its_key(shell, secured, name):
     (server,) = [check for check in json.loads(output)["checks"] if check["name"] == "server"]
     assert server["ok"], server
     merger = "as merger m1 of run auth; may subscribe to syncer heartbeats"
-    assert (merger if name == "merger-m1" else "run auth is open") in server["told"]
+    assert (merger if name == "merger-m1" else "run auth exists") in server["told"]
 
 
 def test_status_works_with_a_viewer_key(shell, secured):

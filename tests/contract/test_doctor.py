@@ -15,7 +15,7 @@ from tests.support.forked import decodiloco, json_output
 
 @pytest.mark.parametrize("version", ["1.20.0", "2.9.25", "2.12.4"])
 def test_an_old_server_is_refused(version):
-    with pytest.raises(TransientError, match=r"upgrade every server to 2\.14 or later"):
+    with pytest.raises(TransientError, match=r"every server needs 2\.14 or later"):
         check_version(version, "the server")
     assert check_version("2.14.0", "the server") == "NATS 2.14.0"
 

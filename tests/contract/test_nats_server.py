@@ -102,7 +102,7 @@ def test_a_missing_binary_error_names_the_install_command(tmp_path, monkeypatch)
 
 def test_a_failed_start_is_reported(tmp_path):
     (tmp_path / "store").write_text("a file where a folder must be")
-    with pytest.raises(TransientError, match="does not start in"):
+    with pytest.raises(TransientError, match="nats-server failed in"):
         NatsServer.start(tmp_path)
 
 

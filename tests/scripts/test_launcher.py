@@ -84,7 +84,7 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
     assert "decodiloco: " not in output
     assert re.search("the whole batch, .* can raise the loss .* pass split_batches=True", output)
     assert (
-        re.findall(r"fence|isotropic|held-out|tokens\b(?!=)|K = |\br\d+ f\d|replay ", output) == []
+        re.findall(r"fenc|isotropic|held-out|tokens\b(?!=)|K = |\br\d+ f\d|replay ", output) == []
     )
     assert_all_saved_the_final_model()
 
@@ -122,7 +122,7 @@ def test_a_killed_loop_is_restarted_and_the_printed_commands_train_on():
 def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
     output = succeeded(up("loop", "broken", learners=3))
 
-    assert "WARNING: learner b is given up" in output and "logs/learner-b.log" in output
+    assert "WARNING: learner b will not be restarted" in output and "logs/learner-b.log" in output
     assert "the other learners ended with the same model" in output
     assert len(steps_of("a") + steps_of("c")) >= tiny.STEPS
     assert "verified" in succeeded(decodiloco("verify", "runs/script"))
@@ -237,7 +237,7 @@ def test_a_host_without_learners_serves_a_guests_script_whose_rate_and_end_can_b
 def test_a_run_shorter_than_h_does_not_wait_for_a_learner_that_never_starts():
     output = succeeded(up("loop", "broken", options=("--set", "end.tokens=64")))
 
-    assert "WARNING: learner b is given up" in output
+    assert "WARNING: learner b will not be restarted" in output
 
 
 def test_a_failure_that_a_shell_hides_leaves_the_run_open():

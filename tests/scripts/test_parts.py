@@ -200,6 +200,16 @@ def test_output_is_shown_in_whole_lines_and_a_bar_now_and_then(tmp_path):
     assert after(b'{"timestamp": 1}', 104, True) == ['{"timestamp": 1}']
 
 
+def test_our_python_warnings_are_shown_without_their_source_and_others_as_they_are(tmp_path):
+    output = ScriptOutput(log := tmp_path / "log", shows_info=False)
+    ours = "a.py:1: RuntimeWarning: decodiloco: slow"
+    others = ["b.py:2: RuntimeWarning: overflow", "  x = exp(y)"]
+
+    log.write_text("\n".join([ours, "  warn(", ours, *others]))
+
+    assert [*output.new_lines(0, True)] == [*["decodiloco warning: slow"] * 2, *others]
+
+
 PIECES = [
     b"\n",
     b"\r",

@@ -95,7 +95,7 @@ def test_a_learner_that_fails_at_every_start_is_given_up_alone(failure):
     )
 
     assert (given_up, error) == (["b"], None)
-    assert "WARNING: learner b is given up after 6 failures in a row" in printed
+    assert "WARNING: learner b will not be restarted after 6 failures in a row" in printed
     assert Counter(notes()) == {"b starts": 6} | dict.fromkeys(
         ["a starts", "a ends", "c starts", "c ends"], 1
     )

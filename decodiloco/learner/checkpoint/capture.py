@@ -10,7 +10,6 @@ rank. A `Spool` holds their copies between the capture and the upload.
 from __future__ import annotations
 
 import threading
-import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from decodiloco.errors import ModelUnfit, StoreUnreachable
+from decodiloco.errors import ModelUnfit, StoreUnreachable, warn
 from decodiloco.fragments.part import is_dtensor, is_first_replica, local_tensor, part_of
 from decodiloco.learner.checkpoint.format import (
     DTYPES,
@@ -179,11 +178,10 @@ class PinnedReserve:
 
 
 def _warn_of_pauses(size_bytes: int, why: str) -> None:
-    message = (
+    warn(
         f"checkpoints will pause training: copying the optimizer's state without a pause takes "
         f"{size_bytes / 1e9:.2f} GB of host memory, and {why}; give the job more memory"
     )
-    warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
 class StateWriter:
@@ -326,7 +324,7 @@ class Spool:
                 self._arrays[name] = _Spooled(raw_dtype(name, array), array.shape, parts)
                 return
             except StoreUnreachable as error:
-                warnings.warn(f"checkpoint kept in memory: {error}", RuntimeWarning, stacklevel=1)
+                warn(f"checkpoint kept in memory: {error}")
                 self._move_to_memory()
         self._arrays[name] = _in_memory(name, array.copy())
 

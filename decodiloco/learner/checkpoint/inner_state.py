@@ -11,7 +11,6 @@ Buffers outside the state dict are caches by torch's convention, and do not coun
 from __future__ import annotations
 
 import random
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,7 +24,7 @@ from blake3 import blake3
 from torch import nn
 from torch.optim import Optimizer
 
-from decodiloco.errors import BlobCorrupt, DeviceFailed, ModelUnfit
+from decodiloco.errors import BlobCorrupt, DeviceFailed, ModelUnfit, warn
 from decodiloco.fragments.part import is_dtensor, local_tensor
 from decodiloco.fragments.trained_tensors import reshard, unwrapped_modules
 from decodiloco.fragments.untrained import is_unchecked, running_statistics
@@ -294,8 +293,7 @@ class InnerState:
 
 
 def _warn_omitted(what: str, problem: str) -> None:
-    message = f"{what}: {problem}. Such parameters restart with fresh state; {_ADVICE}"
-    warnings.warn(message, RuntimeWarning, stacklevel=1)
+    warn(f"{what}: {problem}. Such parameters restart with fresh state; {_ADVICE}")
 
 
 def _read_notes(blob: TensorBlob) -> Notes:
@@ -451,8 +449,7 @@ class ModelState:
     def _warn(self, names: Sequence[str], problem: str) -> None:
         if names and problem not in self._warnings:
             self._warnings.add(problem)
-            message = f"{sanitize(names[0][:300])} ({len(names)} in all) {problem}"
-            warnings.warn(message, RuntimeWarning, stacklevel=1)
+            warn(f"{sanitize(names[0][:300])} ({len(names)} in all) {problem}")
 
 
 def _is_promoted(live: torch.Tensor, stored: torch.Tensor) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import re
-import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping, MutableMapping
 from enum import Enum
@@ -22,6 +21,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
+from decodiloco.errors import warn
 from decodiloco.fragments.part import is_dtensor, local_tensor, part_of
 from decodiloco.fragments.trained_tensors import reshard
 from decodiloco.learner.checkpoint.format import NESTING_MAX, SCALARS
@@ -217,4 +217,4 @@ def _write_members(members: MutableMapping[Any, Any], stored: dict[Any, Any]) ->
 
 def _warn_of_loss(kind: str) -> None:
     advice = "create it before the join, or use plain numbers, text, lists and dicts"
-    warnings.warn(f"a {kind} in `state` cannot be rebuilt; {advice}", RuntimeWarning, stacklevel=1)
+    warn(f"a {kind} in `state` cannot be rebuilt; {advice}")

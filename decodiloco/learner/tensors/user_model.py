@@ -8,7 +8,6 @@ the process.
 from __future__ import annotations
 
 import gc
-import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,7 +20,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from decodiloco.errors import LayoutDiffers, ModelUnfit
+from decodiloco.errors import LayoutDiffers, ModelUnfit, warn
 from decodiloco.fragments.layout import Layout, LayoutTensor, UntrainedTensor
 from decodiloco.fragments.model_identity import setting_difference, transformers_config
 from decodiloco.fragments.part import local_tensor
@@ -87,7 +86,7 @@ class UserModel:
             each.rows_of for each in layout.tensors if each.rows_of and each.dtype != "float32"
         ]
         if self.on_adopt is not None and rounded:
-            _warn(
+            warn(
                 f"the run splits {rounded[0]} by rows, and `on_adopt` is called for each piece. If "
                 "it updates master weights, copy only `parameters.rows[name]`, or pass `masters`"
             )
@@ -131,18 +130,18 @@ class UserModel:
                 f"{way_out}"
             )
         if copies:
-            _warn(
+            warn(
                 f"run {run}: frozen parameter {copies[0]} ({len(copies)} in all). It is a copy of "
                 "this process's initial weights; if it is a reference, use one seed or file for all"
             )
         if found := [*differences(opening.untrained, ours, of_buffers=True).values()]:
-            _warn(
+            warn(
                 f"run {run}: buffer {found[0]} ({len(found)} in all), and buffers are not merged. "
                 f"If it is a constant, use one seed or file for all learners; otherwise {way_out}"
             )
         config = opening.model_config
         if config and (setting := setting_difference(transformers_config(self.module), config)):
-            _warn(f"run {run}: the model's {setting}; use the run's value, as exports do")
+            warn(f"run {run}: the model's {setting}; use the run's value, as exports do")
 
     def _copies_of_trained(self, names: Collection[str]) -> list[str]:
         """Those of these frozen parameters that equal a trained one.
@@ -158,10 +157,6 @@ class UserModel:
             if any(x.shape == values.shape and x.to(values).equal(values) for x in trained)
             and values.ne(values.flatten()[:1]).any()
         ]
-
-
-def _warn(message: str) -> None:
-    warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
 def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ...]:
@@ -221,7 +216,7 @@ class ParameterGuard:
         frozen = [name for name, each, _ in self._joined if not each.requires_grad]
         self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
         if late := [name for name in frozen if self._frozen_steps[name] == FROZEN_STEPS_MIN]:
-            _warn(
+            warn(
                 f"parameter {late[0]} ({len(late)} in all) was frozen after the join, but the run "
                 "still merges and changes it; to keep its values, create a run with it frozen"
             )
@@ -309,12 +304,10 @@ class OutsideWatch:
             name = next((f" `{each}`" for each in names if isinstance(each, str)), "")
             what = f"the {type(root).__name__}{name}"
         if root is not None or is_optimized:  # others are a framework's working copies
-            warnings.warn(
+            warn(
                 f"{what} changes in training, but is not part of the joined model, so it is not "
                 "merged, and a restart loses it. Pass an average to join in `state`; make what is "
-                "trained a submodule of the model, and create a new run",
-                RuntimeWarning,
-                stacklevel=1,
+                "trained a submodule of the model, and create a new run"
             )
 
 

@@ -33,7 +33,7 @@ from decodiloco.monitor.metrics.values import (
 from decodiloco.monitor.status.probes import DiskProbe
 from decodiloco.monitor.status.reader import HeartbeatMonitor
 from decodiloco.process.logs import get_logger
-from streams.errors import ServerUnreachable, TransientError, UsageError
+from streams.errors import ServerUnreachable, TransientError, UsageError, os_errors_as
 from streams.nats.link import ApiError
 from streams.nats.stream_sizes import StreamSize, read_stream_sizes
 
@@ -118,12 +118,8 @@ def parse_listen_address(text: str) -> tuple[str, int]:
 def _http_server(page: MetricsPage, host: str, port: int) -> Iterator[str]:
     registry = CollectorRegistry(auto_describe=False)
     registry.register(page)
-    try:
+    with os_errors_as(UsageError, f"--listen {host}:{port}", "choose another address or port"):
         server, thread = start_http_server(port, host, registry)
-    except OSError as error:
-        raise UsageError(
-            f"--listen {host}:{port}: {error.strerror or error}; choose another address or port"
-        ) from None
     try:
         yield f"http://{host}:{server.server_port}/metrics"
     finally:

@@ -94,9 +94,7 @@ FAMILIES: tuple[Family, ...] = (
     _gauge("rounds_below_quorum", "Open rounds that have not reached the quorum."),
     _gauge("oldest_round_timestamp_seconds", "Time at which the oldest unmerged round opened."),
     _gauge("participation_ratio", "The fraction of live learners that the newest merge used."),
-    _gauge(
-        "goodput_ratio", "The fraction of all learner time spent in steps whose work was merged."
-    ),
+    _gauge("goodput_ratio", "The fraction of all learner time spent in steps that were merged."),
     _gauge("merged_ratio", "The merged fraction of settled and overdue tokens."),
     _gauge("learner_lag_versions", "Merged versions that the learner has yet to apply.", "learner"),
     _gauge("learner_heard", "1 while the learner sends heartbeats.", "learner"),

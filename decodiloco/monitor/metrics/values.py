@@ -305,7 +305,7 @@ def _learner_values(counters: RunCounters, report: StatusReport, observed: Obser
 
 
 def _settled_tokens(learner: Learner) -> dict[str, float]:
-    """Tokens by fate, as a mean over the fragments: every fragment settles every token once."""
+    """Tokens by outcome, as a mean over the fragments: every fragment settles every token once."""
     sums: dict[str, float] = {}
     for account in learner.accounts:
         for fate, tokens in account.totals().items():

@@ -74,10 +74,7 @@ def describe(event: Event) -> Description:
             loss = f"{event.loss:.4g}" if math.isfinite(event.loss) else "missing"
             return Description(f"{text} loss {loss}", learner=event.learner)
         case DeltaRefused():
-            text = (
-                f"update for fragment {event.fragment} skipped in round {event.round}: "
-                f"{event.reason}"
-            )
+            text = f"fragment {event.fragment} skipped in round {event.round}: {event.reason}"
             is_harmless = event.reason.startswith(HARMLESS_REFUSALS)
             return Description(text, "notice" if is_harmless else "alarm", event.learner)
         case CheckpointStored() | CheckpointWritten():
@@ -93,9 +90,8 @@ def describe(event: Event) -> Description:
             return _describe_quorum(event)
         case SettingsChanged():
             by = event.speaker if event.said else ""
-            text = change_text(
-                shown_values(event), by, event.reason if by else explained(event.reason)
-            )
+            reason = event.reason if by else explained(event.reason)
+            text = change_text(shown_values(event), by, reason)
             return Description(f"from r{event.round} on, {text}", "notice")
         case MessageRefused():
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"

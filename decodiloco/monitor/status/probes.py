@@ -100,9 +100,7 @@ def measure_disk(holds: str, where: str) -> DiskSpace:
     except OSError as error:
         raise TransientError(str(error)) from None
     except (HTTPException, ValueError, LookupError, TypeError, OverflowError):
-        raise TransientError(
-            "it is not the monitoring port of a NATS server with JetStream"
-        ) from None
+        raise TransientError("it is not the monitoring port of NATS with JetStream") from None
 
 
 class TimedStore:

@@ -289,7 +289,7 @@ def _seconds_left(view: RunView, token_rate: float, now_seconds: float) -> float
 
 
 def _goodput(view: RunView, share: float | None, now_seconds: float) -> float | None:
-    """The share of all learner time, downtime included, in steps whose work was merged."""
+    """The fraction of all learner time, downtime included, in steps whose work was merged."""
     end = view.time_seconds if view.state.closed else now_seconds
     useful, allocated = total([each for own in view.active_periods.values() for each in own], end)
     if share is None or allocated <= 0:

@@ -108,7 +108,7 @@ class RunView:
         self.activity.compact(self.state.offers)
 
     def comparable_evaluations(self) -> list[EvaluationReported]:
-        """The evaluations on the same held-out text as the newest one."""
+        """The evaluations on the same validation text as the newest one."""
         every = self.evaluations
         return [each for each in every if each.dataset_digest == every[-1].dataset_digest]
 

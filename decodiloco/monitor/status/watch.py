@@ -149,18 +149,15 @@ def _disk_lines(disk: StatusReport) -> list[str]:
 
 def _syncer_text(report: StatusReport) -> str:
     leader, heard = report["leader"], report["syncers_heard"]
+    token = f"fencing token {report['fence']}"
     if report["phase"] == "closed":
-        return f"run closed by {leader} (fencing token {report['fence']})"
+        return f"run closed by {leader} ({token})"
     others = ", ".join(syncer for syncer in heard if syncer != leader)
     if leader in heard:
         waits = f", waits for the {report['leader_waits']}" if report["leader_waits"] else ""
-        return (
-            f"{leader} leads (fencing token {report['fence']}){waits}; standby: {others or 'none'}"
-        )
-    lost = f"leader {leader} (fencing token {report['fence']}) is SILENT" if leader else "no leader"
-    if others:
-        return f"{lost}; {others} will take over"
-    return lost
+        return f"{leader} leads ({token}){waits}; standby: {others or 'none'}"
+    lost = f"leader {leader} ({token}) is SILENT" if leader else "no leader"
+    return f"{lost}; {others} will take over" if others else lost
 
 
 def _merger_lines(report: StatusReport) -> list[str]:

@@ -42,7 +42,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.errors import Failure, ServerUnreachable, TransientError, UsageError
+from streams.errors import Failure, ServerUnreachable, TransientError, UsageError, os_errors_as
 from streams.events import RunOpened
 from streams.nats.connection import Connection
 from streams.sanitize import sanitize
@@ -99,12 +99,8 @@ class TrackFollower:
             first, opening = await self._feed.open(options.wait_seconds)
             name = f"{opening.run.name}-{first.digest.hex()[:8]}"
             folder = options.folder / options.tracker / name
-            try:
+            with os_errors_as(TransientError, f"folder {folder}", "choose another --dir"):
                 cursor = stack.enter_context(locked_cursor(folder))
-            except OSError as error:
-                raise TransientError(
-                    f"folder {folder}: {error.strerror}; choose another --dir"
-                ) from None
             await self._check_cursor(cursor, folder)
             settings = flat_settings(opening.run.model_dump(mode="json"))
             run = TrackedRun(name, options.project, folder, first.time_seconds, settings)

@@ -73,7 +73,7 @@ class BlobBuilder:
         return tensor_codec(self._codec, self._shapes[name])
 
     def write(self, name: str, first: int, coded: memoryview) -> None:
-        """Finalizes coded elements from `first` on, which starts a block."""
+        """Finalizes encoded elements from `first` on, which starts a block."""
         start = self._entries[name].start + encoded_bytes(first, self.codec_of(name))
         self._finalize(self._origin + start, np.frombuffer(coded, np.uint8))
 

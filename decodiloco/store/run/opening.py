@@ -70,7 +70,7 @@ class Parent(EventPart):
 
     `opened_digest` and `record_digest` are of its first record and of that one. The cursors are
     those at `cursors_position`, which is later if data is skipped. `source` is where the tape was
-    read, without credentials. `losses` are merge, tokens and held-out loss of all ancestors.
+    read, without credentials. `losses` are merge, tokens and validation loss of all ancestors.
 
     These cover all ancestors too: `is_rollback`, whether later training was left behind;
     `skipped_tokens`, the data that was read and then skipped; and `changed`, the values of rate and
@@ -117,7 +117,7 @@ class Opening:
 
     `fragments` has one manifest per fragment: its initial parameters. `stored` are the settings as
     stored in the blob, in canonical msgpack; empty until the blob is written. `untrained` is the
-    rest of the model, or None if an older release opened the run. `adapter` is the
+    rest of the model, or None if an older release created the run. `adapter` is the
     adapter_config.json of a PEFT model. Only a fork has a `parent`. `model_name` is for display.
     `model_config` is the config.json of a transformers model that a user's script has built.
     `adapters` has the configs of a model with several adapters, for the join to compare.
@@ -233,13 +233,9 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
             *_REST.validate_python((*rest, *_REST_DEFAULTS[len(rest) :])),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
-        raise BlobCorrupt(
-            f"the run's manifest cannot be read: {describe_first_error(error)}"
-        ) from None
+        raise BlobCorrupt(f"unreadable run manifest: {describe_first_error(error)}") from None
     if opening.run.outer.has_auto:
-        raise BlobCorrupt(
-            "the run's manifest cannot be read: run.outer has `auto` in place of a number"
-        )
+        raise BlobCorrupt("unreadable run manifest: run.outer has `auto` in place of a number")
     counts = opening.run.fragments, opening.layout.fragments, len(opening.fragments)
     if len({*counts, len(opening.versions)}) > 1:
         raise BlobCorrupt(
@@ -289,5 +285,5 @@ def _decode_run(stored: Any) -> RunConfig:
     except ValidationError as error:
         messages = "; ".join(validation_messages(error, "run", RunConfig))
         raise BlobCorrupt(
-            f"the run's manifest cannot be read: {messages} (was it created by a newer decodiloco?)"
+            f"unreadable run manifest: {messages} (was it created by a newer decodiloco?)"
         ) from None

@@ -137,7 +137,7 @@ class Adapter:
         """The base in `folder` with the adapter merged in, in float32.
 
         Layers that the run had in 4 bits have their original values, and are merged as they are
-        written. That gave a lower held-out loss than the quantized values.
+        written. That gave a lower validation loss than the quantized values.
         Raises NotExportable if the base lacks the values of `frozen`, which the run recorded.
         """
         expected = self._of_base(frozen or ())

@@ -1,4 +1,4 @@
-"""Tries the export of a model when its run is opened, so that nobody finds out after training.
+"""Tries the export of a model when its run is created, so that nobody finds out after training.
 
 Nothing is written, and only tensors that a checkpoint stores in another form are copied.
 """

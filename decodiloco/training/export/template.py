@@ -70,7 +70,7 @@ class Template:
 
 
 def stored_template(files: ModelFiles) -> Template:
-    """What the built-in trainer stored when it opened the run."""
+    """What the built-in trainer stored when it created the run."""
 
     def tensors() -> dict[str, LazyTensor]:
         frozen = load(files.read(FROZEN))

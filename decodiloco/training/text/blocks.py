@@ -145,9 +145,7 @@ class TokenBlocks:
             if file.name not in found:
                 raise UsageError(f"{where} is missing; restore it, or create a new run")
             if (size := found[file.name].stored_bytes) != file.stored_bytes:
-                change = (
-                    f"{where} has {size:,} bytes, and had {file.stored_bytes:,} at run creation"
-                )
+                change = f"{where} has {size:,} bytes, but originally had {file.stored_bytes:,}"
                 if not self._config.here.accept_changed_text:
                     raise UsageError(
                         f"{change}; restore it, create a new run, or set here.accept_changed_text "
@@ -262,9 +260,9 @@ def await_block(store: BlobStore, prefix: str, config: Config) -> bytes:
 
 
 def store_corpus(config: Config) -> dict[str, int]:
-    """Stores the byte decoder's training text, unless it is there. Counts as `fill_cache` does.
+    """Stores the built-in GPT's training text, unless it is there. Counts as `fill_cache` does.
 
-    The blocks are compressed. Their head, stored last, has held-out digest, text id and length.
+    The blocks are compressed. Their head, stored last, has validation digest, text id and length.
     """
     corpus = read_corpus(config.run.training, config.run.model.context)
     text, prefix, new = corpus.training.data, _corpus_prefix(config), 0
@@ -280,7 +278,7 @@ def store_corpus(config: Config) -> dict[str, int]:
 
 
 def load_corpus(config: Config) -> Corpus:
-    """What `store_corpus` has stored: no held-out tokens, but their digest."""
+    """What `store_corpus` has stored: no validation tokens, but their digest."""
     prefix, log = _corpus_prefix(config), get_logger("trainer")
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         head = await_block(store, f"{prefix}head/", config)

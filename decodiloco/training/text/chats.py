@@ -91,7 +91,7 @@ class ChatEncoder(TextEncoder):
         self._unshown: dict[Hashable, list[str]] = {}  # by the roles of a chat
 
     def encode_block(self, documents: Sequence[Document], share: float, held_out: bool) -> TokenIds:
-        """The held-out records, or all the others. Long ones lose their end."""
+        """The validation records, or all the others. Long ones lose their end."""
         kept = []
         self._rendered = {"": []}  # a record without text has nothing to render
         for document in documents:
@@ -112,7 +112,7 @@ class ChatEncoder(TextEncoder):
                 unknown=int(any((each & ID_BITS == self._unknown).any() for each in fitting)),
             )
             if fitting:
-                self.counts.update({key: int(each) for key, each in self._doubts(document).items()})
+                self.counts.update({key: int(each) for key, each in self._flaws(document).items()})
             kept += fitting
         packed = self._pack(kept)
         self.counts.update(windows=len(packed) // self._size)
@@ -178,7 +178,7 @@ class ChatEncoder(TextEncoder):
         whole = "".join(text for text, _ in self.render(replace(document, text=marked)))
         return [what for mark, what in marks.items() if mark not in whole]
 
-    def _doubts(self, document: Document) -> dict[str, bool]:
+    def _flaws(self, document: Document) -> dict[str, bool]:
         """Which of the counted things apply to a chat that is trained."""
         chat, template = self._parse(document)
         answers = [chat["messages"][at] for at in _answers(chat)]

@@ -1,4 +1,4 @@
-"""Reads text as byte tokens and splits off a held-out part, the same way on every machine.
+"""Reads text as byte tokens and splits off a validation part, the same way on every machine.
 
 The default text needs no download: it is the source of this machine's Python standard library.
 """
@@ -20,7 +20,7 @@ from decodiloco.training.text.documents import TABLE_NAME, Document, read_docume
 from decodiloco.training.text.files import TextFile, find_files
 from decodiloco.training.text.forms import RecordFormat
 from decodiloco.training.text.shards import Tokens
-from streams.errors import TransientError, UsageError
+from streams.errors import TransientError, UsageError, os_errors_as
 
 STDLIB = "stdlib"
 TEXT_BYTES_MAX = 4 * 2**30  # the text is held in memory, one byte a token
@@ -31,12 +31,12 @@ PASSAGE_WINDOWS = 8
 KEY_BYTES = 1024
 
 Split = tuple[bytes | bytearray, bytes | bytearray]
-"""The training text and the held-out text."""
+"""The training text and the validation text."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Corpus:
-    """Training and held-out tokens (uint8), and the blake3 of the held-out ones."""
+    """Training and validation tokens (uint8), and the blake3 of the validation ones."""
 
     training: Tokens
     held_out: Tokens
@@ -165,12 +165,8 @@ def _check_enough(training: TrainingConfig, context: int, kept: int, held: int) 
 def _stdlib() -> Iterator[tuple[str, bytes]]:
     root = Path(sysconfig.get_path("stdlib"))
     for path in sorted(_sources_below(root)):
-        try:
+        with os_errors_as(TransientError, f"training text {root / path}"):
             yield path, (root / path).read_bytes()
-        except OSError as error:
-            raise TransientError(
-                f"training text {root / path}: {error.strerror or error}"
-            ) from None
 
 
 def _sources_below(root: Path) -> Iterator[str]:

@@ -1,6 +1,6 @@
 """Streams the documents in text, JSON, CSV and Parquet files, compressed or not.
 
-Memory does not grow with the size of a file. Nothing here knows about tokens or the held-out part.
+Memory does not grow with the size of a file. Nothing here knows about tokens or validation.
 
 `table_rows` and `parquet_rows` parse CSV, TSV and Parquet tables into records, and open no file.
 """

@@ -1,4 +1,4 @@
-"""Separates training text from held-out text, and packs either into one row of token ids."""
+"""Separates training text from validation text, and packs either into one row of token ids."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class TextEncoder:
         self.omitted: Counter[str] = Counter()  # chats, by what their template leaves out
 
     def encode_block(self, documents: Sequence[Document], share: float, held_out: bool) -> TokenIds:
-        """The tokens of the held-out text of the documents, or of all other text."""
+        """The tokens of the validation text of the documents, or of all other text."""
         if chat := next((each for each in documents if each.is_chat), None):
             raise UsageError(
                 f"training text {sanitize(chat.file)} has chats, but the run trains on plain "
@@ -106,7 +106,7 @@ def phase_of(text: str) -> float:
 
 
 def select_texts(documents: Iterable[Document], share: float, held_out: bool) -> Iterator[str]:
-    """The held-out texts of the documents, or all the others.
+    """The validation texts of the documents, or all the others.
 
     A short record is on one side as a whole; of other documents, evenly spaced passages are held
     out. A hash of the text decides, so copies of a record are split alike.

@@ -63,7 +63,7 @@ class TextFile:
     path: str
     name: str
     stored_bytes: int
-    is_table: bool = False  # the byte decoder and runs of earlier releases read CSV as plain text
+    is_table: bool = False  # the built-in GPT and runs of earlier releases read CSV as plain text
     version: str = ""  # of a remote file; it changes with the content
 
 

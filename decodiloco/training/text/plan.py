@@ -47,7 +47,7 @@ FILES_PROBED = 16  # of each kind
 
 
 class PlannedFile(BaseModel):
-    """A file at the opening. `parts` counts its spans, or else its shards."""
+    """A file at run creation. `parts` counts its spans, or else its shards."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -65,7 +65,7 @@ class StoredPlan(BaseModel):
     files: list[PlannedFile]
     field: str
     held_out_share: float  # 0 if a validation split is held out instead
-    other_files: int = 0  # found at the opening, but not trained on
+    other_files: int = 0  # found at run creation, but not trained on
     has_tables: bool = True
     revision: str | None = None  # of a data set on the hub
     chat: ChatFormat | None = None

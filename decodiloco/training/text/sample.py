@@ -1,4 +1,4 @@
-"""Prepares the text when a run is opened: its plan, and the held-out tokens for the evaluator.
+"""Prepares the text when a run is created: its plan, and the validation tokens for the evaluator.
 
 `with_stops` makes an export stop at the tokens with which training ends an answer.
 
@@ -106,11 +106,7 @@ def prepare_text(
     if left_out := [f"{name} ({reason})" for name, reason in text.files.left_out.items()]:
         log.warning("files are left out", files=len(left_out), first=left_out[:NAMES_LOGGED])
     if held := [*text.files.validation]:
-        log.info(
-            "the validation split is used for evaluation",
-            files=len(held),
-            first=held[:NAMES_LOGGED],
-        )
+        log.info("evaluating on the validation split", files=len(held), first=held[:NAMES_LOGGED])
     chat, is_apart = text.stored.chat, keeps_records_apart(model)
     changes: dict[str, Any] = {"keeps_documents_apart": is_apart}
     if chat and not is_apart:
@@ -330,7 +326,7 @@ def held_out_tokens(text: ChosenText) -> TokenIds:
 def _sample(
     text: ChosenText, plan: TextPlan, found: Mapping[str, TextFile], share: float
 ) -> TokenIds:
-    """Held-out tokens of random shards."""
+    """Validation tokens of random shards."""
     encoder = text.encoder()
     wanted = max(text.run.training.evaluate_tokens, text.run.model.context) + 1
     rows, total = [encoder.encode([])], 0

@@ -38,7 +38,7 @@ MEASURED_BYTES_MIN = 2**20  # of a shard; the reader of a compressed file is up 
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """`counts` are of one pass without the held-out part. `sample` marks its trained parts.
+    """`counts` are of one pass without the validation part. `sample` marks its trained parts.
 
     `unused_fields` counts among the `checked_records`, which may be a sample or held out.
     """

@@ -25,7 +25,7 @@ from tests.scripts.generated.parts import (
 
 STEPS = EPOCHS * BATCHES
 FEWER_STEPS = "Fewer steps can raise the loss"  # a line of the launcher, and no warning
-LOST_BEST = "the script was killed before `state` saved the best"
+LOST_BEST = "killed before `state` saved the best"
 H = 8  # at least what a run of this length chooses
 
 

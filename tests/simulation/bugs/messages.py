@@ -129,7 +129,7 @@ def a_token_too_many():
     """Learners offer one token more than they trained, and admission does not count."""
     tokens = property(lambda copy: copy.tokens_trained - copy.base.tokens_trained + 1)
     yield FragmentCopy, "tokens", tokens
-    yield without_gates("counters", "adoptions", "held_back", "overlap")
+    yield without_gates("counters", "adoptions", "held_adoptions", "overlap")
 
 
 @bug("letters once", reference_fold=False)

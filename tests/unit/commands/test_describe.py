@@ -70,9 +70,9 @@ def test_a_merge_says_what_became_of_each_offer():
     assert describe_offers(window_closed(1, offers=(6, 7)), offers) == {"a": "in r1", "b": "in r1"}
     assert describe_offers(merged(1, contributions=(6,), left_out=out), offers) == {
         "a": "merged 12 steps 6.1k tokens",
-        "b": "left out: not finite: w",
+        "b": "excluded: not finite: w",
     }
-    assert describe_offers(abandoned(1, left_out=out), offers) == {"b": "left out: not finite: w"}
+    assert describe_offers(abandoned(1, left_out=out), offers) == {"b": "excluded: not finite: w"}
     assert describe_offers(joined("a"), offers) == {}
 
 

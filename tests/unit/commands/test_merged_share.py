@@ -6,6 +6,7 @@ import pytest
 
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.merged_share import low_share_problems, merged_shares
+from decodiloco.health.problems import explained
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.summary import summarize, summary_lines
 from decodiloco.monitor.status.describe import describe
@@ -157,7 +158,7 @@ def test_the_problem_names_the_bound_and_the_setting_that_helps(fields, bound, a
     shares = merged_shares(state_of(10, account(5, dropped=5), **fields), {})
 
     (problem,) = low_share_problems(shares)
-    assert problem.text == f"too little work is merged: 50 % of a (limited by: {bound})"
+    assert problem.text == f"too little work is merged: 50 % of a (limited by: {explained(bound)})"
     assert advice in problem.advice
 
 
@@ -213,7 +214,10 @@ def test_changed_settings_are_shown_in_status_and_on_the_page():
     status = recorded_status(view)
 
     text = "\n".join(format_report(report_of(driver)))
-    assert "settings   inner_steps = 12; uploads in bf16" in text and "from round 1 on: a slow line" in text
+    assert (
+        "settings   inner_steps = 12; uploads in bf16" in text
+        and "from round 1 on: a slow line" in text
+    )
     assert plain_moment(view, status)["settings"][:2] == [12, "bf16"]
     assert history.timeline()["marks"][-1]["text"] == str(describe(change))
     assert "inner_steps = 12" in str(describe(change))

@@ -163,7 +163,7 @@ def test_the_summary_has_the_fields_that_programs_read():
     }
     assert {name: summary[name] for name in expected} == expected
     assert {"merges", "longest_merge_gap_seconds"} <= summary.keys()
-    assert "5.000 -> 3.000 (40 % lower)" in "\n".join(summary_lines(summary))
+    assert "first 5.000, last 3.000 (40 % lower)" in "\n".join(summary_lines(summary))
     assert [line.split()[1] for line in next_commands(summary)] == [
         "watch",
         "verify",
@@ -219,7 +219,7 @@ def test_the_screen_fits_a_small_terminal_and_names_every_state():
     assert first_words == [
         *("merge", "loss", "syncer"),
         *("learner", "a", "b"),
-        *("versions", "answers", "an"),
+        *("versions", "submitted", "an"),
     ]  # nothing is wrapped, and the long event is cut
     assert max(map(len, lines)) <= 80
     for part in ("training", "killed", "syncer-1 leads", "versions  0+ 0", "(fragment 0): none"):
@@ -243,7 +243,7 @@ def test_a_negative_loss_that_fell_and_a_noisy_reward_are_not_said_to_diverge():
     noisy = summary | {"evaluates_reward": True, "loss_best": -0.45}
 
     assert "ROSE" not in "".join(summary_lines(summary) + summary_lines(noisy))
-    assert "validation score of the merged model: 0.200 -> 0.400" in summary_lines(noisy)
+    assert "validation score of the merged model: first 0.200, last 0.400" in summary_lines(noisy)
 
 
 def test_the_summary_names_who_rejoined_and_does_not_deny_a_kill():

@@ -104,5 +104,5 @@ def test_a_config_is_sized_offline_and_compared_with_this_machine(tmp_path, monk
     text = invoke(app, "doctor", "--offline")
 
     assert "the built-in decoder" in text
-    assert "too small: this machine has" in text and "TB of store" in text
+    assert "too small: " in text and "store: the run needs" in text
     assert [each.name for each in tmp_path.iterdir()] == ["run.toml"]

@@ -136,7 +136,7 @@ def test_another_model_is_refused_with_the_tensor_that_differs():
 
 
 def test_a_run_that_is_not_open_cannot_be_joined():
-    with pytest.raises(UsageError, match="is not open"):
+    with pytest.raises(UsageError, match="does not exist"):
         MemoryCluster().join(tape=MemoryTape("trial"))
 
 

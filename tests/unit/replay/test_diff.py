@@ -141,7 +141,7 @@ def test_later_merges_are_reported_with_contributions_and_exact_weights():
     shares = [line for line in report if "weight" in line and line[:1] in "-+"]
     assert ["1/5 = 20.00 %" in shares[0], "4/5 = 80.00 %" in shares[1]] == [True, True]
     assert "weight 1/1 = 100.00 %" in shares[2]
-    assert any(line.startswith("+   a left out") for line in report)
+    assert any(line.startswith("+   a excluded") for line in report)
 
 
 def test_a_merge_on_only_one_tape_is_reported():

@@ -78,7 +78,7 @@ def test_a_merge_shows_the_outcome_of_each_offer_in_its_learners_column():
     line = table(EVENTS)[8]
 
     assert "r1 f2 merged to v1" in line
-    assert line.index("merged 4 steps 6.1k tokens") < line.index("left out: not finite: w")
+    assert line.index("merged 4 steps 6.1k tokens") < line.index("excluded: not finite: w")
     assert line.split()[2] == "2", "the syncer step after this event"
 
 
@@ -117,7 +117,7 @@ def test_an_abandoned_merge_belongs_to_its_rounds_fragment():
     (line,) = table(events, fragment=2, first=8)
 
     assert "r1 merge abandoned" in line
-    assert line.count("left out: the blob is missing") == 2
+    assert line.count("excluded: the blob is missing") == 2
 
 
 def test_clocks_are_printed_at_the_end_of_each_row():

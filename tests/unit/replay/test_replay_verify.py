@@ -211,7 +211,7 @@ def test_the_verdict_on_a_synthetic_tape_claims_only_what_was_checked():
     )
 
     assert "verified: the events are consistent; there are no merges or deltas" in text
-    assert "every digest" not in text
+    assert "every checksum" not in text
 
 
 def test_token_counts_that_do_not_add_up_are_found(run):

@@ -45,7 +45,7 @@ def test_a_changed_cursor_is_detected_at_its_offer(run):
 
 def test_a_merge_of_what_was_never_offered_is_a_difference(run):
     """The last merge, whose residuals no later delta includes."""
-    with pytest.raises(Differs, match="includes 3, which was not submitted"):
+    with pytest.raises(Differs, match="includes the unknown delta 3"):
         retrain(run, changed(run.tape, FragmentMerged, with_fields(contributions=(3,)), -1))
 
 
@@ -74,7 +74,7 @@ def test_a_checkpoint_after_an_unreported_adoption_may_differ(killed):
     assert result.ok and result.deltas.identical == result.deltas.compared > 10
     assert result.replaced_by_stored == 1 and second.checkpoints.identical > 0
     assert verdict(result).startswith("PROVED: all")
-    assert "not on the tape" in "\n".join(report_lines(result))
+    assert "the tape does not say" in "\n".join(report_lines(result))
 
 
 def test_any_other_differing_checkpoint_is_a_failure(killed):

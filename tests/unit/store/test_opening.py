@@ -80,12 +80,12 @@ def test_a_changed_or_missing_byte_is_detected():
 @pytest.mark.parametrize(
     ("payload", "message"),
     [
-        (b"\xc1", "cannot be read"),
-        (pack([1, 2]), "cannot be read"),
+        (b"\xc1", "unreadable"),
+        (pack([1, 2]), "unreadable"),
         (pack([9, {}, {}, []]), "schema 9; this build reads 3"),
-        (pack([1, {"name": "trial"}, {"fragments": 1, "tensors": []}, []]), "cannot be read"),
-        (pack(7), "cannot be read"),
-        (pack([1, {"name": "trial"}, OPENING.layout.as_plain(), 7]), "cannot be read"),
+        (pack([1, {"name": "trial"}, {"fragments": 1, "tensors": []}, []]), "unreadable"),
+        (pack(7), "unreadable"),
+        (pack([1, {"name": "trial"}, OPENING.layout.as_plain(), 7]), "unreadable"),
     ],
 )
 def test_a_blob_that_is_no_opening_is_refused(payload, message):

@@ -68,7 +68,7 @@ def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
     assert run_data(tmp_path, "data").stdout.splitlines() == [
         "trained on      train.jsonl",
         "validation        dev.jsonl",
-        "left out        test.jsonl (test split)",
+        "skipped         test.jsonl (test split)",
         "read as         chats, in sequences of 8 tokens",
         "records         2",
         "tokens          14",
@@ -141,7 +141,7 @@ def test_init_fits_a_short_run_and_says_what_is_lost(tmp_path, capsys, count, sc
     run = tomllib.loads((tmp_path / "run.toml").read_text())["run"]
     assert (run["inner_steps"], run["fragments"]) == schedule
     assert capsys.readouterr().err.splitlines()[-2:] == [
-        "WARNING: 1 file is left out: test.jsonl (test split)",
+        "WARNING: 1 file is skipped: test.jsonl (test split)",
         "WARNING: 1 chats are left out, since their answers are missing, empty or marked as "
         "untrained",
     ]

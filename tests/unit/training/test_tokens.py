@@ -159,7 +159,7 @@ def test_damaged_tokens_are_computed_again(small, tmp_path):
 def test_a_changed_file_is_refused(small, tmp_path):
     write(tmp_path, "a.jsonl", json_lines(numbered_texts(200)))
 
-    with pytest.raises(UsageError, match=r"a\.jsonl has .* at run creation"):
+    with pytest.raises(UsageError, match=r"a\.jsonl has .* but originally had"):
         take(*small, 1)
 
 
