@@ -63,7 +63,8 @@ def write_tape(
     If `failures` is None, time is not scaled. With `availability`, no chips fail, as in the
     scavenging model. Raises ConfigInvalid if the options, the run and the cluster are incompatible.
     """
-    run = load_config(config).run
+    # The files go into `folder`, so a config without a store will do, as `init` writes it.
+    run = load_config(config, ["here.store=memory://unused"]).run
     check_same_rounds(run, scenario)
     steps = inner_steps_of(run, scenario.cluster.learners)
     big_steps = 1.0

@@ -132,6 +132,7 @@ def test_a_tape_is_never_overwritten(folder, config):
 
 
 def test_the_tape_depends_on_the_seed_and_the_failure_count(tmp_path, config):
+    config.write_text(RUN.partition("[here]")[0], encoding="utf-8")  # it needs no store
     options = ("--learners", "2", "--chips", "600000", "--run", config)
     plain = replay_json("goodput", *options, "--tape", tmp_path / "a")
     again = replay_json("goodput", *options, "--tape", tmp_path / "b")
