@@ -30,7 +30,7 @@ ON_THE_DEMO = {
     r"--merge \d+": "--merge 12",
 }
 # These need a live run, or take as long as the demo.
-SKIPPED = re.compile(r"decodiloco (status|track|up)|--follow| watch \S+$|replay retrain")
+SKIPPED = re.compile(r"decodiloco (status|exporter|track|up)|--follow| watch \S+$|replay retrain")
 
 
 @dataclass(frozen=True)
