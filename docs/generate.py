@@ -189,8 +189,8 @@ def python_page() -> str:
         lines += [f"## {title}\n"]
         for path in paths:
             lines += _python_entry(path, _definition(path))
-        if "decodiloco.join" in paths:
-            lines += _session_entries()
+            if path == "decodiloco.join":
+                lines += _session_entries()
     return "\n".join([*lines, *_exceptions()]) + "\n"
 
 

@@ -1,6 +1,6 @@
 """A Lightning Trainer as a learner, of one rank or several.
 
-Start a NATS server and a syncer (docs/how-to/trainers.md), then each learner:
+Start a NATS server and a syncer (docs/reference/scripts.md), then each learner:
 python examples/gpt2_lightning.py examples/gpt2.toml a
 """
 

@@ -1,6 +1,6 @@
 """A plain loop with gradient accumulation that resumes its data after a crash.
 
-Start a NATS server and a syncer (docs/how-to/trainers.md), then each learner:
+Start a NATS server and a syncer (docs/reference/scripts.md), then each learner:
 python examples/gpt2_loop.py examples/gpt2.toml a
 """
 

@@ -1,6 +1,6 @@
 """TRL's SFTTrainer as a learner that trains a LoRA adapter on chats.
 
-Install trl, start a NATS server and a syncer (docs/how-to/trainers.md), then each learner:
+Install trl, start a NATS server and a syncer (docs/reference/scripts.md), then each learner:
 python examples/lora_trl.py examples/lora_trl.toml a HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
 
 Each line of the file is a chat, {"messages": [...]}, whose last answer is trained on.

@@ -1,6 +1,6 @@
 """`up --listen`, `invite` and `join` of the installed package, through NAT or a proxy.
 
-Prints what it measured; docs/how-to/invite.md keeps a run of it.
+Prints what it measured.
 """
 
 import json

@@ -1,6 +1,6 @@
 """DPO and GRPO beside plain TRL: `python -m tests.scripts.post_training NEW_FOLDER [SEEDS]`.
 
-It gives the table of docs/how-to/trainers.md. The control is the example without its two lines.
+It gives figures of docs/explanation/study.md. The control is the example without its two lines.
 """
 
 import json
