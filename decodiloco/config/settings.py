@@ -419,9 +419,9 @@ class RunConfig(ConfigTable):
     def _check_tokenizer(self) -> RunConfig:
         training = self.training
         if training.tokenizer and not self.model.source:
-            raise ValueError("training.tokenizer needs model.from; the byte decoder has none")
+            raise ValueError("training.tokenizer needs model.from; the built-in GPT has none")
         if any(training.columns.model_dump().values()) and not self.model.source:
-            raise ValueError("training.columns needs model.from; the byte decoder reads no chats")
+            raise ValueError("training.columns needs model.from; the built-in GPT reads no chats")
         if self.model.source and (training.shards, training.reader) != ("auto", "documents"):
             raise ValueError("with model.from, leave out training.shards and training.reader")
         return self

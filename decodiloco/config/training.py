@@ -153,7 +153,7 @@ class ModelConfig(ConfigTable):
         if self.source and unused and "files" not in given:
             raise ValueError(
                 f"`from` determines the architecture; leave out {', '.join(unused)}, which only "
-                "the byte decoder has"
+                "the built-in GPT has"
             )
         return self
 

@@ -124,9 +124,6 @@ def join(
     - `split_batches`: lets the learners split the rows of each batch and keep the number of steps.
     - `state`: a dict of what else must survive a restart, such as an EMA or the best loss so far.
     - `greater_is_better`: set it if your evaluation returns a score, such as an accuracy.
-
-    Most scripts need none of the others:
-
     - `config`: a run's TOML file, an invitation, or the result of `load_config`.
     - `learner`: this learner's id; by default the launcher's, the invitation's or `here.id`. A
       later join with the same id ends this session.

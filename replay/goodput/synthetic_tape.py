@@ -93,7 +93,7 @@ def summary_lines(run_file: Path, summary: dict[str, object]) -> Iterator[str]:
     )
     yield (
         f"goodput {summary['goodput']:.1f} %; about {summary['inner_steps']:.0f} inner steps per "
-        f"learner, each representing {summary['big_steps']:.3g} cluster steps (config {run_file})"
+        f"learner; cluster steps per inner step: {summary['big_steps']:.3g} (config {run_file})"
     )
 
 

@@ -259,7 +259,7 @@ def test_the_advice_reads_a_finished_run(finished_demo):
     assert "joined" in run(f"replay show {place} --learner a")
 
 
-@pytest.mark.advice("decodiloco fork --at-merge --name --skip-data-until", "replay fork ...")
+@pytest.mark.advice("decodiloco fork --at-merge --name --skip-data-until")
 @pytest.mark.advice("decodiloco fork --at-merge --name")
 def test_the_advice_for_a_spike_rolls_the_run_back(tmp_path):
     saved_run(tmp_path / "my run", SpikedRun)

@@ -71,7 +71,11 @@ def finish_without_pinning(device):
                 step(optimizer)
                 session.step(8, torch.ones((), device=device))
                 session.evaluate(lambda: 1.0)
-        return [str(each.message) for each in caught if each.category is RuntimeWarning]
+        return [
+            str(each.message).removeprefix("decodiloco: ")
+            for each in caught
+            if each.category is RuntimeWarning
+        ]
 
 
 def test_a_session_evaluates_and_finishes_without_any_pinned_memory(on_sim):

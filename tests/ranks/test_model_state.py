@@ -34,7 +34,9 @@ def train(config, kind, steps):
             local_tensor(inner.ema).data.add_(2)
             beside.weight.data += 1
             session.step(1, 1.0)
-    return joined, sorted(str(each.message).partition(" changes")[0] for each in caught)
+    return joined, sorted(
+        str(each.message).removeprefix("decodiloco: ").partition(" changes")[0] for each in caught
+    )
 
 
 def test_they_come_back_and_a_model_beside_is_named(run):

@@ -81,7 +81,8 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
     assert min(len(a), len(b)) > 0.35 * tiny.STEPS
     assert sum(min(3, count) for count in seen.values()) > 0.9 * 3 * tiny.SAMPLES
     assert max(a[-1][1], b[-1][1]) < 0.03 * tiny.RATE
-    assert "decodiloco: " not in output
+    logs = [each.read_text() for each in Path().rglob("learner-?.log")]
+    assert logs and "decodiloco: " not in "".join([output, *logs])
     assert re.search("the whole batch, .* can raise the loss .* pass split_batches=True", output)
     assert (
         re.findall(r"fenc|isotropic|held-out|tokens\b(?!=)|K = |\br\d+ f\d|replay ", output) == []

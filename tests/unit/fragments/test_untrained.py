@@ -158,7 +158,7 @@ def test_a_parameter_that_stays_frozen_is_named_once_and_turns_are_not():
             model.adapter.bias.requires_grad_(step % 5 == 0)
             guard.check()
 
-    assert [str(each.message)[:47] for each in caught] == [
+    assert [str(each.message).removeprefix("decodiloco: ")[:47] for each in caught] == [
         "parameter adapter.weight (1 in all) was frozen "
     ]
 

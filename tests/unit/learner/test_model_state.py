@@ -53,7 +53,7 @@ class Learner:
 def messages():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        yield lambda: [str(each.message) for each in caught]
+        yield lambda: [str(each.message).removeprefix("decodiloco: ") for each in caught]
 
 
 @pytest.mark.parametrize(

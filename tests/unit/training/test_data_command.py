@@ -67,7 +67,7 @@ def test_it_shows_files_counts_and_a_marked_sample(tmp_path):
 
     assert run_data(tmp_path, "data").stdout.splitlines() == [
         "trained on      train.jsonl",
-        "validation        dev.jsonl",
+        "validation      dev.jsonl",
         "skipped         test.jsonl (test split)",
         "read as         chats, in sequences of 8 tokens",
         "records         2",
