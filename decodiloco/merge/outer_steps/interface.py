@@ -112,17 +112,23 @@ class TensorUpdate:
         return self.new_state[MOMENTUM]
 
     def tiles(self) -> Iterator[tuple[Floats, Floats, dict[str, Floats]]]:
-        """Parameter, outer gradient and state, tile by tile. Changes made in place are stored."""
+        """Parameter, outer gradient and state, tile by tile.
+
+        Change the parameter in place. A state may also be replaced by a new array.
+        """
         for start in range(0, self.tensor.elements, TILE_ELEMENTS):
             stop = min(start + TILE_ELEMENTS, self.tensor.elements)
             gradient = rescale(self.delta_sum.read(start, stop).copy(), self.factor)
             parameter = self.new_parameter.reserve(start, stop)
             parameter[...] = next(self.parameter)
-            state = {name: each.reserve(start, stop) for name, each in self.new_state.items()}
-            for name, before in self.state.items():
-                state[name][...] = 0.0 if before is None else next(before)
+            state = {
+                name: np.zeros_like(parameter) if before is None else next(before).copy()
+                for name, before in self.state.items()
+            }
             yield parameter, gradient, state
             assert np.isfinite(parameter).all(), "parameters are not finite after the outer step"
             self.new_parameter.finalize(start, parameter)
-            for name, tile in state.items():
-                self.new_state[name].finalize(start, tile)
+            for name, buffer in self.new_state.items():
+                tile = buffer.reserve(start, stop)
+                tile[...] = state[name]
+                buffer.finalize(start, tile)

@@ -1,6 +1,7 @@
 """The interface of outer steps, tried with the example of docs/how-to/outer-step.md."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -41,6 +42,17 @@ def test_each_step_gives_its_known_answer(step, has_kernels):
     check_outer_step(step, has_kernels)
     with pytest.raises(Disagreement, match=f"{step.name} gave {step.known_answer}"):
         check_outer_step(replace(step, known_answer=""), has_kernels)
+
+
+def test_a_state_that_is_assigned_is_stored_like_one_changed_in_place():
+    def apply(update):
+        for parameter, gradient, state in update.tiles():
+            copies = {name: each.copy() for name, each in state.items()}
+            tiles = [(parameter, gradient, copies)]
+            ADAM.apply(SimpleNamespace(settings=update.settings, tiles=tiles.copy))
+            state.update(copies)
+
+    check_outer_step(replace(ADAM, apply=apply), has_kernels=False)  # raises for other bits
 
 
 def test_a_step_gets_back_its_state_by_name(adam):
