@@ -1,6 +1,6 @@
 """Time, loss and traffic of `tests/parity/scripts.py` under the launcher, against each one alone.
 
-python -m tests.bench.bench_sooner [cores] [paced] [scripts]
+python -m tests.bench.bench_sooner [cores] [paced] [ddp] [scripts]
 
 Times are from the command to its exit, so this needs two idle cores. `paced` also needs root.
 """
@@ -100,6 +100,21 @@ def paced(root):
         print(f"DDP at 20 Mbit/s, without the delay: {(long - short) / DDP_STEPS:.2f} s a step")
 
 
+def paced_ddp(root):
+    """The controls of `paced` that need no slow connection. Ranks take equal parts of a batch."""
+    for step_seconds in ((0.5,) * 4, (0.5, 1.5)):
+        group = f"WORLD_SIZE={len(step_seconds)}", "MASTER_ADDR=127.0.0.1"
+        group += (f"MASTER_PORT={free_port()}",)
+        commands = [
+            ("env", *group, f"RANK={rank}", *SCRIPT, *PACED, "--step_seconds", seconds)
+            for rank, seconds in enumerate(step_seconds)
+        ]
+        others = [Folder(root).start("output", *each) for each in commands[1:]]
+        result = timed(Folder(root), *commands[0])
+        assert not any(each.wait(60) for each in others)
+        print(f"DDP, {step_seconds} s a batch: {result.seconds:.0f} s, loss {result.loss:.3f}")
+
+
 def six_scripts(root):
     for name, script in scripts.SCRIPTS.items():
         loss = script(scripts.Options())
@@ -183,7 +198,7 @@ def compare(title, alone, name, result):
 
 
 if __name__ == "__main__":
-    parts = {"cores": cores, "paced": paced, "scripts": six_scripts}
+    parts = {"cores": cores, "paced": paced, "ddp": paced_ddp, "scripts": six_scripts}
     for part in sys.argv[1:] or parts:
         with tempfile.TemporaryDirectory() as folder:
             parts[part](Path(folder))
