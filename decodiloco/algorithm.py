@@ -7,7 +7,7 @@ the result, and sends the fragment back. The learners train on all the while.
 
 Run it with `python -m decodiloco.algorithm`. It imports nothing of ours, so you can edit a copy.
 Each part names the file that does the same at scale. Those also quantize what they send, guard
-against bad or idle deltas, and lower the outer learning rate at the end if the inner one stays up.
+against bad or idle deltas, and let several rounds overlap on a slow network.
 """
 
 import copy
@@ -29,7 +29,7 @@ T = 720  # the length of the run. All times count in steps of the fastest learne
 INNER_LR = 0.003  # of AdamW. Vary it when you compare outer steps: each has its own best.
 STEP_TIMES = (1.0, 1.0, 1.25, 2.5)  # ξ_step of each of the M learners; the last is a straggler
 SYNC_TIME = 1.0  # ξ_sync: to merge a fragment and download it
-TAU, GAMMA = H / P, 0.8  # τ: the time that a round may take; γ: a safety margin on its slack
+GAMMA = 0.8  # γ: how much of its slack a round may spend on waiting
 
 Tensors = dict[str, Tensor]
 
@@ -94,7 +94,7 @@ def window_length(delays: list[float]) -> float:
     At scale: decodiloco/protocol/pace.py, which also waits for a healthy learner's slow upload.
     """
     quorum = sorted(delays)[K - 1]  # ξ_quorum
-    slack = TAU - (quorum + SYNC_TIME)  # ξ_slack: waiting this long delays no later round
+    slack = H / P - (quorum + SYNC_TIME)  # ξ_slack, with τ = H / P: until the next round is due
     grace = min(max(GAMMA * slack, 0.0), 1.0)  # ξ_grace, at most one step
     return min(quorum + grace, max(delays))  # it ends early once everyone has answered
 
@@ -136,7 +136,7 @@ OuterStep = Callable[[Tensor, Tensors, Window], Tensor]
 
 def nesterov(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
     """The paper's outer step. At scale: decodiloco/merge/outer_steps/nesterov.py."""
-    lr, mu = 0.7, 0.5
+    lr, mu = 0.7, 0.5  # DiLoCo's momentum of 0.9 can ruin a short run
     state["momentum"] = mu * state["momentum"] + gradient
     return lr * (gradient + mu * state["momentum"])
 
@@ -144,7 +144,8 @@ def nesterov(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
 def isotropic(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
     """Our default: Nesterov on a flattened gradient, scaled to the work that the window holds.
 
-    At scale: decodiloco/merge/outer_steps/isotropic.py, which flattens strips of about 64 rows.
+    At scale: decodiloco/merge/outer_steps/isotropic.py, which flattens strips of about 64 rows,
+    and lowers `lr` at the end of a run whose inner learning rate stays up.
     """
     lr, mu, momentum = 1.25, 0.5, state["momentum"]
     g = flatten(gradient, momentum, window.version) if window.is_hidden else 0.6 * gradient
@@ -158,9 +159,13 @@ def isotropic(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
 
 
 def flatten(gradient: Tensor, momentum: Tensor, version: int) -> Tensor:
-    """Evens out the singular values, since a long step overshoots along the few large ones."""
+    """Evens out the singular values, since a long step overshoots along the few large ones.
+
+    The constants are empirical, and docs/explanation/outer-step.md explains them. The formulas are
+    ratios of powers so that the real step can compute them without an SVD.
+    """
     u, sigma, v = torch.linalg.svd(gradient, full_matrices=False)
-    rank, power = len(sigma), (sigma**2 / (sigma**2).mean()).double()
+    rank, power = len(sigma), (sigma**2 / (sigma**2).mean().clamp(min=1e-30)).double()
     noise = 1 / 64  # the power of quantization noise, which must not be amplified
     gain = power**2 / (power + noise) ** 3 + 1.6 / sqrt(rank)  # roughly 1 / σ above the noise
     # While the gradient keeps its direction nothing overshoots, so the large values keep more.
@@ -200,15 +205,17 @@ class Syncer:
 def train(outer_step: OuterStep, seed: int = 0, paper: bool = False) -> float:
     """A whole run; returns the validation loss of Θ. At scale: decodiloco/protocol/rounds.py.
 
-    `paper` selects the paper's token weights and averaging in place of our defaults.
+    `paper` selects the paper's token weights and averaging in place of our defaults. Carry and the
+    lower weight of a stale delta apply either way.
     """
+    assert 1 <= K <= len(STEP_TIMES) and H <= T, "K must be from 1 to M, and H at most T"
     model, network = build_model(seed), random.Random(seed)
     syncer = Syncer(model, outer_step, paper)
     fragments = [list(syncer.theta)[p::P] for p in range(P)]
     learners = [Learner(model, fragments, 1000 * seed + m) for m in range(len(STEP_TIMES))]
     late: list[dict[int, Delta]] = [{} for _ in range(P)]
-    for round_ in range(T * P // H):
-        p, start = round_ % P, (round_ + 1) * H / P
+    p, start = 0, H / P
+    while start <= T:
         for learner, step_time in zip(learners, STEP_TIMES, strict=True):
             learner.train_until(start, step_time)
         # Each learner ends the step that it is in, and then uploads for half a step on average.
@@ -223,6 +230,7 @@ def train(outer_step: OuterStep, seed: int = 0, paper: bool = False) -> float:
         for m, learner in enumerate(learners):
             learner.train_until(start + length + SYNC_TIME, STEP_TIMES[m])  # nobody waits
             learner.apply(p, syncer.theta, syncer.versions[p], taken.get(m))
+        p, start = (p + 1) % P, start + max(H / P, length + SYNC_TIME)
     return validation_loss(model)
 
 
@@ -232,17 +240,20 @@ TRAINING_TEXT, VALIDATION_TEXT = TEXT[:-40_000], TEXT[-40_000:]
 
 
 def draw_batch(text: Tensor, size: int, generator: torch.Generator) -> tuple[Tensor, Tensor]:
+    """Random stretches of eight bytes, and the byte after each."""
     rows = text.unfold(0, 9, 1)[torch.randint(len(text) - 8, (size,), generator=generator)]
     return rows[:, :-1], rows[:, -1]
 
 
 def build_model(seed: int) -> nn.Module:
+    """An MLP. `Syncer` takes its first matrix for the embedding, and its last for the head."""
     torch.manual_seed(seed)
     hidden = nn.Linear(8 * 16, 96), nn.GELU(), nn.Linear(96, 96), nn.GELU()
     return nn.Sequential(nn.Embedding(256, 16), nn.Flatten(), *hidden, nn.Linear(96, 256))
 
 
 def validation_loss(model: nn.Module) -> float:
+    """In nats per byte, always on the same sample."""
     inputs, targets = draw_batch(VALIDATION_TEXT, 20_000, torch.Generator().manual_seed(0))
     return cross_entropy(model(inputs), targets).item()
 

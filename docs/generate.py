@@ -55,7 +55,7 @@ PYTHON_API = {
     "Reading a run": ("replay.open_tape", "replay.state_at"),
 }
 SLOW_CONNECTIONS, SIMULATION = "how-to/slow-connections.md", "contributing/simulation.md"
-COMMON_OPTIONS = {"--json", "--set", "--store-endpoint", "--wait-for-open"}
+SHARED_OPTIONS = {"--json", "--set", "--store-endpoint", "--wait-for-open"}
 MODELS = {"24 M": 24e6, "82 M": 82e6, "360 M": 360e6, "1 B": 1e9, "7 B": 7e9}
 BANDWIDTHS_MBIT = ((2, 10), (20, 100), (100, 100), (1000, 1000))
 STEPS_SECONDS = (0.5, 2.0, 10.0)
@@ -163,13 +163,13 @@ def commands_page() -> str:
         row for group in commands.values() for x in group.values() for row in _options(x)
     )
     # The most frequent wording of each; a command that words it differently keeps its own row.
-    common = {name: row for (name, row), _ in rows.most_common()[::-1] if name in COMMON_OPTIONS}
+    usual = {name: row for (name, row), _ in rows.most_common()[::-1] if name in SHARED_OPTIONS}
     head = ["| option | default | meaning |", "|---|---|---|"]
-    lines += [*head, *sorted(common.values()), ""]
+    lines += [*head, *sorted(usual.values()), ""]
     for name, group in commands.items():
         lines += [f"## {name}\n"]
         for path, command in group.items():
-            shared = [key for key, row in _options(command) if common.get(key) == row]
+            shared = [key for key, row in _options(command) if usual.get(key) == row]
             own = [row for key, row in _options(command) if key not in shared]
             own += [f"| {_listed(shared)} | | [Shared options](#commands). |"] if shared else []
             lines += [f"### {path}\n", _help(command), "", *([*head, *own, ""] if own else [])]

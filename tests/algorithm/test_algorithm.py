@@ -156,3 +156,19 @@ def test_a_window_lasts_until_its_quorum_and_its_grace(delays, length):
 @pytest.mark.long
 def test_the_example_beats_one_learner():
     assert algorithm.train(isotropic) < 0.97 * algorithm.train_alone()
+
+
+def test_a_zero_gradient_stays_zero():
+    zeros = torch.zeros(32, 32)
+
+    assert algorithm.flatten(zeros, zeros, version=5).equal(zeros)
+
+
+def test_a_slow_network_leaves_time_for_fewer_merges(monkeypatch):
+    monkeypatch.setattr(algorithm, "T", H)
+    monkeypatch.setattr(algorithm, "SYNC_TIME", H)
+    shapes = []
+
+    algorithm.train(lambda gradient, *_: shapes.append(gradient.shape) or gradient)
+
+    assert shapes == [each.shape for each in build_model(0).parameters()][::P]
