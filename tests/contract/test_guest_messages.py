@@ -122,7 +122,7 @@ def test_all_that_is_on_the_host_is_one_wait(guest):
         for what in ("syncer", "tape", "inbox"):
             waits.end(what)
 
-    assert [each["event"] for each in logs] == ["waiting for the host", "the host answers again"]
+    assert [each["event"] for each in logs] == ["waits for the host", "the host answers again"]
 
 
 def test_a_learner_that_is_joining_does_not_warn_that_it_is_missed():
