@@ -17,6 +17,6 @@ if __name__ == "__main__":
     session = decodiloco.join(model=learner.model, optimizer=learner.optimizer)
     while not session.finished:
         learner.train_until(learner.time + 1)
-        time.sleep(STEP_SECONDS[name])
+        time.sleep(STEP_SECONDS[name])  # stands for compute time, and makes c the straggler
         session.step(tokens=32, loss=1.0)
     save_file(learner.theta, f"{sys.argv[1]}/{name}.safetensors")
