@@ -4,6 +4,7 @@ Failure
 ├── Corrupt                    1
 │   ├── BlobCorrupt               a stored blob whose bytes do not match its digest
 │   ├── BlobMissing               a blob that the tape names is not in the store
+│   │   ├── VersionLost               a version is neither stored nor can it be rebuilt
 │   │   └── TextLate                  a block of text that the tokenizer has not stored in time
 │   ├── TapeBehind                the store proves events that the tape does not have
 │   └── Disagreement              two things that must be equal are not
@@ -42,6 +43,13 @@ class BlobCorrupt(Corrupt):
 
 class BlobMissing(Corrupt):
     """A blob that the tape names is not in the store."""
+
+
+class VersionLost(BlobMissing):
+    """A version is neither stored nor can it be rebuilt. `version` is the one that lacks a blob."""
+
+    fragment: int
+    version: int
 
 
 class TextLate(BlobMissing):

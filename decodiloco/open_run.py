@@ -246,6 +246,7 @@ def store_opening(
     given, room_bytes = run.retention, budget.room_bytes(store.url, disks)
     run = run.model_copy(update={"retention": budget.fitted(given, room_bytes)})
     budget.warn_of_shortage(run, store.url, disks)
+    budget.warn_of_no_uploads(run)
     manifests: list[Manifest] = []
     has_warned = False
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces

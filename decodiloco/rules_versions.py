@@ -16,7 +16,7 @@ from typing import Any
 from decodiloco.errors import RulesUnknown
 
 # The opening of rules 4 names the outer step, which a build of rules 3 would not take.
-_VERSIONS = (1, 2, 3, 4, 5)
+_VERSIONS = (1, 2, 3, 4, 5, 6)
 
 
 def _since(first: int) -> Any:
@@ -116,6 +116,10 @@ class RuleSet:
     compares_like_ages: bool = _since(5)
     """In a window of mixed ages, only fresh deltas compare directions. Otherwise, once the outer
     momentum overshoots, sound deltas outvote an older or a fresher one."""
+
+    rebuilds_versions: bool = _since(6)
+    """A merge stores its patch, and a report with its recipe; whole versions are stored now and
+    then. Retention counts bytes, and keeps all reports. Otherwise a merge stores all its blobs."""
 
 
 def _rule_set(version: int) -> RuleSet:

@@ -260,7 +260,10 @@ class WindowClosed(EventBase):
 
 
 class FragmentMerged(EventBase):
-    """A new version of a fragment: its parameters, momentum and merge report are stored.
+    """A new version of a fragment: the digests of its parameters, momentum and merge report.
+
+    If `stored` is `whole`, all its blobs are in the store. From rules 6 on it is `patch`: only the
+    report is, and the patch or else the parameters. The rest can be rebuilt from the deltas.
 
     `doubted` are contributions that agree with the others no more than by chance. With a `patch`,
     the parameters are those of the last version plus the decoded patch, and `residual` is what the
@@ -283,6 +286,7 @@ class FragmentMerged(EventBase):
     report: Manifest
     patch: Manifest | None = None
     residual: Manifest | None = None
+    stored: Literal["whole", "patch"] = "whole"
     weighting: Literal["tokens", "staleness"] = "tokens"
     cycle_steps: Count = 0
     attendance: Annotated[float, Field(ge=PARTICIPATION_MIN, le=1)] = 1.0
@@ -294,6 +298,21 @@ class FragmentMerged(EventBase):
     def versions_behind(self, offer: DeltaOffered) -> int:
         """The staleness that went into the weight of a contribution."""
         return self.version - 1 - offer.base_version if self.weighting == "staleness" else 0
+
+
+class VersionStored(EventBase):
+    """The blobs of a version that its merge did not store are durable now. From rules 6 on.
+
+    `replaces` is an earlier version of the fragment whose VersionStored blobs may be deleted, or 0.
+    """
+
+    kind = "version_stored"
+    fragment: Count
+    version: Count
+    parameters: Manifest | None = None
+    momentum: Manifest
+    residual: Manifest | None = None
+    replaces: Count = 0
 
 
 class MergeAbandoned(EventBase):
@@ -376,7 +395,8 @@ class HorizonRaised(EventBase):
     """Blobs named by events up to this position may be deleted, except those of `kept` events.
 
     `snapshot` is the stored state at the position, from which merges can be recomputed. Blobs that
-    RunOpened names are always kept.
+    RunOpened names are always kept. From rules 6 on, so are reports, and a kept merge also keeps
+    what rebuilds its version: the nearest stored one, and the patches and merged deltas since.
     """
 
     kind = "horizon_raised"
@@ -470,6 +490,7 @@ RunEvent = (
     | MessageRefused
     | WindowClosed
     | FragmentMerged
+    | VersionStored
     | MergeAbandoned
     | QuorumChanged
     | SettingsChanged

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import asdict
+from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -150,6 +151,7 @@ def retain(
     import asyncio
 
     from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.operate.retain import StoredRun, retain_stopped
     from decodiloco.operate.retain import retain as retain_run
 
     is_unchanged = keep_merges is None and budget_mb is None
@@ -164,7 +166,14 @@ def retain(
     if apply and is_unchanged and not (pin or unpin):
         raise UsageError("--apply needs --keep-merges or --budget-mb")
     address = resolve_run(run, store_endpoint)
-    plan = asyncio.run(retain_run(address, keep_merges, apply, pin or (), unpin or (), budget_mb))
+    request = keep_merges, apply, pin or (), unpin or (), budget_mb
+    if address.recorded_folder and address.is_stopped():
+        # Only replay reads tape files.
+        source = import_module("replay.tape.source").find_source(run, None, store_endpoint)
+        with import_module("replay.state.rebuild").read_run(source) as (opening, _, envelopes):
+            plan = retain_stopped(StoredRun.of(opening, envelopes), *request)
+    else:
+        plan = asyncio.run(retain_run(address, *request))
     lines = plan.summary() if is_unchanged else plan.lines()
     typer.echo(to_json(asdict(plan)) if as_json else "\n".join(lines))
 

@@ -95,7 +95,8 @@ def _defaults() -> dict[str, Any]:
 
 def _fitted_keys(run: RunConfig) -> tuple[str, ...]:
     adapted = (f"adapt.{key}" for key in type(run.adapt).model_fields)
-    always = ("fragments", "retention.budget_mb", "retention.keep_merges", *adapted)
+    budgeted = ("budget_mb", "keep_merges", "history_mb", "upload_checkpoints")
+    always = ("fragments", *(f"retention.{key}" for key in budgeted), *adapted)
     return (*always, *FITTED_KEYS) if run.model.source else always
 
 

@@ -197,16 +197,29 @@ class RetentionConfig(ConfigTable):
         None,
         ge=1,
         le=10**12,
-        description="Storage budget in MB, for `learners_min` learners. It sets the defaults of "
-        "the next three settings. Default: based on the model's size and the store's free space.",
+        description="Storage budget in MB. It sets the defaults of the other settings here, except "
+        "`pins`. Default: based on the model's size and the store's free space.",
     )
     keep_merges: int = Field(
         500,
         ge=0,
         le=2**53,
-        description="Keep the blobs of at least this many newest merges, and of at most about "
-        "twice as many; older blobs are deleted. 0 keeps everything. Default: as many as "
-        "the budget holds.",
+        description="Keep the states of at least this many newest merges. If you set it, older "
+        "ones are deleted, unless you set `history_mb` too. 0 keeps everything. Default: three "
+        "cycles, or fewer in a tight budget.",
+    )
+    history_mb: int = Field(
+        0,
+        ge=0,
+        le=10**12,
+        description="No merge is deleted while deltas, patches and stored versions together fit "
+        "into this many MB. Default: what the budget leaves for them, or 0 if you set "
+        "`keep_merges`.",
+    )
+    upload_checkpoints: bool = Field(
+        True,
+        description="Whether learners copy a checkpoint from their disk to the store now and then, "
+        "for a restart on another machine. By default, it is false if the budget has no room.",
     )
     keep_checkpoints: int | None = Field(
         None,
@@ -384,6 +397,13 @@ class RunConfig(ConfigTable):
     snapshot_merges: WholePositive | None = Field(
         None, description="Merges between two snapshots of the syncer's state; default `fragments`."
     )
+    store_every_versions: int = Field(
+        8,
+        ge=1,
+        le=64,
+        description="A fragment's weights and outer state are stored once in this many of its "
+        "merges. Fewer write more bytes, and shorten a join and the takeover of a new syncer.",
+    )
     unchecked_tensors: tuple[str, ...] = Field(
         (),
         max_length=100,
@@ -501,7 +521,8 @@ class HereConfig(ConfigTable):
     disk: str | None = Field(
         None,
         description="Folder on this machine for a learner's checkpoints and its copy of the merged "
-        "model. Default: `decodiloco` in `$XDG_CACHE_HOME` or `~/.cache`.",
+        "model, and for what exceeds `cache_mb`. Default: `decodiloco` in `$XDG_CACHE_HOME` or "
+        "`~/.cache`.",
     )
     region: Name = Field("home", description="Region whose inbox this machine sends to.")
     id: Name | None = Field(None, description="Id of this learner or syncer (`--id`).")
@@ -519,9 +540,9 @@ class HereConfig(ConfigTable):
     )
     cache_mb: Annotated[int, Field(ge=0, le=10**9)] | Literal["auto"] = Field(
         "auto",
-        description="Memory in which a syncer keeps the newest versions instead of reading them "
-        "back from the store; `auto` is a quarter of what is free when it begins to lead. The "
-        "whole model takes 10.5 bytes per parameter.",
+        description="Memory in which a syncer or merger keeps weights and outer state, which take "
+        "10 bytes per parameter. What does not fit goes to `disk`. `auto` is a quarter of what is "
+        "free at its start.",
     )
     device: str = Field(
         "cpu",

@@ -15,14 +15,20 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from decodiloco.config.times import ARCHIVE_STOP_SECONDS_MAX
-from decodiloco.connect.archive import encode_archive_segment, find_archive_end
+from decodiloco.connect.archive import (
+    SegmentName,
+    encode_archive_segment,
+    find_archive_end,
+    read_segment,
+)
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
-from decodiloco.connect.tape_check import compare_with_store
+from decodiloco.connect.tape_check import compare_with_store, highest_key
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import stop_on_signal
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import prefixes_of
 from streams.chain import Chain, altered_error, truncated_error
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable, TransientError
@@ -140,6 +146,40 @@ class Archiver:
         self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
 
 
+class ArchiveGuard:
+    """Archives for a leader that is about to delete, unless an archiver has got that far."""
+
+    def __init__(self, tape: Tape, store: BlobStore) -> None:
+        self._tape = tape
+        self._store = store
+        self._end = Chain(tape.run)
+        self._lock = asyncio.Lock()
+
+    async def cover(self, position: int, last: int) -> None:
+        """If the archive ends before `position`, extends it up to `last`."""
+        async with self._lock:
+            if self._end.position < position:
+                self._end = await asyncio.to_thread(self._find_end)
+            while self._end.position < position:
+                start = self._end.position
+                events = read_events(self._tape, min(last, start + RECORDS_MAX), after=start)
+                records = [each async for each in events]
+                key, payload = encode_archive_segment(self._end, records)
+                await asyncio.to_thread(self._store.put, key, [payload])
+                self._end = Chain(self._tape.run, records[-1].position, records[-1].digest)
+
+    def _find_end(self) -> Chain:
+        """Searches from the known end, since listing a long archive takes many requests."""
+        run = self._tape.run
+        floor = max(0, self._end.position - RECORDS_MAX)
+        first, key = highest_key(self._store, prefixes_of(run)["archive"], floor)
+        if not key:
+            return self._end
+        segment = read_segment(self._store, run, SegmentName(first, key.rpartition("-")[2], key))
+        found = Chain(run, segment.last, segment.records[-1].digest)
+        return max(self._end, found, key=lambda end: end.position)
+
+
 async def archive(
     tape: Tape,
     store: BlobStore,
@@ -189,7 +229,9 @@ async def _archive_until_closed(
         if archiver.is_run_closed and is_idle:
             return
         with suppress(TimeoutError):
-            async with asyncio.timeout(poll_seconds):
+            # Without a first segment, the run could not be restored at all.
+            is_begun = archiver.chain.position > 0
+            async with asyncio.timeout(poll_seconds if is_begun else ARCHIVE_POLL_SECONDS):
                 await stop.wait()
     try:
         async with asyncio.timeout(ARCHIVE_STOP_SECONDS_MAX):

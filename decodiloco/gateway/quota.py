@@ -29,8 +29,8 @@ HEADER_BYTES = 64 * 1024
 CHECKPOINT_MODELS = 4  # a checkpoint's size in float32 models; Adam takes 2, and a residual 1
 SPARE_CHECKPOINTS = 6  # under way, waiting to be deleted, or of a larger optimizer
 STATISTICS_BYTES_MAX = 2**20  # of each cycle, for BatchNorm statistics
-MERGED_MODELS = 3  # what a merge of each fragment writes: parameters, momentum and residual
-_VERSION = re.compile(r"/\d+-[0-9a-f]+$")  # in the key of merged parameters, not of a patch
+MERGED_MODELS = 3  # what storing each fragment whole writes: parameters, momentum and residual
+_VERSION = re.compile(r"/f\d+/\d+-")  # in the keys of a version's parameters and of its patch
 
 
 class NoRoom(TransientError):
@@ -104,7 +104,7 @@ class Quotas:
             used = account.writing_bytes  # first: a write that ends meanwhile must not be missed
             used += sum(bytes_in(store.folder / each) for each in writable_prefixes(guest))
             merged = map(_VERSION.search, store.keys(prefixes_of(guest.run)["global"]))
-            quota = quota_bytes(opening, sum(map(bool, merged)))
+            quota = quota_bytes(opening, len({each[0] for each in merged if each}))
             account.free_bytes = quota - used
             if size_bytes > account.free_bytes:
                 return (

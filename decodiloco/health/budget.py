@@ -1,6 +1,6 @@
-"""The space that a run takes, and the retention that holds its store within a budget in bytes.
+"""Chooses the retention that holds a run's store within a budget in bytes.
 
-The protocol follows `keep_merges`, `states_mb` and `keep_checkpoints`; a budget only chooses them.
+The protocol follows the other settings of `[run.retention]`; a budget only chooses them.
 Only a store in a folder is asked for its free space, so a simulation gets the same values anywhere.
 """
 
@@ -10,44 +10,33 @@ import math
 import os
 import shutil
 from bisect import bisect_right
-from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote
 
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import ConfigInvalid, warn
-from decodiloco.fragments.layout import Layout
 from decodiloco.health.problems import format_size
-from decodiloco.protocol.pace import model_bytes
-from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.health.store_size import MB, StoreSize, learner_bytes
+from decodiloco.protocol.horizon import can_raise_horizon
+from decodiloco.protocol.state import RunState
 from decodiloco.store.run.retention import STATES_BY_DEFAULT
-from streams.event_parts import KEPT_MAX
 
-MB = 10**6
 AMPLE_BYTES, AMPLE_FACTOR = 20 * 10**9, 2  # the default budget: so much, or so many times the least
 FREE_SHARE = 0.5  # the rest is for learners that join later, tokens, logs and other programs
 OVERRUN_BYTES_MIN = 10**9  # less is not worth a warning
-SCRIPT_CYCLES, SCRIPT_STATES = 3, 3  # the newest merges and the older states that a script keeps
-FILE_BYTES, TENSOR_BYTES = 4096, 512  # what a blob takes besides its elements
-
-
-def checkpoint_bytes(layout: Layout) -> int:
-    """With AdamW in float32 and a residual; an opening does not know the optimizer."""
-    return 2 * model_bytes(layout, LOSSLESS) + model_bytes(layout, "q4")
-
-
-def learner_bytes(layout: Layout) -> tuple[int, int]:
-    """The host memory of a whole learner beside its training loop, and its disk.
-
-    The disk holds the merged model in float32, and two checkpoints while one replaces the other.
-    """
-    memory = 2.2 * sum(x.elements * (4 if x.dtype == "float32" else 2) for x in layout.tensors)
-    return round(memory), model_bytes(layout, LOSSLESS) + 2 * checkpoint_bytes(layout)
+KEPT_CYCLES = 3  # whatever the history takes, so that a learner that is behind can catch up
+SECOND_CHECKPOINT_SHARE = 0.25  # of the spare room at most, since history is worth more
 
 
 def folder_of(store_url: str) -> Path | None:
     """None for a store that is no folder."""
     return Path(unquote(store_url[7:])) if store_url.startswith("file:///") else None
+
+
+def is_on_disk_of_store(path: Path, store_url: str) -> bool:
+    """Whether the store is a folder on the file system where this path is or will be."""
+    folder = folder_of(store_url)
+    return folder is not None and _existing(path).stat().st_dev == _existing(folder).stat().st_dev
 
 
 def free_bytes(folder: Path) -> float:
@@ -56,98 +45,39 @@ def free_bytes(folder: Path) -> float:
     return disk.free if disk.total else math.inf
 
 
-@dataclass(frozen=True, slots=True)
-class StoreBudget:
-    """The store of a run with so many learners, without its tokens, model files and archive."""
-
-    run: RunConfig
-    layout: Layout
-    learners: int
-
-    @staticmethod
-    def of(run: RunConfig, layout: Layout, learners: int = 0) -> StoreBudget:
-        return StoreBudget(run, layout, max(learners, run.learners_min, run.quorum))
-
-    @property
-    def state_bytes(self) -> int:
-        """One version of every fragment: parameters, momentum, report, residual and patch."""
-        patch = self.run.codecs.fragment
-        coded = 0 if patch == LOSSLESS else self._blobs_bytes("bf16") + self._blobs_bytes(patch)
-        return 2 * self._blobs_bytes(LOSSLESS) + self._blobs_bytes(None) + coded
-
-    def merges_held(self, keep_merges: float) -> float:
-        """The most merges whose blobs are stored at once, without older states.
-
-        A new horizon leaves `keep_merges` and the state before them, and at least two versions of
-        each fragment. The next one follows a snapshot and `keep_merges` more. None is raised
-        while the run closes: the open rounds and the closing pass are up to two cycles.
-        """
-        cycle, snapshot = self.layout.fragments, self.run.snapshot_every_merges
-        return cycle + max(cycle, keep_merges) + snapshot + keep_merges + 2 * cycle
-
-    def peak_bytes(self, retention: RetentionConfig, merges_max: float = math.inf) -> float:
-        """The most that the store holds, in a run of at most `merges_max` merges."""
-        run, fragments, state = self.run, self.layout.fragments, self.state_bytes
-        room = (
-            STATES_BY_DEFAULT * state if retention.states_mb is None else MB * retention.states_mb
-        )
-        older = min(room, KEPT_MAX // fragments * state) + len(retention.pins) * state
-        delta, checkpoint = self._blobs_bytes(run.codecs.delta), checkpoint_bytes(self.layout)
-        if not retention.checkpoints_kept:  # each goes to the store, or a tenth of the deltas
-            steps = run.training.checkpoint_steps
-            delta += -(-checkpoint * run.inner_steps // steps) if steps else delta // 10
-        snapshot = (self.learners + 1) * (FILE_BYTES + 256 * fragments)
-        merge = (state + self.learners * delta) / fragments + snapshot / run.snapshot_every_merges
-        held = self.merges_held(retention.keep_merges or math.inf)
-        growing = min(held * merge + older, (merges_max + 2 * fragments) * merge)
-        checkpoints = self.learners * (max(1, retention.checkpoints_kept) + 1) * checkpoint
-        return self._blobs_bytes(LOSSLESS) + checkpoints + growing
+class StoreBudget(StoreSize):
+    """A run's size, and what follows from it for a budget and for the disk of its store."""
 
     def least_mb(self, given: RetentionConfig) -> int:
         """The smallest budget that leaves the given settings as they are."""
-        return math.ceil(self.peak_bytes(_least(given)) / MB)
+        return math.ceil(self.peak_bytes(self._least(given)) / MB)
 
     def fitted(self, given: RetentionConfig, room_bytes: float = math.inf) -> RetentionConfig:
-        """With values for what is left out. Raises ConfigInvalid if a given budget is too small.
-
-        Of what the least leaves, a second checkpoint comes first, and older states get up to half.
-        """
-        budget_mb, has_merges = given.budget_mb, "keep_merges" in given.model_fields_set
+        """With values for what is left out. Raises ConfigInvalid if a given budget is too small."""
         if not given.keep_merges:
-            if budget_mb is not None:
+            if given.budget_mb is not None:
                 raise ConfigInvalid("retention: keep_merges = 0 keeps all, so leave out budget_mb")
             return given
-        least_mb, fitted = self.least_mb(given), _least(given)
-        if budget_mb is None:
-            usual = self._usual(given)
-            usual_mb = math.ceil(self.peak_bytes(usual) / MB)
-            ample_mb = usual_mb if has_merges else max(AMPLE_BYTES // MB, AMPLE_FACTOR * least_mb)
-            budget_mb = max(least_mb, int(min(usual_mb, ample_mb, room_bytes / MB)))
-            # A fork may lower a recorded budget, but must not change a number that was given.
-            recorded = {} if has_merges else {"budget_mb": budget_mb}
-            if budget_mb == usual_mb:
-                return usual.model_copy(update=recorded)
-            fitted = fitted.model_copy(update=recorded)
-        elif budget_mb < least_mb:
-            raise ConfigInvalid(
-                f"retention.budget_mb = {budget_mb} is too small: this run needs up to {least_mb} "
-                f"with {self.learners} learner(s) and its other settings; set at least that"
-            )
-
-        def spare_bytes(**values: int | None) -> float:
-            return MB * budget_mb - self.peak_bytes(fitted.model_copy(update=values))
-
-        if given.keep_checkpoints is None and spare_bytes(keep_checkpoints=None) >= 0:
-            fitted = fitted.model_copy(update={"keep_checkpoints": None})
-        if given.states_mb is None:
-            states = spare_bytes() / (1 if has_merges else 2) // self.state_bytes
-            states_mb = None if states >= STATES_BY_DEFAULT else int(states * self.state_bytes / MB)
-            fitted = fitted.model_copy(update={"states_mb": states_mb})
-        if has_merges:
-            return fitted
-        most = 2**53 if given.budget_mb else given.keep_merges
-        keep = bisect_right(range(1, most + 1), False, key=lambda x: spare_bytes(keep_merges=x) < 0)
-        return fitted.model_copy(update={"keep_merges": max(1, keep)})
+        if "history_mb" in given.model_fields_set and "keep_merges" not in given.model_fields_set:
+            given = given.model_copy(update={"keep_merges": KEPT_CYCLES * self.layout.fragments})
+        least_mb = self.least_mb(given)
+        if given.budget_mb is not None:
+            if given.budget_mb < least_mb:
+                raise ConfigInvalid(
+                    f"retention.budget_mb = {given.budget_mb} is too small: this run needs up to "
+                    f"{least_mb} with {self.learners} learner(s) and its other settings; set at "
+                    "least that"
+                )
+            return self._spend(given, given.budget_mb)
+        if "keep_merges" in given.model_fields_set:
+            # No budget is recorded: a fork may lower one, but must not change a given number.
+            if self.peak_bytes(given) <= room_bytes:
+                return given
+            return self._spend(given, max(least_mb, int(room_bytes / MB)))
+        with_uploads = given.model_copy(update={"upload_checkpoints": True})
+        ample_mb = max(AMPLE_BYTES // MB, AMPLE_FACTOR * self.least_mb(with_uploads))
+        budget_mb = max(least_mb, int(min(ample_mb, room_bytes / MB)))
+        return self._spend(given, budget_mb).model_copy(update={"budget_mb": budget_mb})
 
     def room_bytes(self, store_url: str, disks: Path | None) -> float:
         """The most that a default budget takes; rounded, so that two openers mostly agree."""
@@ -168,53 +98,111 @@ class StoreBudget:
                 "free some space, or move here.store or here.disk to another disk"
             )
 
+    def warn_of_no_uploads(self, run: RunConfig) -> None:
+        """If fitting the budget has turned off the upload of checkpoints."""
+        given = self.run.retention
+        if given.upload_checkpoints and not run.retention.upload_checkpoints:
+            needed_mb = self.least_mb(given.model_copy(update={"upload_checkpoints": True}))
+            warn(
+                f"run {run.name}: the store's budget has no room for checkpoints, so a learner "
+                "that joins later or loses its disk starts with a fresh optimizer; they need "
+                f"retention.budget_mb = {needed_mb}"
+            )
+
     def overrun(self) -> str:
         """A warning if more learners have joined than the run's budget holds; otherwise empty."""
-        kept, counted = self.run.retention, StoreBudget.of(self.run, self.layout)
+        kept = self.run.retention
+        counted = StoreBudget.of(self.run, self.layout, rules=self.rules)
         budget_bytes = MB * (kept.budget_mb or math.inf)
         peak = self.peak_bytes(kept, self.run.end.steps or math.inf)
         # Beyond the budget with fewer learners too, a later `keep_merges` or pin has overruled it.
         if not counted.peak_bytes(kept) <= budget_bytes < peak - OVERRUN_BYTES_MIN:
             return ""
-        least = RetentionConfig(keep_checkpoints=kept.checkpoints_kept, pins=kept.pins)
+        least = unchangeable(kept)
         return (
             f"with {self.learners} learners the store takes up to {format_size(peak)}, more than "
             f"its budget of {format_size(budget_bytes)}; leave it that room, or keep less with "
             f"`decodiloco retain --budget-mb N --apply`, where N is {self.least_mb(least)} or more"
         )
 
-    def _usual(self, given: RetentionConfig) -> RetentionConfig:
-        """What is kept if there is room.
+    def _least(self, given: RetentionConfig) -> RetentionConfig:
+        least = {"keep_merges": 1, "states_mb": 0, "keep_checkpoints": 1}
+        has_choice = given.keep_checkpoints is None and not self.run.training.checkpoint_steps
+        if self.rebuilds and has_choice:
+            least["upload_checkpoints"] = False
+        stated = given.model_dump(exclude_unset=True, exclude_none=True)
+        return given.model_copy(update=least | stated)
 
-        A script's author expects a folder of the size of a few checkpoints, and compares it with
-        the model. The cycles let a learner that is behind catch up by patches.
+    def _spend(self, given: RetentionConfig, budget_mb: int) -> RetentionConfig:
+        """Of what the least leaves, checkpoints come first, and older states get up to half.
+
+        They take their part only once merges are deleted. Until then, all of it holds history.
         """
-        if not self.run.is_scripted or "keep_merges" in given.model_fields_set:
-            return given
-        states_mb = math.ceil(SCRIPT_STATES * self.state_bytes / MB)
-        fewer = {"keep_merges": SCRIPT_CYCLES * self.layout.fragments, "states_mb": states_mb}
-        return given.model_copy(
-            update=fewer | given.model_dump(exclude_unset=True, exclude_none=True)
-        )
+        fitted = self._least(given)
+        has_merges = "keep_merges" in given.model_fields_set
+
+        def spare_bytes(**values: int | None) -> float:
+            return MB * budget_mb - self.peak_bytes(fitted.model_copy(update=values))
+
+        if given.upload_checkpoints and spare_bytes(upload_checkpoints=True) >= 0:
+            fitted = fitted.model_copy(update={"upload_checkpoints": True})
+        left_bytes_min = 0 if has_merges else (1 - SECOND_CHECKPOINT_SHARE) * spare_bytes()
+        if given.keep_checkpoints is None and spare_bytes(keep_checkpoints=None) >= left_bytes_min:
+            fitted = fitted.model_copy(update={"keep_checkpoints": None})
+        if given.states_mb is None:
+            room_bytes = spare_bytes() / (1 if has_merges else 2)
+            fits_all = room_bytes >= STATES_BY_DEFAULT * self.older_state_bytes(fitted)
+            room_bytes -= room_bytes % self.state_bytes
+            states_mb = None if fits_all else int(room_bytes / MB)
+            fitted = fitted.model_copy(update={"states_mb": states_mb})
+        if has_merges:
+            return fitted
+        most = KEPT_CYCLES * self.layout.fragments if self.rebuilds else 2**53
+        keep = bisect_right(range(1, most + 1), False, key=lambda x: spare_bytes(keep_merges=x) < 0)
+        fitted = fitted.model_copy(update={"keep_merges": max(1, keep)})
+        if not self.rebuilds:
+            return fitted
+        history_bytes = MB * budget_mb - self.fixed_bytes(fitted) - self.overshoot_bytes(fitted)
+        return fitted.model_copy(update={"history_mb": max(0, int(history_bytes / MB))})
 
     def _space(self, store_url: str, disks: Path | None) -> tuple[float, int]:
         """The store's free space, and what learners take of it if `disks` is on its file system."""
         if not (folder := folder_of(store_url)):
             return math.inf, 0
-        is_shared = disks and _existing(disks).stat().st_dev == _existing(folder).stat().st_dev
+        is_shared = disks and is_on_disk_of_store(disks, store_url)
         return free_bytes(folder), self.learners * learner_bytes(self.layout)[1] if is_shared else 0
 
-    def _blobs_bytes(self, codec: str | None) -> int:
-        """One blob of each fragment; None gives only the headers."""
-        headers = FILE_BYTES * self.layout.fragments + TENSOR_BYTES * len(self.layout.tensors)
-        return headers + (model_bytes(self.layout, codec) if codec else 0)
 
-
-def _least(given: RetentionConfig) -> RetentionConfig:
-    stated = given.model_dump(exclude_unset=True, exclude_none=True)
-    return given.model_copy(
-        update={"keep_merges": 1, "states_mb": 0, "keep_checkpoints": 1} | stated
+def unchangeable(kept: RetentionConfig) -> RetentionConfig:
+    """The settings of an existing run that a new budget must leave room for."""
+    # Left out beside `keep_merges = 0`, the number is 2 once old merges are deleted.
+    checkpoints = RetentionConfig(keep_checkpoints=kept.keep_checkpoints).checkpoints_kept
+    return RetentionConfig(
+        keep_checkpoints=checkpoints, upload_checkpoints=kept.upload_checkpoints, pins=kept.pins
     )
+
+
+class ThinningNotice:
+    """Says once what the budget has cost, unless that was before this state."""
+
+    def __init__(self, state: RunState) -> None:
+        self._is_given = state.retention.horizon is not None
+
+    def at(self, state: RunState) -> str:
+        """Empty until the first deletions are done, and if the user has chosen what to keep."""
+        horizon = state.retention.horizon
+        if self._is_given or horizon is None or not horizon.swept:
+            return ""
+        kept = state.config.retention
+        if not kept.history_mb or can_raise_horizon(state):
+            return ""
+        self._is_given = True
+        return (
+            f"the store's budget of {format_size(MB * (kept.budget_mb or kept.history_mb))} is "
+            f"used up: most merges before {horizon.first_merge} can no longer be rebuilt, and the "
+            "oldest are deleted from now on. Keep more with `decodiloco retain --budget-mb N "
+            "--apply`, or one with `decodiloco retain --pin MERGE`"
+        )
 
 
 def _existing(folder: Path) -> Path:

@@ -6,6 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import RATE_WINDOW_SECONDS
+from decodiloco.store.keys import stored_names
 from streams import events
 from streams.envelope import Envelope
 
@@ -38,12 +39,14 @@ class GrowthMeter:
     keep_merges: int = 0
     end_merges: int = 0
     snapshot_merges: int = 0  # a horizon waits for a snapshot
+    history_bytes_max: int = 0  # nothing is deleted below it
     _position: int = 0
     _merges: int = 0
     _swept_bytes: int = 0
     _version_bytes: int = 0  # of all merges together
     _kept_events: int = 0  # below the horizon; nearly all are the versions of older states
     _checkpoints: dict[str, list[int]] = field(default_factory=dict)
+    _stored_bytes: dict[int, int] = field(default_factory=dict)  # one whole version, by fragment
     _samples: deque[tuple[float, int, int]] = field(default_factory=deque)
 
     def apply(self, envelope: Envelope) -> None:
@@ -84,6 +87,9 @@ class GrowthMeter:
         merge_bytes = (self.blob_bytes + self._swept_bytes) / self._merges
         older_bytes = self._kept_events * self._version_bytes / self._merges
         plateau_bytes = (2 * self.keep_merges + self.snapshot_merges) * merge_bytes + older_bytes
+        if self._stored_bytes:  # each kept version has a stored one, and about as much in deltas
+            plateau_bytes += 2 * self._kept_events * max(self._stored_bytes.values())
+        plateau_bytes = max(plateau_bytes, self.history_bytes_max)
         is_failing = self.blob_bytes > 2 * plateau_bytes  # blobs are not being deleted
         return float("inf") if is_failing else plateau_bytes - self.blob_bytes
 
@@ -94,10 +100,16 @@ class GrowthMeter:
                 return event.manifest.bytes
             case events.FragmentMerged():
                 self._merges += 1
-                blobs = event.parameters, event.momentum, event.report, event.patch, event.residual
-                size_bytes = sum(each.bytes for each in blobs if each)
+                names = stored_names(event.stored == "whole", event.patch is not None)
+                blobs = [getattr(event, name) for name in names]
+                size_bytes: int = sum(each.bytes for each in blobs if each)
                 self._version_bytes += size_bytes
                 return size_bytes
+            case events.VersionStored():
+                blobs = [event.parameters, event.momentum, event.residual]
+                size_bytes = sum(each.bytes for each in blobs if each)
+                self._stored_bytes[event.fragment] = size_bytes
+                return 0 if event.replaces else size_bytes
             case events.HorizonRaised():
                 self._kept_events = len(event.kept)
                 return 0

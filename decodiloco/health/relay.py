@@ -6,7 +6,7 @@ read neither the events nor the heartbeats of other learners. Older releases ign
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from decodiloco.health.problems import KINDS, Problem, kind_of_wait
 from streams.heartbeats import Heartbeat, HeartbeatValue
@@ -33,6 +33,16 @@ def wait_in(heartbeat: Heartbeat) -> tuple[str, str]:
 def disk_values(write_error: str) -> dict[str, HeartbeatValue]:
     """The heartbeat values of a learner whose disk has this error, if it has one."""
     return {"disk_error": _shorten(write_error)} if write_error else {}
+
+
+def lacking_values(fragments: Collection[int]) -> dict[str, HeartbeatValue]:
+    """The heartbeat values of a learner that needs a whole version of these fragments."""
+    return {"lacks": 1 + min(fragments)} if fragments else {}
+
+
+def lacking_fragment_in(heartbeat: Heartbeat) -> int:
+    """The fragment of which the sender needs a whole version, or -1."""
+    return (heartbeat.count("lacks") or 0) - 1
 
 
 def disk_error_in(heartbeat: Heartbeat) -> str:

@@ -18,6 +18,7 @@ from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
 from decodiloco.connect.tape_check import last_position
 from decodiloco.gateway.access import AccessFolder
+from decodiloco.health.budget import ThinningNotice
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
 from decodiloco.launch.folder import existing_config
@@ -264,11 +265,14 @@ class Cluster:
 
     async def _follow_tape(self, backends: Backends, progress: RunProgress) -> None:
         loop = asyncio.get_running_loop()
+        thinning = ThinningNotice(progress.state)
         async with aclosing(backends.tape.follow(progress.state.position)) as envelopes:
             async for envelope in envelopes:
                 self._last_event_seconds = loop.time()
                 if (text := self._apply(progress, envelope, loop.time())) is not None:
                     self._machine.display.event(envelope.event, text, progress)
+                if notice := thinning.at(progress.state):
+                    self._machine.display.note(f"WARNING: {notice}")
                 for line in progress.new_parts():
                     self._machine.display.note(line)
 

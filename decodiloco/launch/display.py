@@ -137,7 +137,8 @@ class Display:
         self.detail(text, event_text(event, bool(progress.state.config.evaluates_reward)))
         if isinstance(event, LearnerJoined) and not event.learner_step:
             state = progress.state
-            if overrun := StoreBudget.of(state.config, state.layout, len(state.learners)).overrun():
+            budget = StoreBudget.of(state.config, state.layout, len(state.learners), state.rules)
+            if overrun := budget.overrun():
                 self.note(f"WARNING: {overrun}")
 
     @contextmanager

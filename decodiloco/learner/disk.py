@@ -14,6 +14,7 @@ limit counts from the call's last progress: a slow disk may take any time.
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager, suppress
@@ -25,6 +26,7 @@ from typing import Any, TypeVar
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
+from decodiloco.health.budget import is_on_disk_of_store
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.blobs import BlobStore, JoinedParts, LazyPart, LazyParts, Part, sizes_of
@@ -70,9 +72,20 @@ class _SourceFailed(Exception):
 
 
 class Disk:
-    """Blobs under their keys in the run's store. `name` is the same on all ranks of a learner."""
+    """Blobs under their keys in the run's store. `name` is the same on all ranks of a learner.
 
-    def __init__(self, store: BlobStore, log: Any, name: str = "", host: Host = REAL_HOST) -> None:
+    A version that the process holds anyway is written only to shorten a restart: one in
+    `versions_apart`, or none if that is 0.
+    """
+
+    def __init__(
+        self,
+        store: BlobStore,
+        log: Any,
+        name: str = "",
+        host: Host = REAL_HOST,
+        versions_apart: int = 1,
+    ) -> None:
         self.name = name
         self.url = store.url
         self.watch = DiskWatch(store.url, host)
@@ -84,6 +97,8 @@ class Disk:
         self._write_errors: dict[str, str] = {}  # by folder: a full disk may take smaller blobs
         self._warned: dict[str, object] = {}
         self._is_removed = False
+        self.versions_apart = versions_apart
+        self._versions_seen: Counter[str] = Counter()  # by folder
 
     @property
     def write_error(self) -> str:
@@ -117,6 +132,20 @@ class Disk:
     def hold(self, key: str, parts: Sequence[Part]) -> None:
         """Makes these parts readable until they are deleted, without copying them."""
         self._held[key] = JoinedParts(parts)
+
+    def wants_version(self, folder: str) -> bool:
+        """Counts a version that could be held instead; returns whether to write it."""
+        seen = self._versions_seen[folder]
+        self._versions_seen[folder] += 1
+        return self.versions_apart > 0 and seen % self.versions_apart == 0
+
+    def hold_only(self, folder: str, key: str, parts: Sequence[Part]) -> None:
+        """Like `hold`, in place of what else is held in this folder. Its files stay."""
+        for other in tuple(self._held):
+            if other.startswith(folder):
+                self._held.pop(other, None)
+                self._memory_bytes.pop(other, None)
+        self.hold(key, parts)
 
     def put_or_copy(self, key: str, parts: Sequence[Part], spent: str = "") -> bool:
         """Whether the blob can be read afterwards, from the disk or from memory."""
@@ -227,12 +256,15 @@ def open_disk(config: Config, backends: Backends | None, name: str, opening: Ope
     run, host = config.run.name, REAL_HOST if backends is None else backends.host
     store, learner = None if backends is None else backends.disk, name.rpartition("/")[2]
     log = host.logger("learner").bind(run=run, learner=learner)
+    apart = opening.run.store_every_versions
     if store is not None:
-        return Disk(store, log, name, host)
+        return Disk(store, log, name, host, apart)
     disks = disk_folder(config)
-    disk = Disk(DiskStore(disks / name, prefixes_of(run)["checkpoint"]), log, name, host)
+    disk = Disk(DiskStore(disks / name, prefixes_of(run)["checkpoint"]), log, name, host, apart)
     with suppress(TransientError):
         disk.run(partial(_link_inherited, disks, name, learner, opening))
+        if disk.run(lambda _: is_on_disk_of_store(disks, config.here.store)):
+            disk.versions_apart = 0  # a restart reads the store as quickly
     return disk
 
 

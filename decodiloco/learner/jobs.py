@@ -2,7 +2,8 @@
 
 A job does not touch the state machine. `LearnerCore` creates jobs and takes their results.
 
-`VersionFetch` gets a merged version with the fewest bytes: from the disk, by patches, or whole.
+`VersionFetch` gets a merged version with the fewest bytes: by patches from one that the learner
+has, or else from the newest one that the store has whole.
 """
 
 from __future__ import annotations
@@ -23,10 +24,12 @@ from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import movement_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.tensors.version_part import Version, check_shapes
+from decodiloco.merge.patch import apply_patches
+from decodiloco.merge.version_cache import HeldBlobs
 from decodiloco.store.blobs import BackgroundParts, BlobStore, Part
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.header import CHUNK_BYTES
-from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob, open_tensors
+from decodiloco.store.formats.tensors import PreparedBlob, RangeReader, TensorBlob, open_tensors
 from decodiloco.store.keys import checkpoint_key, delta_key, global_key, patch_key
 from streams.manifest import Manifest
 from streams.value import Value
@@ -242,7 +245,17 @@ class VersionFetch:
             return patched
         self.version_bytes += command.manifest.bytes
         kept = disk if has_patches else None
-        return self._tensors.download(self._store, command.fragment, self._by_age[0], kept)
+        source = self._from_stored() if command.stored_age else self._store
+        return self._tensors.download(source, command.fragment, self._by_age[0], kept)
+
+    def _from_stored(self) -> RangeReader:
+        """The wanted version, from the stored one and the patches since."""
+        stored_age = self._command.stored_age
+        wanted = self._by_age[0]
+        patches = [self._open_patch(age) for age in reversed(range(stored_age))]
+        base = open_tensors(self._store, *self._by_age[stored_age], will_read_all=True)
+        patched = apply_patches(base, patches, wanted.manifest)
+        return HeldBlobs(self._store, [(wanted.key, patched.parts)])
 
     def _patch(self, disk: Disk) -> Handle[HostTensors] | None:
         """Each rank starts from the newest version on its disk from which patches lead on."""

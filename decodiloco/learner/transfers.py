@@ -86,6 +86,7 @@ class Transfers:
         changes: ChangeNotifier,
         catch_up: Callable[[], Awaitable[None]],
     ) -> None:
+        self.lacking: set[int] = set()  # fragments of which the syncer must store a whole version
         self._core = core
         self._store = backends.store
         self._clock = backends.host.monotonic
@@ -274,16 +275,39 @@ class Transfers:
         """
         try:
             return await self._retry(job, self._versions, policy, is_wanted)
-        except BlobMissing:
+        except Corrupt as unusable:
+            needs_patches = job.command.stored_age > 0
+            if not (needs_patches or isinstance(unusable, BlobMissing)):
+                raise
             try:
                 await self._catch_up()
             except (ServerUnreachable, Orphaned) as error:
                 self._wait_log.begin("tape", str(error))
                 return None
             newest = self._core.state.fragments[job.command.fragment].newest
-            if self._core.is_wanted(job) and newest == job.command.version:
+            if needs_patches:
+                await self._await_stored_version(job, unusable)
+            elif self._core.is_wanted(job) and newest == job.command.version:
                 raise
             return None
+
+    async def _await_stored_version(self, job: FetchJob, error: Corrupt) -> None:
+        """Asks for a stored version that is newer than the job's. Raises `error` if none comes."""
+        command = job.command
+
+        def has_newer() -> bool:
+            fragment = self._core.state.fragments[command.fragment]
+            return fragment.newest - fragment.stored_age > command.version - command.stored_age
+
+        if has_newer():
+            return
+        self._core.disk.report_bad_patch(error)
+        self.lacking.add(command.fragment)
+        try:
+            if not await self._changes.wait(has_newer, self._core.run.times.orphan_seconds_max):
+                raise error
+        finally:
+            self.lacking.discard(command.fragment)
 
     async def _retry(
         self, job: Transfer, lane: _Lane, policy: retries.RetryPolicy, is_wanted: Callable[[], bool]

@@ -9,7 +9,7 @@ from functools import partial
 from decodiloco.config.times import LAST_MESSAGE_SECONDS, RESEND_SECONDS, SYNCER_WAIT_LOG_SECONDS
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
-from decodiloco.health.relay import disk_values
+from decodiloco.health.relay import disk_values, lacking_values
 from decodiloco.health.waits import retry_unreachable
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.transfers import Transfers
@@ -165,8 +165,9 @@ class Transport:
                 why = "the host does not answer" if self.wait_log.invitation else why
                 limit = f"for {times.orphan_seconds_max:.0f} s at most"
                 self.wait_log.begin("syncer", f"{why}; training continues, {limit}")
+            values = lacking_values(self.transfers.lacking)  # even before the join
             if state.incarnation and not (state.left or state.ended_by):
-                values: dict[str, int | float | str] = {
+                values |= {
                     "incarnation": state.incarnation,
                     "learner_step": state.learner_step,
                     "tokens_trained": state.tokens_trained,
@@ -175,6 +176,7 @@ class Transport:
                     **self.wait_log.heartbeat_values(state.tokens_trained),
                     **disk_values(self.core.disk.write_error),
                 }
+            if values:
                 await self._backends.heartbeats.send(Heartbeat("learner", state.learner, values))
             await asyncio.sleep(times.heartbeat_seconds)
 

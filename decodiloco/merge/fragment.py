@@ -1,44 +1,31 @@
-"""Merges stored deltas into the next version of a fragment, and stores that.
+"""Merges stored deltas into the next version of a fragment.
 
 The result depends only on the order and the blobs that it names: it has the same bytes on any
-machine and with any number of threads. Only `merge_and_store` writes to the store.
-
-`WrittenVersions` keeps the version that a merge has just stored, so that the next one need not read
-it back.
+machine and with any number of threads. Nothing here writes to the store.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
 from functools import cache
-from threading import Lock
 
-from decodiloco.config import HereConfig
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.merge import gates
 from decodiloco.merge.merge_pass import MergePass, PreviousVersion, UnfitDeltas, check_this_thread
-from decodiloco.merge.order import AbandonedMerge, MergedFragment, MergeOrder, StoredMerge
+from decodiloco.merge.order import AbandonedMerge, MergedFragment, MergeOrder
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.read_ahead import ReadAheadPool
 from decodiloco.merge.report import decode_report
-from decodiloco.process.resources import free_memory_bytes
-from decodiloco.store.backends.local import LocalStore, StagedFile
 from decodiloco.store.blobs import (
     BlobReader,
-    BlobStore,
-    JoinedParts,
-    LazyParts,
-    check_range,
-    put_all,
     read_small,
 )
 from decodiloco.store.byte_buffer import ByteBuffer, allocate_buffer
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, RangeReader, TensorBlob, open_tensors
-from decodiloco.store.keys import global_key, outer_key, prefixes_of, report_key, residual_key
+from decodiloco.store.keys import global_key, outer_key, report_key, residual_key
 from streams.event_parts import LeftOut
 from streams.manifest import Manifest
 from streams.times import doubling_pauses
@@ -46,9 +33,6 @@ from streams.times import doubling_pauses
 MERGE_FETCH_PAUSE_SECONDS = 0.05  # for a delta's missing blob, first pause; then: another read
 # For a delta's missing blob, longest pause; run.times.fetch_seconds_max in all; then: another read.
 MERGE_FETCH_PAUSE_SECONDS_MAX = 1.0
-THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
-# If the store is a folder, a larger blob is built right there, which saves memory and a copy.
-STAGED_BYTES_MIN = 8 * 1024 * 1024
 
 
 def merge_fragment(
@@ -202,77 +186,3 @@ class RetryingStore:
             return False
         self._sleep(granted_seconds)
         return True
-
-
-def merge_and_store(
-    order: MergeOrder,
-    store: BlobStore,
-    threads: int = 1,
-    sleep: Callable[[float], None] = time.sleep,
-    written: WrittenVersions | None = None,
-) -> StoredMerge | AbandonedMerge:
-    """Merge a fragment and store its new version. Raises what `merge_fragment` raises.
-
-    This is idempotent: every call, on any machine, stores the same bytes under the same keys.
-    """
-    threads = min(threads, 1 + order.elements // THREAD_ELEMENTS_MIN)
-    with ExitStack() as staged:
-
-        def allocate(name: str, nbytes: int) -> ByteBuffer:
-            if not isinstance(store, LocalStore) or nbytes <= STAGED_BYTES_MIN:
-                return allocate_buffer(nbytes)
-            kind = "global" if name in ("parameters", "patch") else "outer"
-            key = f"{prefixes_of(order.run)[kind]}f{order.fragment}/{order.version}"
-            staged.callback((file := StagedFile(store, key, nbytes)).release)
-            return file
-
-        result = merge_fragment(order, written or store, threads, sleep, allocate)
-        if not isinstance(result, MergedFragment):
-            return result
-        put_all(store, blobs := result.blobs(order))
-    if written is not None:
-        written.keep(order.fragment, blobs)
-    return result.to_stored()
-
-
-def cache_bytes(here: HereConfig) -> int:
-    """The size of `WrittenVersions`. `auto` leaves room for merges, and for local learners."""
-    return free_memory_bytes() // 4 if here.cache_mb == "auto" else here.cache_mb * 10**6
-
-
-class WrittenVersions:
-    """Reads from the blobs of each fragment's newest version, and from `store` for all others.
-
-    Fragments are merged in turn, so evicting the least recently used would never hit. Those that
-    fit into `bytes_max` first stay instead. Keys end in digests, so no entry can be out of date.
-    """
-
-    def __init__(self, store: BlobStore, bytes_max: int) -> None:
-        self.url = store.url
-        self._store = store
-        self._bytes_max = bytes_max
-        self._lock = Lock()
-        self._blobs: dict[str, JoinedParts] = {}
-        self._keys: dict[int, list[str]] = {}  # by fragment
-
-    def keep(self, fragment: int, blobs: Iterable[tuple[str, Sequence[Part]]]) -> None:
-        """Replaces the fragment's blobs with these, which are durable, if they fit.
-
-        A blob that was built in a file is not kept: a folder has the operating system's cache.
-        """
-        new = {key: JoinedParts(each) for key, each in blobs if not isinstance(each, LazyParts)}
-        with self._lock:
-            for key in self._keys.pop(fragment, ()):
-                del self._blobs[key]
-            size_bytes = sum(each.nbytes for each in (*self._blobs.values(), *new.values()))
-            if size_bytes <= self._bytes_max:
-                self._blobs |= new
-                self._keys[fragment] = list(new)
-
-    def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """See `BlobStore.read`."""
-        blob = self._blobs.get(key)
-        if blob is None or bypass_cache:
-            return self._store.read(key, start, stop, bypass_cache)
-        check_range(key, start, stop, blob.nbytes)
-        return blob.view_range(start, stop)

@@ -43,6 +43,7 @@ from decodiloco.merge.plan import (
     plan_merge,
 )
 from decodiloco.merge.read_ahead import ReadAheadPool, chunks_ahead_per_blob
+from decodiloco.merge.recipe import encode_recipe
 from decodiloco.merge.report import (
     Contributor,
     Report,
@@ -61,7 +62,7 @@ from decodiloco.store.formats.blob_builder import BlobBuilder
 from decodiloco.store.formats.codecs import LOSSLESS, decode, encoded_bytes, tensor_codec
 from decodiloco.store.formats.tensors import Part, PreparedBlob, TensorBlob
 from streams.event_parts import LeftOut
-from streams.value import Value
+from streams.value import Value, replace
 
 if TYPE_CHECKING:
     from decodiloco.merge.compiled import EncodedElements
@@ -220,8 +221,11 @@ class MergePass:
         agreements, doubted = self._verdict.agreements, self._verdict.doubted
         contributors, reports = self._contributors(agreements), tuple(t.report for t in tensors)
         report = Report(order.round, order.fragment, order.version, contributors, reports)
-        payload, manifest = encode_report(self._limits.with_history(report))
         patch, residual = [each.build() for each in self._patch] if self._patch else (None, None)
+        if rules_of(order.rules).rebuilds_versions:
+            recipe = encode_recipe(order, self._offers, patch.manifest if patch else None)
+            report = replace(report, recipe=recipe)
+        payload, manifest = encode_report(self._limits.with_history(report))
         return MergedFragment(
             tuple(offer.position for offer in self._offers),
             left_out,

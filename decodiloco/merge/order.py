@@ -3,15 +3,71 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fractions import Fraction
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.rules import token_weight
+from decodiloco.rules_versions import rules_of
+from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import Part, PreparedBlob
-from decodiloco.store.keys import VERSION_BLOBS, VersionManifests, manifests_of, version_blobs
+from decodiloco.store.keys import (
+    VERSION_BLOBS,
+    VersionManifests,
+    global_key,
+    manifests_of,
+    state_blobs,
+    stored_names,
+    version_blobs,
+)
 from streams.event_parts import LeftOut, Remark
 from streams.manifest import Manifest
+
+THREAD_ELEMENTS_MIN = 2**21  # fewer are not worth a further thread's self-test
+
+
+@dataclass(frozen=True, slots=True)
+class VersionName:
+    """One version of a fragment, with its digests from the tape.
+
+    `round` is that of its merge. The version that a run or fork starts from has no report.
+    """
+
+    run: str
+    fragment: int
+    version: int
+    tensors: tuple[LayoutTensor, ...]
+    parameters: Manifest
+    momentum: Manifest | None = None
+    residual: Manifest | None = None
+    report: Manifest | None = None
+    round: int = 0
+    rules: int = 1
+
+    def __str__(self) -> str:
+        return f"version {self.version} of fragment {self.fragment}"
+
+    @property
+    def weights_blob(self) -> tuple[str, Manifest]:
+        return global_key(self.run, self.fragment, self.version, self.parameters), self.parameters
+
+    @property
+    def state_blobs(self) -> tuple[tuple[str, Manifest], ...]:
+        """Key and manifest of the weights, and of momentum and residual if it has them."""
+        manifests = self.parameters, self.momentum, self.residual
+        return state_blobs(self.run, self.fragment, self.version, manifests)
+
+    def after(self, round_number: int, made: VersionManifests) -> VersionName:
+        """The next version, which the merge of this round made."""
+        return replace(
+            self,
+            version=self.version + 1,
+            parameters=made.parameters,
+            momentum=made.momentum,
+            residual=made.residual,
+            report=made.report,
+            round=round_number,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +154,31 @@ class MergeOrder:
     def elements(self) -> int:
         return sum(tensor.elements for tensor in self.tensors)
 
+    @property
+    def base(self) -> VersionName:
+        """The version that the merge starts from."""
+        return VersionName(
+            run=self.run,
+            fragment=self.fragment,
+            version=self.version - 1,
+            tensors=self.tensors,
+            parameters=self.parameters,
+            momentum=self.momentum,
+            residual=self.residual,
+            report=self.report,
+            round=self.report_round or 0,
+            rules=self.rules,
+        )
+
+    @property
+    def stored_names(self) -> tuple[str, ...]:
+        """Those of `VERSION_BLOBS` that must be durable before the merge is recorded."""
+        is_whole = not rules_of(self.rules).rebuilds_versions
+        return stored_names(is_whole, has_patch=self.settings.fragment_codec != LOSSLESS)
+
+    def useful_threads(self, threads: int) -> int:
+        return min(threads, 1 + self.elements // THREAD_ELEMENTS_MIN)
+
 
 @dataclass(frozen=True, slots=True)
 class MergedFragment:
@@ -118,11 +199,19 @@ class MergedFragment:
     residual: PreparedBlob | None = None
     clipped: str = ""  # see FragmentMerged
 
-    def blobs(self, order: MergeOrder) -> list[tuple[str, Sequence[Part]]]:
-        """Key and parts of each blob, in the order of `VERSION_BLOBS`."""
-        named = version_blobs(order.run, order.fragment, order.version, order.round, self.manifests)
-        made = (getattr(self, name) for name in VERSION_BLOBS)
-        return [(key, blob.parts) for (key, _), blob in zip(named, filter(None, made), strict=True)]
+    def blobs(
+        self, order: MergeOrder, names: Sequence[str] = VERSION_BLOBS
+    ) -> list[tuple[str, Sequence[Part]]]:
+        """Key and parts of those of these blobs that exist."""
+        made = version_blobs(order.run, order.fragment, order.version, order.round, self.manifests)
+        return [(made[name][0], getattr(self, name).parts) for name in names if name in made]
+
+    def next_inputs(self, order: MergeOrder) -> list[tuple[str, Sequence[Part]]]:
+        """The blobs that the fragment's next merge reads."""
+        return self.blobs(order, ("parameters", "momentum", "report", "residual"))
+
+    def name(self, order: MergeOrder) -> VersionName:
+        return order.base.after(order.round, self.manifests)
 
     @property
     def manifests(self) -> VersionManifests:
@@ -146,7 +235,7 @@ class MergedFragment:
 
 @dataclass(frozen=True, slots=True)
 class StoredMerge:
-    """A merge whose blobs are in the store; see MergedFragment."""
+    """A merge whose `MergeOrder.stored_names` are in the store; see MergedFragment."""
 
     contributions: tuple[int, ...]
     left_out: tuple[LeftOut, ...]

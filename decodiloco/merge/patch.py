@@ -10,16 +10,20 @@ with the next one, so V stays within one quantization error of the exact outer s
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import numpy.typing as npt
 
+from decodiloco.errors import BlobCorrupt
 from decodiloco.exact import TILE_ELEMENTS, Floats, checksum
 from decodiloco.merge.tensor_buffer import TensorSink
+from decodiloco.store.byte_buffer import allocate_buffer
 from decodiloco.store.formats.bf16 import from_bf16, to_bf16
-from decodiloco.store.formats.blob_builder import BlobBuilder
+from decodiloco.store.formats.blob_builder import Allocate, BlobBuilder
 from decodiloco.store.formats.codecs import decode, encoded_view
+from decodiloco.store.formats.tensors import PreparedBlob, TensorBlob
+from streams.manifest import Manifest
 
 RESIDUAL_CODEC = "bf16"  # loses 0.2 % of a residual, which is itself a fraction of one step
 
@@ -82,3 +86,31 @@ def to_version(tile: Floats, before: Floats, decoded: Floats, lost: Bits) -> boo
     """Replaces x by V', and writes r' to `lost`. Returns whether V' is finite."""
     lost[...] = to_bf16(np.subtract(tile, decoded, out=tile))
     return bool(np.isfinite(np.add(before, decoded, out=tile)).all())
+
+
+def apply_patches(
+    base: TensorBlob,
+    patches: Sequence[TensorBlob],
+    expected: Manifest,
+    allocate: Allocate = allocate_buffer,
+) -> PreparedBlob:
+    """((V + C(x1)) + C(x2)) ..., in one pass. Raises BlobCorrupt unless that gives `expected`."""
+    shapes = {name: base.shape(name) for name in base.names}
+    for patch in patches:
+        if {name: patch.shape(name) for name in patch.names} != shapes:
+            raise BlobCorrupt(f"blob {patch.key} does not hold the tensors of {base.key}")
+    result = BlobBuilder(shapes, allocate=allocate)
+    for name in base.names:
+        tensor = result.tensor(name)
+        for start in range(0, tensor.elements, TILE_ELEMENTS):
+            stop = min(start + TILE_ELEMENTS, tensor.elements)
+            tile = tensor.reserve(start, stop)
+            tile[:] = base.read_elements(name, start, stop)
+            for patch in patches:
+                with np.errstate(all="ignore"):  # a wrong patch shows in the digest
+                    tile += patch.read_elements(name, start, stop)
+            tensor.finalize(start, tile)
+    patched = result.build()
+    if patched.manifest != expected:
+        raise BlobCorrupt(f"the patches up to {patches[-1].key} give another digest")
+    return patched

@@ -22,7 +22,14 @@ SCHEMA = 1  # stored with each report, so that a build refuses a format that it 
 CLIPPED_VERSIONS_MIN = 4
 REPORT_BYTES_MAX = 64 * 1024 * 1024  # the limit of small blobs
 # Omitted while empty, so that recomputing a merge of an older run gives the same bytes.
-_OPTIONAL_FIELDS = ("peak_step_norm", "activities", "steps", "window_steps", "clipped_versions")
+_OPTIONAL_FIELDS = (
+    "peak_step_norm",
+    "activities",
+    "steps",
+    "window_steps",
+    "clipped_versions",
+    "recipe",
+)
 
 
 class Contributor(Value):
@@ -79,6 +86,7 @@ class Report(Value):
     activities: tuple[float, ...] = ()
     steps: tuple[float, ...] = ()
     window_steps: tuple[float, ...] = ()  # `MergeWindow.steps` of the same versions
+    recipe: Any = None  # from rules 6 on; see `decodiloco.merge.recipe`
 
     def median_norms(self, name: str) -> tuple[float, ...]:
         """The median norms of a tensor's last versions, oldest first."""

@@ -1,1 +1,1 @@
-"""Stateless workers that compute merges for the syncer, which records the results."""
+"""Workers that compute merges for the syncer, which records the results."""

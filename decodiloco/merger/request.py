@@ -4,21 +4,20 @@ The caller supplies live mergers, answers and the time, and does the sending and
 
 The wire format of merge requests and answers is here too, and includes the field names. An order
 has all inputs of a merge, so a merger reads neither tape nor opening. Equal orders encode to equal
-bytes, so a request can be repeated until it is answered.
+bytes, so a request can be repeated until it is answered. An order that is a `VersionName` asks for
+that version to be stored whole.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Literal
 
-from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError
 
-from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
+from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge, VersionName
 from decodiloco.merge.patch import RESIDUAL_CODEC
 from decodiloco.protocol.state import KNOWN_RULES, RULES_VERSION
 from decodiloco.store.formats.codecs import LOSSLESS
@@ -52,6 +51,7 @@ _UNUSED = {
 }
 
 MergeResult = StoredMerge | AbandonedMerge
+Order = MergeOrder | VersionName
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,21 +91,30 @@ class MergeDone:
         return result
 
 
-MergerAnswer = MergeRunning | MergeFailed | MergeDone
+@dataclass(frozen=True, slots=True)
+class VersionDone:
+    """The version is stored whole."""
+
+    kind: Literal["stored"] = "stored"
+
+
+MergerAnswer = MergeRunning | MergeFailed | MergeDone | VersionDone
 
 _ORDER = TypeAdapter(MergeOrder)
+_VERSION = TypeAdapter(VersionName)
 _ANSWER: TypeAdapter[MergerAnswer] = TypeAdapter(
     Annotated[MergerAnswer, Field(discriminator="kind")]
 )
 
 
-def encode_order(order: MergeOrder) -> bytes:
+def encode_order(order: Order) -> bytes:
     """The result may exceed CALL_BYTES_MAX; the caller must check."""
     plain = asdict(order, dict_factory=_without_unused)
-    return pack([SCHEMA, plain.pop("rules"), plain])
+    rules = plain.pop("rules")
+    return pack([SCHEMA, rules, {"store": plain} if isinstance(order, VersionName) else plain])
 
 
-def decode_order(payload: bytes) -> MergeOrder:
+def decode_order(payload: bytes) -> Order:
     """Raises Unreadable for malformed bytes, or another schema or rules version."""
     schema, rules, plain = _unpack_array(payload, 3)
     if schema != SCHEMA or type(rules) is not int or rules not in KNOWN_RULES:
@@ -115,6 +124,8 @@ def decode_order(payload: bytes) -> MergeOrder:
             "run the decodiloco of the syncer here"
         )
     try:
+        if isinstance(plain, dict) and "store" in plain:
+            return replace(_VERSION.validate_python(plain["store"]), rules=rules)
         return replace(_ORDER.validate_python(plain), rules=rules)
     except ValidationError as error:
         raise Unreadable(f"no order: {describe_first_error(error)}") from None
@@ -195,17 +206,14 @@ class AskLater:
 class MergeRequest:
     """Tries one merger after another until one returns a result.
 
-    `load` is shared by a leader's requests and counts those in progress per merger. `now` is in
-    seconds on any monotonic clock.
+    `now` is in seconds on any monotonic clock.
     """
 
-    def __init__(self, order: MergeOrder, load: Counter[str], takeover_seconds: float) -> None:
+    def __init__(self, order: Order, takeover_seconds: float) -> None:
         self.order = order
         self.payload = encode_order(order)
         self.tried_mergers: list[str] = []
-        self._load = load
         self._takeover_seconds = takeover_seconds
-        self._merger = ""
         self._heard_at = 0.0
         self._unanswered = 0
         self._pauses = doubling_pauses(MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX)
@@ -215,30 +223,28 @@ class MergeRequest:
         return len(self.payload) > CALL_BYTES_MAX
 
     def next_merger(self, available: Collection[str], now: float) -> str | None:
-        """Switches to the least loaded merger not yet tried; None if there is none.
+        """Switches to the next merger that was not tried; None if there is none.
 
-        A hash of the order breaks ties, so a new leader picks the same merger, which may already
-        have the result.
+        A fragment goes to the same merger under every leader, since that one holds its state.
         """
-        self.release_merger()
-        untried = [name for name in available if name not in self.tried_mergers]
+        untried = sorted(name for name in available if name not in self.tried_mergers)
         if not untried:
             return None
-        name = min(untried, key=lambda merger: (self._load[merger], self._tie_break(merger)))
+        name = untried[self.order.fragment % len(untried)]
         self.tried_mergers.append(name)
-        self._load[name] += 1
-        self._merger, self._heard_at, self._unanswered = name, now, 0
+        self._heard_at = now
+        self._unanswered = 0
         self._pauses = doubling_pauses(MERGER_POLL_SECONDS, MERGER_POLL_SECONDS_MAX)
         return name
 
     def handle_answer(
         self, payload: bytes | None, now: float
-    ) -> MergeResult | AskLater | MergeFailed:
+    ) -> MergeResult | VersionDone | AskLater | MergeFailed:
         """Returns what to do after the current merger's answer; `payload` None is a timeout."""
         answer = None if payload is None else self._decode_answer(payload)
         if isinstance(answer, MergeDone):
             return answer.result
-        if isinstance(answer, MergeFailed):
+        if isinstance(answer, MergeFailed | VersionDone):
             return answer
         if isinstance(answer, MergeRunning):
             self._heard_at, self._unanswered = now, 0
@@ -249,20 +255,18 @@ class MergeRequest:
                 return MergeFailed(f"no answer for {silent_seconds:.1f} s")
         return AskLater(next(self._pauses))
 
-    def release_merger(self) -> None:
-        """Removes this request from the current merger's load."""
-        if self._merger:
-            self._load[self._merger] -= 1
-            self._merger = ""
-
-    def _tie_break(self, name: str) -> bytes:
-        return blake3(name.encode() + b" " + self.payload).digest()
+    def _fault_of(self, answer: MergeDone | VersionDone) -> str | None:
+        if isinstance(answer, MergeDone) and isinstance(self.order, MergeOrder):
+            return result_error(self.order, answer.result)
+        if isinstance(answer, VersionDone) and isinstance(self.order, VersionName):
+            return None
+        return "it answers another kind of request"
 
     def _decode_answer(self, payload: bytes) -> MergerAnswer:
         """Turns an unreadable or inconsistent answer into MergeFailed."""
         try:
             answer = decode_answer(payload)
-            if isinstance(answer, MergeDone) and (fault := result_error(self.order, answer.result)):
+            if isinstance(answer, MergeDone | VersionDone) and (fault := self._fault_of(answer)):
                 return MergeFailed(f"its answer is invalid: {fault}")
         except Unreadable as error:
             return MergeFailed(str(error))

@@ -1,7 +1,7 @@
-"""The merger process: computes merges for the leading syncer. It has no tape and no state.
+"""The merger process: computes merges for the leading syncer. It reads no tape.
 
-Any number may run, on any host that reaches server and store. Killing one is safe: blob keys
-contain the digest, so another merger stores the same blobs under the same keys.
+Any number may run, on any host that reaches server and store. Each holds the newest versions of
+its fragments. Killing one is safe: another merger rebuilds them, and stores the same blobs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from threading import Lock
 from blake3 import blake3
 
 from decodiloco.config import Config
-from decodiloco.connect.backends import Backends, role_backends
+from decodiloco.connect.backends import Backends, disk_folder, role_backends
 from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
@@ -25,26 +25,29 @@ from decodiloco.merge.compute_slots import (
     ComputeSlots,
     merge_threads,
 )
-from decodiloco.merge.fragment import merge_and_store
-from decodiloco.merge.order import AbandonedMerge, MergeOrder
+from decodiloco.merge.order import AbandonedMerge, MergeOrder, VersionName
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.storing import merge_and_store, store_version
+from decodiloco.merge.version_cache import VersionCache
+from decodiloco.merge.versions import VersionReader
 from decodiloco.merger.request import (
     MergeDone,
     MergeFailed,
     MergerAnswer,
     MergeResult,
     MergeRunning,
+    Order,
+    VersionDone,
     decode_order,
     encode_answer,
 )
 from decodiloco.process import kernel_loading
 from decodiloco.process.host import REAL_HOST, Host
-from decodiloco.store.blobs import BlobStore
 from streams.errors import Failure, Unreadable
 from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.subjects import check_name
 
-ReportResult = Callable[[MergeOrder, MergeResult | Failure], None]
+ReportResult = Callable[[Order, MergeResult | Failure], None]
 
 JOBS_KEPT_MAX = 256  # finished jobs stay cached for later polls
 
@@ -59,9 +62,9 @@ class Merger:
         self._log = backends.host.logger("merger")
         self._store_wait: dict[str, HeartbeatValue] = {}  # replaced whole by the merge threads
         self._threads = merge_threads(config.here)
-        self._jobs = MergeJobs(
-            config.run.name, backends.store, self._threads, self._log_result, backends.host
-        )
+        cache = VersionCache.of(config.here, disk_folder(config))
+        versions = VersionReader(backends.store, cache, self._threads, host=backends.host)
+        self._jobs = MergeJobs(config.run.name, versions, self._log_result, backends.host)
 
     async def run(self) -> None:
         """Serves until a syncer's heartbeat reports that the run is closed.
@@ -122,7 +125,7 @@ class Merger:
             },
         )
 
-    def _log_result(self, order: MergeOrder, outcome: MergeResult | Failure) -> None:
+    def _log_result(self, order: Order, outcome: MergeResult | Failure) -> None:
         fields = {"round": order.round, "fragment": order.fragment, "version": order.version}
         is_store_error = isinstance(outcome, StoreDenied | StoreUnreachable)
         known_kind = self._store_wait.get("waiting_kind")
@@ -149,22 +152,21 @@ class MergeJobs:
     Jobs are keyed by the digest of their order. The texts of MergeFailed are sent to the syncer.
     A failed job is dropped once its failure is reported, so the next request retries it.
 
-    A merge computes with `threads` once a slot is free, and frees that while it waits for a blob.
+    A merge computes once a slot is free, and frees that while it waits for a blob.
     `report` is called in the job's thread.
     """
 
     def __init__(
-        self, run: str, store: BlobStore, threads: int, report: ReportResult, host: Host = REAL_HOST
+        self, run: str, versions: VersionReader, report: ReportResult, host: Host = REAL_HOST
     ) -> None:
         self.merges_done = 0
         self._done_lock = Lock()
         self._run = run
-        self._store = store
-        self._threads = threads
+        self._versions = versions
         self._report_result = report
         self._slots = ComputeSlots(CONCURRENT_MERGES_MAX, host)
         self._pool = host.executor(CONCURRENT_MERGES_MAX + WAITING_JOBS_MAX, "merge")
-        self._jobs: dict[bytes, Future[MergeResult]] = {}  # done means that it is stored
+        self._jobs: dict[bytes, Future[MergerAnswer]] = {}  # done means that it is stored
 
     @property
     def running_count(self) -> int:
@@ -177,6 +179,7 @@ class MergeJobs:
     def close(self) -> None:
         """Cancels queued merges; running threads finish on their own."""
         self._slots.close()
+        self._versions.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def _handle(self, request: bytes) -> MergerAnswer:
@@ -191,26 +194,32 @@ class MergeJobs:
                 return MergeFailed(f"an order of run {order.run}; this merger serves {self._run}")
             if self.running_count >= WAITING_JOBS_MAX:
                 return MergeFailed(f"{WAITING_JOBS_MAX} orders are under way here already")
-            self._jobs[key] = self._pool.submit(self._merge, order)
+            self._jobs[key] = self._pool.submit(self._carry_out, order)
             self._drop_oldest()
             return MergeRunning()
         if not job.done():
             return MergeRunning()
         try:
-            return MergeDone.from_result(job.result())
+            return job.result()
         except (Exception, asyncio.CancelledError) as error:
             del self._jobs[key]
             return MergeFailed(f"{type(error).__name__}: {error}")
 
+    def _carry_out(self, order: Order) -> MergerAnswer:
+        try:
+            if isinstance(order, VersionName):
+                store_version(order, self._versions)
+                return VersionDone()
+            return MergeDone.from_result(self._merge(order))
+        except Failure as error:
+            self._report_result(order, error)
+            raise
+
     def _merge(self, order: MergeOrder) -> MergeResult:
+        versions = self._versions
         with self._slots as slots:
-            try:
-                result = merge_and_store(
-                    order, self._store, self._threads, slots.sleep_without_slot
-                )
-            except Failure as error:
-                self._report_result(order, error)
-                raise
+            sleep = slots.sleep_without_slot
+            result = merge_and_store(order, versions.store, versions.threads, sleep, versions)
         with self._done_lock:
             self.merges_done += 1
         self._report_result(order, result)

@@ -17,7 +17,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from decodiloco.config import Config, RetentionConfig, RunConfig, parse_config
+from decodiloco.config import Config, RunConfig, parse_config
 from decodiloco.config.changes import (
     as_text,
     parse_assignments,
@@ -28,10 +28,11 @@ from decodiloco.config.loading import apply_override
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS
 from decodiloco.config.resolving import flatten, with_values
 from decodiloco.connect.backends import disk_folder
-from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.budget import MB, StoreBudget
+from decodiloco.health.budget import StoreBudget, unchangeable
 from decodiloco.health.problems import format_size, format_some
+from decodiloco.health.store_size import MB
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.launch.folder import (
     COMMAND_FILE,
@@ -45,6 +46,7 @@ from decodiloco.launch.folder import (
 )
 from decodiloco.learner.disk import checked_parts, disk_name
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.merge.versions import VersionReader, rebuilding_threads
 from decodiloco.operate.set_settings import (
     ChangedValues,
     asked_values,
@@ -53,7 +55,7 @@ from decodiloco.operate.set_settings import (
     with_budget_values,
 )
 from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
-from decodiloco.protocol.state import RunState
+from decodiloco.protocol.state import RULES_VERSION, RunState
 from decodiloco.protocol.steering import (
     BUDGET,
     KEEP_MERGES,
@@ -65,11 +67,13 @@ from decodiloco.protocol.steering import (
     check_pins,
     with_implied_values,
 )
+from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.blobs import BlobStore, LazyParts
+from decodiloco.store.blobs import BlobReader, BlobStore, LazyParts
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.keys import checkpoint_key, initial_blobs, opening_key, prefixes_of
+from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import (
     Opening,
@@ -81,7 +85,6 @@ from decodiloco.store.run.opening import (
 from decodiloco.training.text.corpus import check_data_exists
 from streams.envelope import Envelope
 from streams.errors import UsageError
-from streams.manifest import Manifest
 
 COPY_THREADS = 4
 
@@ -102,7 +105,7 @@ class ParentRun:
     """The run to fork. `place` names it, and `here` is where this machine finds it."""
 
     opening: Opening
-    envelopes: Iterable[Envelope]
+    read_tape: Callable[[], Iterable[Envelope]]
     store: BlobStore
     place: str
     here: Mapping[str, Any]
@@ -162,7 +165,7 @@ def fork_run(
     if name == parent.opening.run.name:
         raise UsageError(f"--name {name} is the parent's name; choose another")
     data_step = request.step if request.data_step is None else request.data_step
-    point = find_fork_point(parent.opening, parent.envelopes, request.step, data_step)
+    point = find_fork_point(parent.opening, parent.read_tape(), request.step, data_step)
     run, _ = fork_settings(point.state, name, values)
     folder = request.folder or _default_folder(parent, name)
     if (folder / "run.toml").exists():
@@ -178,7 +181,7 @@ def fork_run(
     if not is_same_text:
         check_data_exists(run.training.data)
     with lock_folder(folder), closing(open_store(here.store, here.store_endpoint)) as store:
-        stores = ForkStores(parent.store, store, disks)
+        stores = ForkStores(parent.store, store, disks, parent.read_tape)
         opening = store_fork(point, run, parent.place, stores, report_progress)
         for file in (COMMAND_FILE, OPTIONS_FILE, *[TEXT_ID_FILE] * is_same_text):
             if parent.folder and (parent.folder / file).exists():
@@ -215,9 +218,7 @@ def _fitted_to_disk(
     peak_mb = StoreBudget.of(run, state.layout).peak_bytes(kept) / MB
     if room_mb < peak_mb <= (kept.budget_mb or 0) and not any("retention" in x for x in values):
         pins = state.config.retention.pins  # the budget is fitted before the fork drops them
-        least_mb = budget.least_mb(
-            RetentionConfig(keep_checkpoints=kept.checkpoints_kept, pins=pins)
-        )
+        least_mb = budget.least_mb(unchangeable(kept).model_copy(update={"pins": pins}))
         lowered = {BUDGET: int(max(room_mb, least_mb))} | (
             {STATES_MB: 0} if kept.states_mb == 0 else {}
         )
@@ -302,6 +303,7 @@ class ForkStores:
     parent: BlobStore
     fork: BlobStore
     disks: Path
+    read_tape: Callable[[], Iterable[Envelope]]  # the parent's; read only if blobs are missing
 
 
 def fork_settings(
@@ -311,7 +313,7 @@ def fork_settings(
     old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
     old = with_checked_values(old, {"name": name, "retention.pins": ()})
     check_forkable(values, STORED_TEXT_KEYS if old.model.source else ())
-    values = with_budget_values(state, asked_values(old, values))
+    values = with_budget_values(replace(state, rules=RULES_VERSION), asked_values(old, values))
     values = with_implied_values(old, values, state.step, state.tokens)
     run = with_chosen_limits(with_chosen_outer(with_checked_values(old, values)))
     check_pins(old, run)
@@ -338,35 +340,58 @@ def store_fork(
     state, parent = point.state, _fitted(point.parent(source), point.state, run)
     opening = replace(state.opening, run=run, fragments=state.parameters, stored=b"", parent=parent)
     as_parent = replace(opening, run=state.opening.run)
-    pairs = list(zip(initial_blobs(as_parent), initial_blobs(opening), strict=True))
+    pairs = zip(initial_blobs(as_parent), initial_blobs(opening), strict=True)
+    uncopied = {old_key: blob for (old_key, _), blob in pairs}
+    versions = VersionReader(stores.parent, recipes=TapeRecipes(state.opening, stores.read_tape))
 
-    def copy_blob(pair: tuple[tuple[str, Manifest], tuple[str, Manifest]]) -> None:
-        (old_key, manifest), (key, _) = pair
-        stores.fork.put(key, LazyParts(checked_parts(stores.parent, old_key, manifest)))
+    def copy_blob(source: BlobReader, old_key: str) -> None:
+        key, manifest = uncopied.pop(old_key)
+        stores.fork.put(key, LazyParts(checked_parts(source, old_key, manifest)))
+
+    def copy_fragment(fragment: int) -> None:
+        version = state.version_name(fragment)
+        source = versions.whole(version)
+        for old_key, _ in version.state_blobs:
+            if old_key in uncopied:  # a fork without patches takes no residual
+                copy_blob(source, old_key)
+        versions.cache.drop(fragment)
 
     def copy_checkpoint(learner: ParentLearner) -> ParentLearner:
         return _with_checkpoint(point, run, learner, stores)
 
-    total, learners = len(pairs) + len(parent.learners), []
-    with ThreadPoolExecutor(COPY_THREADS) as pool:
+    fragments = len(state.fragments)
+    total = fragments + len(parent.learners)
+    learners = []
+    with ThreadPoolExecutor(max(COPY_THREADS, rebuilding_threads())) as pool:
         try:
-            for done, _ in enumerate(pool.map(copy_blob, pairs), 1):
+            for done, _ in enumerate(pool.map(copy_fragment, range(fragments)), 1):
                 report_progress(done, total)
+            for old_key in list(uncopied):
+                copy_blob(stores.parent, old_key)
             for learner in pool.map(copy_checkpoint, parent.learners):
                 learners.append(learner)
-                report_progress(len(pairs) + len(learners), total)
+                report_progress(fragments + len(learners), total)
         except BlobMissing as error:
-            raise BlobMissing(
-                f"{error}; if retention has just deleted merge {state.step}, fork a later one, or "
-                f"keep it first with `decodiloco retain --pin {state.step}`"
-            ) from None
+            raise _explained(error, state, stores) from None
         finally:
+            versions.close()
             pool.shutdown(cancel_futures=True)
     ModelFiles(stores.parent, state.opening.run).copy_to(stores.fork, run.name)
     opening = replace(opening, parent=parent.model_copy(update={"learners": tuple(learners)}))
     payload, manifest = encode_opening(opening)
     stores.fork.put(opening_key(run.name, manifest), [payload])
     return opening
+
+
+def _explained(error: BlobMissing, state: RunState, stores: ForkStores) -> BlobMissing:
+    text = str(error)
+    if isinstance(error, VersionLost):
+        lost = error.fragment, error.version
+        text += f". {describe_lost_states(stores.parent, state.run, stores.read_tape(), *lost)}"
+    return BlobMissing(
+        f"{text}; if retention has just deleted merge {state.step}, fork a later one, or keep it "
+        f"first with `decodiloco retain --pin {state.step}`"
+    )
 
 
 def _fitted(parent: Parent, state: RunState, new: RunConfig) -> Parent:

@@ -1,7 +1,8 @@
 """`decodiloco restore`: recreates a run's streams from its archive, or gives up lost events.
 
 The whole archive is verified before any server is modified. Every record is restored byte for byte
-at its original position, so the tape has the same digest and followers can continue.
+at its original position, so the tape has the same digest and followers can continue. If the store
+cannot give the archive's last state, the tape ends at the newest one that it can give.
 """
 
 from __future__ import annotations
@@ -10,13 +11,20 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from typing import Literal
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import resolve_config
-from decodiloco.connect.archive import SegmentName, list_segments, read_archive, read_segment
+from decodiloco.connect.archive import (
+    SegmentName,
+    encode_archive_segment,
+    list_segments,
+    read_archive,
+    read_segment,
+)
 from decodiloco.connect.backends import Backends, opened_store
 from decodiloco.connect.tape_check import (
     Evidence,
@@ -29,13 +37,17 @@ from decodiloco.connect.tape_check import (
 from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.keys import operator_endpoint, roster_learners
+from decodiloco.operate.resume_point import find_resume_point
+from decodiloco.process.progress import progress
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.state import RunState
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, read_small
-from decodiloco.store.keys import blobs_named_by, global_key, opening_key, prefixes_of
+from decodiloco.store.keys import opening_key, prefixes_of
 from decodiloco.store.run.opening import decode_opening
+from decodiloco.store.run.stored_opening import read_opening
 from decodiloco.syncer.follower import catch_up
 from decodiloco.syncer.service import fingerprint
 from streams.access.permissions import Identity
@@ -74,10 +86,11 @@ class ArchiveSummary:
     closed: bool = False
     learner_steps: dict[str, int] = field(default_factory=dict)
     """The step of each active learner's last join or offer."""
-    newest_merges: dict[int, FragmentMerged] = field(default_factory=dict)
-    """The last merge of each fragment, from which the run resumes."""
     inboxes: dict[str, tuple[str, int]] = field(default_factory=dict)
     """The id of each region's inbox, and the sequence of its last recorded message."""
+    whole: ArchiveSummary | None = None
+    """The summary of the whole archive, if this one ends before it because of `cause`."""
+    cause: str = ""
 
     def add(self, record: Envelope) -> None:
         self.chain = Chain(self.chain.run, record.position, record.digest)
@@ -89,9 +102,8 @@ class ArchiveSummary:
                 self.round = record.event.round
             case RunOpened():
                 self.opened = record.event
-            case FragmentMerged(step=step, fragment=fragment):
+            case FragmentMerged(step=step):
                 self.step = step
-                self.newest_merges[fragment] = record.event
             case LearnerJoined(learner=learner) | DeltaOffered(learner=learner):
                 self.learner_steps[learner] = record.event.learner_step
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
@@ -107,6 +119,12 @@ class ArchiveSummary:
             f"run {run} is restored: positions 1 to {chain.position}, {self.step} merges; its last "
             f"record is {chain.digest.hex()[:16]}, written {age_seconds:.0f} s ago"
         )
+        if self.whole is not None:
+            yield (
+                f"lost in the store: merges {self.step + 1} to {self.whole.step}, although they "
+                f"were archived ({self.cause}). Their events are now in "
+                f"{prefixes_of(run)['given-up']}"
+            )
         if self.closed:
             yield "the run was already closed; at most the learners' leave events are missing"
             return
@@ -169,7 +187,7 @@ async def restore(
 
     `endpoint` is the NATS address, with the operator's key if the run uses keys. Raises
     SegmentCorrupt for a gap, a fork or an altered segment; ConfigDiffers if the run was created
-    with other settings; BlobMissing if the newest versions are gone; TransientError if there is no
+    with other settings; BlobMissing if no state can be rebuilt; TransientError if there is no
     archive; and StreamExists if the server already has events of this run; with `replace`,
     unarchived ones.
     """
@@ -184,8 +202,11 @@ async def restore(
             position = summary.chain.position
             if replace:
                 await _check_same_history(connection.tape(run.name), store)
-                await restore.delete_tape(connection, run.name, position)
+                archived = (summary.whole or summary).chain.position
+                await restore.delete_tape(connection, run.name, archived)
             restored = await restore.begin_restore(connection, run.name, summary.replicas)
+            if summary.whole is not None:
+                await asyncio.to_thread(cut_archive, store, run.name, position)
             await append_missing(connection.tape(run.name), store, restored, summary.chain)
             await asyncio.to_thread(write_note, store, run.name, position, summary.round)
             await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
@@ -208,8 +229,33 @@ def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
             f"run {run} has no archive in {store.url}, so it cannot be restored; "
             "`decodiloco archive` must run while the tape still exists"
         )
-    _check_newest_blobs(store, summary)
-    return summary
+    assert summary.opened is not None
+    opening = read_opening(store, summary.opened)
+    read_tape = partial(read_archive, store, run)
+    with progress("rebuilding") as report_progress:
+        point = find_resume_point(store, opening, read_tape, report_progress)
+    if not point.cause:
+        return summary
+    earlier = ArchiveSummary(
+        Chain(run), replicas=summary.replicas, whole=summary, cause=point.cause
+    )
+    for record in islice(read_tape(), point.position):
+        earlier.add(record)
+    return earlier
+
+
+def cut_archive(store: BlobStore, run: str, position: int) -> None:
+    """Sets the events after a position aside. At no moment does the archive have a gap."""
+    for name in reversed(list_segments(store, run)):
+        if name.first_position + RECORDS_MAX <= position:
+            return
+        segment = read_segment(store, run, name)
+        if segment.last <= position:
+            continue
+        if kept := [record for record in segment.records if record.position <= position]:
+            key, payload = encode_archive_segment(segment.before, kept)
+            store.put(key, [payload])
+        _move_segment(store, run, name.key)
 
 
 async def append_missing(tape: Tape, store: BlobStore, restored: int, chain: Chain) -> None:
@@ -267,20 +313,6 @@ async def _check_same_event(tape: Tape, record: Envelope) -> None:
             f"run {tape.run}: the partly restored stream differs from the archive at "
             f"position {record.position}; delete the stream and restore again"
         )
-
-
-def _check_newest_blobs(store: BlobStore, summary: ArchiveSummary) -> None:
-    """Check that the blobs to resume from exist: a lagging archive may end below the horizon."""
-    run = summary.chain.run
-    for fragment in sorted(summary.newest_merges):
-        for key, manifest in blobs_named_by(run, summary.newest_merges[fragment]):
-            if store.size(key) != manifest.bytes:
-                raise BlobMissing(
-                    f"the archive of run {run} ends at position {summary.chain.position}, and the "
-                    f"run cannot resume from there: blob {key} is not in {store.url} any more. "
-                    "It was deleted by retention or lost; recover it from a backup. Nothing "
-                    f"was restored; `replay show {store.url}/{run}` prints the archived events"
-                )
 
 
 def _next_batch(records: Iterator[Envelope]) -> list[Envelope]:
@@ -342,7 +374,7 @@ async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunSt
     resolve_config(config, state.opening.run)
     position = state.position
     if is_behind:
-        await asyncio.to_thread(_check_newest_parameters, backends.store, state)
+        await asyncio.to_thread(_check_newest_versions, backends.store, state)
         position = await _record_loss(backends, state)
     event = (await read_existing(backends.tape, position - 1, 1))[0].event
     if not isinstance(event, EventsGivenUp):
@@ -378,16 +410,18 @@ async def _record_loss(backends: Backends, state: RunState) -> int:
     return outcome.last
 
 
-def _check_newest_parameters(store: BlobStore, state: RunState) -> None:
-    for fragment, merged in enumerate(state.fragments):
-        # Retention deletes a version's parameters before its momentum and report.
-        key = global_key(state.run, fragment, merged.version, merged.parameters)
-        if store.size(key) != merged.parameters.bytes:
+def _check_newest_versions(store: BlobStore, state: RunState) -> None:
+    versions = VersionReader(store)
+    for fragment in range(len(state.fragments)):
+        try:
+            versions.whole(state.version_name(fragment))
+        except BlobMissing as error:
             raise BlobMissing(
-                f"run {state.run} cannot continue from position {state.position}: blob {key} is "
-                f"not in {store.url} any more. It was deleted by retention or lost. Nothing was "
-                "given up; use newer NATS data, or `decodiloco restore --replace`"
-            )
+                f"{error}. It was deleted by retention or lost, so the run cannot continue from "
+                f"position {state.position}. Nothing was given up; use newer NATS data, or "
+                "`decodiloco restore --replace`"
+            ) from None
+        versions.cache.drop(fragment)
 
 
 async def _set_segments_aside(backends: Backends, position: int) -> None:

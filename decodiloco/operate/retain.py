@@ -6,34 +6,37 @@ the horizon and deletes the blobs.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import TypedDict
 
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
 from decodiloco.health.budget import StoreBudget
+from decodiloco.health.store_size import MB
 from decodiloco.operate.set_settings import change_settings, with_budget_values
-from decodiloco.protocol.horizon import horizon_position
+from decodiloco.protocol.horizon import HISTORY_MB, horizon_position
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.steering import BUDGET, KEEP_MERGES, STATES_MB
+from decodiloco.protocol.steering import BUDGET, KEEP_MERGES, STATES_MB, with_implied_values
 from decodiloco.rules_versions import rules_of
+from decodiloco.store.run.inventory import FILE_BYTES, Inventory, StoredBlob
+from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.retention import (
     KeptStates,
     OlderStates,
     PositionedBlobEvent,
     RetainedVersions,
-    deletable_blobs,
     describe_ranges,
     has_deletable_blobs,
     positions_kept,
-    superseded_positions,
 )
-from decodiloco.syncer.command_runner import with_older_states
-from decodiloco.syncer.leader_term import checkpoints_to_keep
-from streams.errors import UsageError
-from streams.events import RetentionAsked
+from decodiloco.syncer.retention_jobs import with_older_states
+from streams.envelope import Envelope
+from streams.errors import TransientError, UsageError
+from streams.events import HorizonRaised, RetentionAsked
 
 
 class BestMerge(TypedDict):
@@ -51,7 +54,7 @@ class RetentionPlan:
     `blobs` and `bytes` count what is still retained, `going_blobs` and `going_bytes` the part that
     would be deleted. `states` are the stretches of whole states, as first and last merge.
     `bytes_max` is the store's peak under `keep_merges`, None if there is none. `asked` and `pinned`
-    confirm `--apply` and a change of pins.
+    confirm `--apply` and a change of pins. No merge is deleted below `history_bytes_max`.
     """
 
     run: str
@@ -71,12 +74,14 @@ class RetentionPlan:
     states_bytes_max: int
     finished: bool
     bytes_max: int | None = None
+    history_bytes_max_before: int = 0
+    history_bytes_max: int = 0
     asked: str = ""
     pinned: str = ""
 
     def summary(self) -> Iterator[str]:
         """What the run keeps, as text."""
-        before = _format_merges(self.keep_merges_before)
+        before = _format_merges(self.keep_merges_before, self.history_bytes_max_before)
         yield (
             f"run {self.run} at merge {self.step}, position {self.position}: keeps {before}, "
             f"replayable from position {self.horizon or 1}; {self.blobs:,} blobs, "
@@ -88,13 +93,14 @@ class RetentionPlan:
             fate = "kept" if best["kept"] else "deleted"
             yield f"best: merge {best['step']}, validation loss {best['loss']:.4f}, {fate}"
         yield (
-            f"a state takes {_format_size(self.state_bytes)}; older ones without a pin take at "
-            f"most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
+            f"a state takes up to {_format_size(self.state_bytes)}; older ones without a pin "
+            f"take at most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
         )
         if self.bytes_max and not self.finished:
+            kept = _format_merges(self.keep_merges, self.history_bytes_max)
             yield (
-                f"with {_format_merges(self.keep_merges)} and the learners so far, the store takes "
-                f"up to {_format_size(self.bytes_max)}"
+                f"with {kept} and the learners so far, the store takes up to "
+                f"{_format_size(self.bytes_max)}"
             )
         if self.finished:
             yield "the run is finished: it deletes nothing more, so these states need no pin"
@@ -104,10 +110,16 @@ class RetentionPlan:
     def lines(self) -> Iterator[str]:
         """The summary and the effect of `keep_merges`, as text."""
         yield from self.summary()
-        if self.keep_merges:
+        if self.keep_merges and self.history_bytes_max:
+            yield (
+                f"to keep {_format_merges(self.keep_merges, self.history_bytes_max)}: the oldest "
+                f"merges are deleted beyond that, {_format_size(self.going_bytes)} of the current "
+                f"{_format_size(self.bytes)}"
+            )
+        elif self.keep_merges:
             yield (
                 f"to keep {_format_merges(self.keep_merges)}: data before a snapshot is deleted "
-                f"once {self.keep_merges} merges follow it, about every {self.keep_merges} merges"
+                f"once {self.keep_merges} merges follow it"
             )
             yield (
                 f"{self.going_blobs:,} of the current blobs would be deleted, "
@@ -122,13 +134,36 @@ class RetentionPlan:
         yield self.asked or "dry run: add --apply to apply this setting"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StoredRun:
     """The current state of a run, the events whose blobs are retained, and its whole states."""
 
     state: RunState
     events: list[PositionedBlobEvent]
     kept: KeptStates
+    inventory: Inventory
+
+    @staticmethod
+    def of(opening: Opening, envelopes: Iterable[Envelope] = ()) -> StoredRun:
+        inventory = Inventory(opening.run.name, opening.run.retention.checkpoints_kept)
+        run = StoredRun(initial_state(opening), [], KeptStates(opening.step), inventory)
+        for envelope in envelopes:
+            run.add(envelope)
+        return run
+
+    def add(self, envelope: Envelope) -> None:
+        """Takes the next record of the tape."""
+        event = envelope.event
+        self.state = fold(self.state, envelope)
+        self.kept.add(envelope)
+        self.inventory.add(envelope)
+        if has_deletable_blobs(event):
+            self.events.append(PositionedBlobEvent(envelope.position, event))
+        elif isinstance(event, HorizonRaised):
+            kept = frozenset(event.kept)
+            self.events = [
+                x for x in self.events if x.position > event.position or x.position in kept
+            ]
 
 
 async def retain(
@@ -148,27 +183,17 @@ async def retain(
         run, pinned = await _read_run(connection), ""
         if pin or unpin:
             run, pinned = await _change_pins(address, connection, run, pin, unpin)
-        state, stated = run.state, {} if keep_merges is None else {KEEP_MERGES: keep_merges}
-        if budget_mb is not None:
-            stated = with_budget_values(state, {**stated, BUDGET: budget_mb})
-            keep_merges = int(stated[KEEP_MERGES])
-            steered = {**dict(state.steered), STATES_MB: str(stated[STATES_MB])}
-            run = replace(run, state=replace(state, steered=tuple(steered.items())))
-        plan = replace(plan_retention(run, keep_merges), pinned=pinned)
-        if keep_merges is None or not apply:
+        state = run.state
+        plan, stated = propose(run, keep_merges, budget_mb, apply)
+        plan = replace(plan, pinned=pinned)
+        if not (stated and apply):
             return plan
-        if state.closing is not None:
-            raise UsageError(
-                f"run {state.run} is {'closed' if state.closed else 'closing'}, so its retention "
-                "cannot change. `decodiloco retain RUN --shrink` frees most of a finished run "
-                "folder; elsewhere, delete its whole prefix in the store when you no longer need it"
-            )
         if budget_mb is not None:
             assignments = [f"{key}={value}" for key, value in stated.items()]
             at = (await change_settings(address, assignments, "decodiloco retain")).position
         else:
             message = RetentionAsked(
-                speaker=SENDER, life=random_incarnation(), said=1, keep_merges=keep_merges
+                speaker=SENDER, life=random_incarnation(), said=1, keep_merges=plan.keep_merges
             )
             at = await send_and_wait(
                 connection,
@@ -179,19 +204,61 @@ async def retain(
         return replace(plan, asked=f"applied: recorded on the tape at position {at}")
 
 
+def retain_stopped(
+    run: StoredRun,
+    keep_merges: int | None,
+    apply: bool,
+    pin: Collection[int] = (),
+    unpin: Collection[int] = (),
+    budget_mb: int | None = None,
+) -> RetentionPlan:
+    """Like `retain`, for the recorded tape of a run without a server. It changes nothing."""
+    pins_after(run, pin, unpin)
+    plan, _ = propose(run, keep_merges, budget_mb, apply)
+    if run.state.closing is None and (apply or pin or unpin):
+        raise TransientError(
+            f"run {run.state.run} is stopped, and only its syncer can record a change; continue "
+            "it with `decodiloco up`, then repeat this command"
+        )
+    return plan
+
+
+def propose(
+    run: StoredRun, keep_merges: int | None, budget_mb: int | None, apply: bool
+) -> tuple[RetentionPlan, dict[str, object]]:
+    """The plan for these options, and the settings that they change."""
+    state = run.state
+    options = {KEEP_MERGES: keep_merges, BUDGET: budget_mb}
+    stated = {key: value for key, value in options.items() if value is not None}
+    if stated and apply and state.closing is not None:
+        raise UsageError(
+            f"run {state.run} is {'closed' if state.closed else 'closing'}, so its retention "
+            "cannot change. `decodiloco retain RUN --shrink` frees most of a finished run "
+            "folder; elsewhere, delete its whole prefix in the store when you no longer need it"
+        )
+    if not stated:
+        return plan_retention(run, None), {}
+    values = with_budget_values(state, stated)
+    values = with_implied_values(state.config, values, state.step, state.tokens)
+    limits = {key: str(values[key]) for key in (STATES_MB, HISTORY_MB) if key in values}
+    proposed = replace(state, steered=tuple((dict(state.steered) | limits).items()))
+    plan = plan_retention(replace(run, state=proposed), int(values[KEEP_MERGES]))
+    return replace(plan, history_bytes_max_before=MB * state.config.retention.history_mb), values
+
+
 def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
     """Count what is retained, and what `keep_merges` would delete; None proposes no change."""
-    state, events, at = run.state, run.events, run.state.position
-    needs = RetainedVersions(frozenset(state.offers), state.versions, state.versions)
-    needed = positions_kept(events, at, needs)
-    kept = with_older_states(needed, state, events, at, state.step + (keep_merges or 0))
-    deletable = deletable_blobs(state.run, events, at, kept) if keep_merges else ()
-    retained = deletable_blobs(state.run, events, at, ())
-    older, best = OlderStates(events, at, state.opening.versions), state.retention.best
-    keeps_states = rules_of(state.rules).can_be_steered
+    state, best = run.state, run.state.retention.best
+    at = state.position
+    older = OlderStates(run.events, at, state.opening.versions, run.inventory.bytes_to_keep)
+    deletable = _deletable(run, older, keep_merges) if keep_merges else []
+    retained = run.inventory.blobs_outside(())
     keep = state.keep_merges if keep_merges is None else keep_merges
-    budget = StoreBudget.of(state.config, state.layout, len(state.learners))
-    peak_bytes = budget.peak_bytes(state.config.retention.model_copy(update={"keep_merges": keep}))
+    retention = state.config.retention.model_copy(update={"keep_merges": keep})
+    budget = StoreBudget.of(state.config, state.layout, len(state.learners), state.rules)
+    if budget.rebuilds:
+        older.state_bytes = round(budget.older_state_bytes(retention))
+    keeps_states = rules_of(state.rules).can_be_steered
     return RetentionPlan(
         run=state.run,
         keep_merges_before=state.keep_merges,
@@ -200,17 +267,33 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
         position=at,
         step=state.step,
         blobs=len(retained),
-        bytes=sum(manifest.bytes for _, manifest in retained),
+        bytes=sum(each.bytes for each in retained),
         going_blobs=len(deletable),
-        going_bytes=sum(manifest.bytes for _, manifest in deletable),
+        going_bytes=sum(each.bytes for each in deletable),
         states=run.kept.ranges(),
         pins=sorted(state.config.retention.pins),
         best=BestMerge(step=best[0], loss=best[1], kept=run.kept.has(best[0])) if best else None,
         state_bytes=older.state_bytes,
         states_bytes_max=older.room_bytes(state.config.retention) if keeps_states else 0,
         finished=state.closing is not None,
-        bytes_max=round(peak_bytes) if keep else None,
+        bytes_max=round(budget.peak_bytes(retention)) if keep else None,
+        history_bytes_max_before=MB * retention.history_mb,
+        history_bytes_max=MB * retention.history_mb,
     )
+
+
+def _deletable(run: StoredRun, older: OlderStates, keep_merges: int) -> list[StoredBlob]:
+    """The blobs that a horizon at the end would release; under a budget, the oldest beyond it."""
+    state = run.state
+    needs = RetainedVersions(frozenset(state.offers), state.versions, state.versions)
+    needed = positions_kept(run.events, state.position, needs)
+    kept = with_older_states(needed, state, older, state.step + keep_merges)
+    blobs = run.inventory.blobs_outside(kept)
+    if not state.config.retention.history_mb:
+        return blobs
+    excess_bytes = state.retention.history_bytes - MB * state.config.retention.history_mb
+    freed_bytes = list(accumulate((FILE_BYTES + each.bytes for each in blobs), initial=0))
+    return blobs[: bisect_left(freed_bytes, excess_bytes)]
 
 
 def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> list[int]:
@@ -265,23 +348,15 @@ def _not_kept(run: StoredRun, step: int) -> UsageError:
 
 
 async def _read_run(connection: RunConnection) -> StoredRun:
-    state, events = initial_state(connection.opening), []
-    states = KeptStates(connection.opening.step)
-    last = await connection.tape.last()
-    async for envelope in read_events(connection.tape, last):
-        state = fold(state, envelope)
-        states.add(envelope)
-        if has_deletable_blobs(envelope.event):
-            events.append(PositionedBlobEvent(envelope.position, envelope.event))
-    horizon = state.retention.horizon
-    if horizon is not None:
-        kept = frozenset(horizon.kept)
-        events = [each for each in events if each[0] > horizon.position or each[0] in kept]
-    superseded = superseded_positions(events, checkpoints_to_keep(state))
-    return StoredRun(state, [each for each in events if each.position not in superseded], states)
+    run = StoredRun.of(connection.opening)
+    async for envelope in read_events(connection.tape, await connection.tape.last()):
+        run.add(envelope)
+    return run
 
 
-def _format_merges(keep_merges: int) -> str:
+def _format_merges(keep_merges: int, history_bytes_max: int = 0) -> str:
+    if keep_merges and history_bytes_max:
+        return f"all merges that fit into {_format_size(history_bytes_max)}"
     return f"at least the newest {keep_merges} merges" if keep_merges else "everything"
 
 

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_low
 
 from decodiloco.config import Config, RunConfig
@@ -22,6 +22,7 @@ from decodiloco.fragments.partition import TensorSpec, partition, with_fitted_fr
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
 from decodiloco.protocol.bandwidth import TrafficSettings
 from decodiloco.protocol.pace import moving_average
+from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams import events
@@ -40,7 +41,7 @@ READ_RECORDS = 128
 class RunOutline:
     """`run` has the opening's settings, but the present end and retention.
 
-    `source` names the layout's. The last five fields are what the tape tells, if anything.
+    `source` names the layout's. The last six fields are what the tape tells, if anything.
     """
 
     run: RunConfig
@@ -52,6 +53,7 @@ class RunOutline:
     merge_seconds: float | None = None
     learners: int = 0
     is_open: bool = False
+    rules: int = RULES_VERSION
 
 
 def match_count(model: str) -> re.Match[str] | None:
@@ -104,7 +106,8 @@ async def read_outline(config: Config) -> RunOutline | None:
                 f"{backends.store.url} does not hold run {opened.run}, which was created with the "
                 f"store {sanitize(opened.store)}; mount it or correct here.store"
             ) from None
-        return outline_of(opening, *await _read_newest(backends.tape))
+        outline = outline_of(opening, *await _read_newest(backends.tape))
+        return replace(outline, rules=opened.rules)
 
 
 def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) -> RunOutline:
@@ -120,6 +123,7 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
                 values |= {each.key: each.value for each in event.values}
             case events.RetentionAsked():
                 values["retention.keep_merges"] = str(event.keep_merges)
+                values["retention.history_mb"] = "0"
             case events.DeltaOffered() if min(event.tokens, event.inner_steps) > 0:
                 tokens, steps[event.learner] = event.tokens / event.inner_steps, event.step_seconds
                 if event.manifest.codec in allowed_codecs(run, run.codecs.delta) and not is_whole:

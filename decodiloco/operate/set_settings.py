@@ -21,8 +21,9 @@ from decodiloco.config.resolving import OUTER_KEYS, flatten, with_values
 from decodiloco.config.table import setting_name
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
-from decodiloco.health.budget import StoreBudget
+from decodiloco.health.budget import StoreBudget, unchangeable
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.protocol.horizon import HISTORY_MB
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.steering import (
@@ -179,17 +180,18 @@ def asked_values(run: RunConfig, values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, Any]:
-    """With the `keep_merges` and `states_mb` that a budget leaves, unless `values` have them."""
+    """With the settings that a budget chooses, unless `values` have them."""
     if BUDGET not in values:
         return dict(values)
     run = with_checked_values(state.config, values)
     names = [key.removeprefix("retention.") for key in values if key.startswith("retention.")]
-    given = run.retention.model_dump(include={*names, "pins"})
-    # It stays; but left out beside `keep_merges = 0`, it is 2 once old merges are deleted.
-    kept = RetentionConfig(keep_checkpoints=state.config.retention.keep_checkpoints)
-    given.setdefault("keep_checkpoints", kept.checkpoints_kept)
-    fitted = StoreBudget.of(run, state.layout, len(state.learners)).fitted(RetentionConfig(**given))
+    given = unchangeable(run.retention).model_dump(exclude_unset=True)
+    given |= run.retention.model_dump(include={*names})
+    budget = StoreBudget.of(run, state.layout, len(state.learners), state.rules)
+    fitted = budget.fitted(RetentionConfig(**given))
     chosen = {KEEP_MERGES: fitted.keep_merges, STATES_MB: fitted.states_mb}
+    if budget.rebuilds:
+        chosen[HISTORY_MB] = fitted.history_mb
     return {key: as_text(each) for key, each in chosen.items()} | dict(values)
 
 

@@ -24,21 +24,32 @@ from decodiloco.launch.logs import append_entry
 from decodiloco.launch.servers import running_nats
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.storing import store_version
+from decodiloco.merge.versions import VersionReader
 from decodiloco.process.logs import diverted_logging, get_logger
-from decodiloco.protocol.commands import RaiseHorizon, SweepStore
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold
+from decodiloco.protocol.rounds import version_made_by
 from decodiloco.protocol.snapshot import encode_state
-from decodiloco.protocol.state import Horizon, RunState, SnapshotReference
+from decodiloco.protocol.state import Horizon, RunState
+from decodiloco.protocol.stored_versions import version_stored
 from decodiloco.store.blobs import put_small
-from decodiloco.store.keys import snapshot_key
+from decodiloco.store.keys import manifests_of, snapshot_key
 from decodiloco.store.run.retention import OlderStates, RetainedVersions, positions_kept
-from decodiloco.syncer.command_runner import read_needed_events, sweep_below_horizon
+from decodiloco.store.run.sweep import read_blob_events
 from decodiloco.syncer.follower import catch_up, read_snapshot
+from decodiloco.syncer.retention_jobs import RetentionJobs
 from decodiloco.syncer.service import fingerprint
 from streams.address import strip_credentials
 from streams.errors import TransientError, UsageError
-from streams.events import Event, HorizonRaised, SnapshotStored, StoreSwept, SyncerTookOver
+from streams.events import (
+    Event,
+    FragmentMerged,
+    HorizonRaised,
+    SnapshotStored,
+    StoreSwept,
+    SyncerTookOver,
+)
 from streams.tape import Appended, append_confirmed
 
 WRITER = "shrink"
@@ -95,6 +106,7 @@ class _LastWriter:
         assert state.closed is not None, "a run with a summary is closed"
         self.state = state
         self._backends = backends
+        self._jobs = RetentionJobs(backends)
         self._writer = TapeWriter(WRITER, state.fence + 1)
 
     async def raise_horizon_to_end(self) -> None:
@@ -107,7 +119,8 @@ class _LastWriter:
                 fingerprint=fingerprint(),
             )
         )
-        await self._finish_pending()  # the state has room for one next horizon only
+        await self._store_kept_versions()
+        await self._finish_pending()  # the state has room for only so many next horizons
         state = self.state
         key = partial(snapshot_key, state.run, state.position)
         manifest = put_small(self._backends.store, key, encode_state(state))
@@ -119,17 +132,35 @@ class _LastWriter:
         if (horizon := self.state.retention.horizon) and not horizon.swept:
             await self._sweep(horizon)
         if snapshot := self.state.retention.next:
-            kept = await self._kept_below(snapshot)
+            store, opening = self._backends.store, self.state.opening
+            then = read_snapshot(store, opening, snapshot.position, snapshot.manifest)
+            kept = await self._kept_below(then)
             await self._append(
                 HorizonRaised(position=snapshot.position, snapshot=snapshot.manifest, kept=kept)
             )
             await self._finish_pending()
 
-    async def _kept_below(self, snapshot: SnapshotReference) -> tuple[int, ...]:
+    async def _store_kept_versions(self) -> None:
+        """Stores a kept version whole where the blobs that would rebuild it take more."""
+        kept = await self._kept_below(self.state)
+        versions = VersionReader(self._backends.store)
+        earlier: list[int] = []
+        for position, event in await read_blob_events(self._backends.tape, kept, 0, 0):
+            if not isinstance(event, FragmentMerged) or event.stored == "whole":
+                continue
+            bytes_to_keep = (await self._jobs.inventory_at(self.state)).bytes_to_keep
+            added_bytes = bytes_to_keep([*earlier, position]) - bytes_to_keep(earlier)
+            earlier.append(position)
+            version = version_made_by(event)
+            if added_bytes > sum(each.bytes for each in manifests_of(event) if each):
+                name = self.state.version_name(event.fragment, version)
+                await asyncio.to_thread(store_version, name, versions)
+                await self._append(version_stored(self.state, event.fragment, version))
+
+    async def _kept_below(self, then: RunState) -> tuple[int, ...]:
         """What any horizon needs, and of the older states only the pinned ones and the best."""
-        state, at, retention = self.state, snapshot.position, self.state.config.retention
-        events = await read_needed_events(self._backends, state, RaiseHorizon(at))
-        then = read_snapshot(self._backends.store, state.opening, at, snapshot.manifest)
+        state, at, retention = self.state, then.position, self.state.config.retention
+        events = await self._jobs.events_up_to(state, at)
         retained = RetainedVersions(frozenset(then.offers), then.versions, state.versions)
         best = state.retention.best[:1] if state.retention.best else ()
         least = retention.model_copy(update={"states_mb": 0, "pins": (*retention.pins, *best)})
@@ -137,9 +168,7 @@ class _LastWriter:
         return older.added_to(positions_kept(events, at, retained), least, None, state.step)
 
     async def _sweep(self, horizon: Horizon) -> None:
-        command = SweepStore(horizon.position)
-        events = await read_needed_events(self._backends, self.state, command)
-        blobs, size = sweep_below_horizon(self._backends.store, self.state, events, lambda: None)
+        blobs, size = await self._jobs.sweep(self.state)
         await self._append(StoreSwept(position=horizon.position, blobs=blobs, bytes=size))
 
     async def _append(self, event: Event) -> None:

@@ -24,17 +24,21 @@ from threadpoolctl import threadpool_limits
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.health.budget import MB, StoreBudget, learner_bytes
+from decodiloco.health.budget import StoreBudget
 from decodiloco.health.problems import explained, format_size
+from decodiloco.health.store_size import MB, learner_bytes
 from decodiloco.learner.device_link import DeviceLink, HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.anchors import Arrays, HostCopy, add_progress
 from decodiloco.learner.tensors.delta import encode_delta
 from decodiloco.learner.tensors.share import Share
 from decodiloco.learner.tensors.version_part import PartLayout, Version, VersionPart
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import Contribution, MergeOrder, StoredMerge
 from decodiloco.merge.outer_steps.isotropic import STRIP_ROWS
+from decodiloco.merge.storing import merge_and_store, store_version
+from decodiloco.merge.version_cache import STATE_BYTES_PER_ELEMENT
+from decodiloco.merge.versions import VersionReader
+from decodiloco.operate.daily_traffic import daily_traffic
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.process import kernel_loading
 from decodiloco.process.logs import get_logger
@@ -51,7 +55,7 @@ from decodiloco.store.formats.tensors import (
     open_tensors,
     read_tensors,
 )
-from decodiloco.store.keys import global_key, patch_key
+from decodiloco.store.keys import global_key, manifests_of, patch_key
 from streams.errors import TransientError
 
 SIZING_CPU_SECONDS = 3.0  # for further timings of a fragment in `doctor`; then: their median
@@ -73,9 +77,13 @@ merging: {merging_cores:.2f} cores, {merging_seconds:,.1f} s per cycle; mergers:
 cycle (every fragment merged once): {cycle_seconds:,.1f} s without mergers, limited by {cycle_bound}
 cycle if the syncer and all learners share one host's CPU: {shared_cycle_seconds:,.1f} s
 a learner adds {memory_bytes} of host memory, and takes {disk_bytes} of disk with AdamW
+a syncer holds {syncer_state_bytes} of weights and outer state, in memory or on its disk
 GPU memory is not estimated
-store: up to {store_bytes} with keep_merges = {keep_merges}; minimum budget: {least_budget_bytes}
+store: up to {store_bytes}, which holds {history}; minimum budget: {least_budget_bytes}
 each further learner, such as a guest, adds {further_learner_bytes} to the minimum budget
+per day: {written_bytes_per_day} written to the store in {write_requests_per_day:,} requests
+per day: {downloaded_bytes_per_day} downloaded from it in {read_requests_per_day:,} requests
+per day: up to {disk_written_bytes_per_day} written to each learner's disk
 """
 
 
@@ -110,21 +118,21 @@ def sizing_of(
     that without mergers and on fast connections; the shared one has the syncer, and learners
     without GPUs, on one host. `write_rate` is the store's in bytes per second, if known.
     """
-    layout, now, retention = outline.layout, outline.settings, outline.run.retention
+    layout, now = outline.layout, outline.settings
     count, steps = (
         sum(each.elements for each in layout.tensors),
         now.inner_steps * hosts.step_seconds,
     )
     coding, merging = count * (costs.up_ns + costs.down_ns) / 1e9, count * costs.merge_ns / 1e9
-    budget, (memory, disk) = StoreBudget(outline.run, layout, hosts.learners), learner_bytes(layout)
+    budget = StoreBudget(outline.run, layout, hosts.learners, outline.rules)
+    memory, disk = learner_bytes(layout)
     up, down = model_bytes(layout, now.delta), model_bytes(layout, now.fragment)
-    budgets = budget, replace(budget, learners=hosts.learners + 1)
-    least, with_one_more = (MB * each.least_mb(RetentionConfig()) for each in budgets)
+    merged = down + budget.whole_bytes / budget.stores_every
     seconds = {
         "steps": steps,
         "coding": coding / (hosts.ranks * hosts.threads),
         "merging": merging / hosts.cores,
-        "storing": (budget.state_bytes + hosts.learners * up) / write_rate,
+        "storing": (merged + hosts.learners * up) / write_rate,
     }
     bound, pauses = max(seconds, key=seconds.__getitem__), count * costs.pause_ns / 1e9
     working = SHARED_HOST_FACTOR * (hosts.learners * (coding + pauses) + merging) / hosts.cores
@@ -147,10 +155,23 @@ def sizing_of(
         "mergers": math.ceil(seconds["merging"] / steps) if seconds["merging"] > steps else 0,
         "up_mbit": 8e-6 * up / steps,
         "down_mbit": 8e-6 * down / steps,
-        "store_write_mbit": 8e-6 * budget.state_bytes / steps,
-        "store_read_mbit": 8e-6 * (budget.state_bytes + hosts.learners * up) / steps,
+        "store_write_mbit": 8e-6 * merged / steps,
+        "store_read_mbit": 8e-6 * hosts.learners * up / steps,
         "memory_bytes": memory,
         "disk_bytes": disk,
+        "syncer_state_bytes": STATE_BYTES_PER_ELEMENT * count,
+        **_store_sizing(budget, seconds[bound]),
+        **daily_traffic(budget, seconds[bound]),
+    }
+
+
+def _store_sizing(budget: StoreBudget, cycle_seconds: float) -> dict[str, Any]:
+    retention = budget.run.retention
+    budgets = budget, replace(budget, learners=budget.learners + 1)
+    least, with_one_more = (MB * each.least_mb(RetentionConfig()) for each in budgets)
+    hours = budget.history_cycles(retention) * cycle_seconds / 3600
+    return {
+        "history_hours": hours if retention.keep_merges else None,
         "least_budget_bytes": least,
         "further_learner_bytes": with_one_more - least,
         "store_bytes": round(budget.peak_bytes(retention)) if retention.keep_merges else None,
@@ -161,9 +182,13 @@ def sizing_of(
 def sizing_lines(sizing: dict[str, Any]) -> list[str]:
     """The sizing as text."""
     sizes = {
-        key: format_size(x) if x else "any size" for key, x in sizing.items() if "bytes" in key
+        key: "any size" if x is None else format_size(x)
+        for key, x in sizing.items()
+        if "bytes" in key
     }
     sizes["cycle_bound"] = explained(sizing["cycle_bound"])
+    hours = sizing["history_hours"]
+    sizes["history"] = "all history" if hours is None else f"{hours:,.2f} hours of history"
     return TEXT.format_map(sizing | sizing["measured"] | sizes).splitlines()
 
 
@@ -222,15 +247,17 @@ def _time_fragment(
         settings=merge_settings(run),
         rules=RULES_VERSION,
     )
-    earlier = set(store.keys(f"{run.name}/"))
-    old = merge_and_store(order, store)
-    spent = set(store.keys(f"{run.name}/")) - earlier
+    versions = VersionReader(store)
+    old = merge_and_store(order, store, versions=versions)
     assert isinstance(old, StoredMerge)
+    stored = order.base.after(order.round, manifests_of(old))
+    storing_seconds = _cpu_seconds(partial(store_version, stored, versions))
     order = replace(order, round=1, version=2, contributions=offers, report_round=0)
     order = replace(order, parameters=old.parameters, momentum=old.momentum)
     order = replace(order, report=old.report, residual=old.residual)
     began_seconds = time.process_time()
-    new = merge_and_store(order, store, usable_cores())  # busy cores slow each other down
+    # On all cores, since busy ones slow each other down.
+    new = merge_and_store(order, store, usable_cores(), versions=versions)
     merge_seconds = time.process_time() - began_seconds
     assert isinstance(new, StoredMerge)
     before, after = (
@@ -239,7 +266,7 @@ def _time_fragment(
     )
     patch = Version(patch_key(run.name, 0, 2, new.patch), new.patch) if new.patch else None
     down_seconds = time_down(DiskStore(store.folder, "none/"), before, after, patch)
-    merge_seconds += _cpu_seconds(lambda: [*map(store.delete, spent)])  # as retention does
+    merge_seconds += storing_seconds / run.store_every_versions
     return up_seconds, down_seconds, merge_seconds, time_pause(live)
 
 
@@ -273,7 +300,8 @@ def time_down(store: BlobStore, old: Version, new: Version, patch: Version | Non
     if patch is None:
         read_tensors(store, *new)
     else:
-        disk, steps = Disk(store, get_logger("doctor")), open_tensors(store, *patch).read_elements
+        disk = Disk(store, get_logger("doctor"))
+        steps = open_tensors(store, *patch).read_elements
         VersionPart(layout, new, staged, 1).patch(disk, old, None, [steps])
     return time.process_time() - began_seconds
 

@@ -21,7 +21,8 @@ from decodiloco.protocol.bandwidth import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
 from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine
-from decodiloco.protocol.state import PendingOffer, Round, RunState
+from decodiloco.protocol.state import FragmentVersion, PendingOffer, Round, RunState
+from decodiloco.protocol.stored_versions import holds_up_next_round
 from decodiloco.store.keys import key_of_offer
 from streams.event_parts import ChangedSetting
 from streams.value import Value
@@ -71,6 +72,17 @@ class MergeFragment(_Due):
     @property
     def key(self) -> str:
         return f"merge round {self.round} closed at {self.closed_at}"
+
+
+class StoreVersion(_Due):
+    """Store the whole state of a fragment at this version."""
+
+    fragment: int
+    version: FragmentVersion
+
+    @property
+    def key(self) -> str:
+        return f"store version {self.version.version} of fragment {self.fragment}"
 
 
 class DeclareLost(_Due):
@@ -162,6 +174,7 @@ Command = (
     OpenRound
     | CloseWindow
     | MergeFragment
+    | StoreVersion
     | DeclareLost
     | ChangeQuorum
     | ChangeSettings
@@ -204,6 +217,9 @@ def _find_commands(state: RunState) -> Iterator[Command]:
         yield from _pace_commands(state)
     else:
         yield from _closing_commands(state)
+    for fragment, stored in enumerate(state.stored_versions):
+        if stored.due is not None:
+            yield StoreVersion(fragment, stored.due)
     if state.step - state.snapshot_step >= state.config.snapshot_every_merges:
         yield StoreSnapshot(state.snapshot_step)
     yield from _retention_commands(state)
@@ -301,6 +317,8 @@ def _open_next_round(state: RunState, pace: Pace, wait_seconds: float) -> Iterat
     fragment = fragment_of_round(state.next_round, len(state.fragments))
     # A version builds on the previous one, so the merge of the last round must come first.
     if state.round_of(fragment) is not None:
+        return
+    if holds_up_next_round(state, fragment):
         return
     yield OpenRound(
         round=state.next_round,

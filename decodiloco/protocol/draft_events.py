@@ -27,6 +27,7 @@ from decodiloco.protocol.commands import (
     MergeFragment,
     OpenRound,
     RaiseHorizon,
+    StoreVersion,
     SweepStore,
     pending_commands,
 )
@@ -35,6 +36,8 @@ from decodiloco.protocol.rounds import cycle_steps_of
 from decodiloco.protocol.shares import shares_of
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
+from decodiloco.protocol.stored_versions import stored_of, version_stored
+from decodiloco.rules_versions import rules_of
 from streams.chain import Chain
 from streams.codec import make_envelope
 from streams.envelope import Envelope, Source
@@ -146,6 +149,7 @@ def from_merge(
             report=result.report,
             patch=result.patch,
             residual=result.residual,
+            stored="patch" if rules_of(state.rules).rebuilds_versions else "whole",
             weighting="staleness"
             if any(map(state.versions_behind, result.contributions))
             else "tokens",
@@ -156,6 +160,19 @@ def from_merge(
             merge_seconds=merge_seconds,
             state_digest=state_digest(state),
         )
+
+    return EventDraft(decide)
+
+
+def from_stored_version(command: StoreVersion) -> EventDraft:
+    """A version whose blobs are durable, if it is due or newer than all that are recorded."""
+
+    def decide(state: RunState) -> Event | None:
+        stored = stored_of(state, command.fragment)
+        is_newer = stored.newest is None or stored.newest.version < command.version.version
+        if not is_newer and stored.due != command.version:
+            return None
+        return version_stored(state, command.fragment, command.version)
 
     return EventDraft(decide)
 

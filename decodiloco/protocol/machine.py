@@ -8,13 +8,14 @@ maps each event type to its handler.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, cast, get_args
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.protocol import horizon, offers, quorum, rounds, steering
+from decodiloco.protocol import horizon, offers, quorum, rounds, steering, stored_versions
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import rules_of
+from decodiloco.store.run.inventory import HistoryEvent
 from decodiloco.store.run.opening import Opening
 from streams.chain import check_follows
 from streams.envelope import Envelope, Source, genesis_digest
@@ -46,9 +47,12 @@ from streams.events import (
     SnapshotStored,
     StoreSwept,
     SyncerTookOver,
+    VersionStored,
     WindowClosed,
 )
 from streams.value import replace
+
+_HISTORY_EVENTS = frozenset(get_args(HistoryEvent))  # pydantic's isinstance is slow
 
 
 def initial_state(opening: Opening) -> RunState:
@@ -75,6 +79,8 @@ def fold(state: RunState, envelope: Envelope) -> RunState:
         _advance_inbox(state, envelope.source) if envelope.source is not None else state.inboxes
     )
     state = replace(state, position=envelope.position, digest=envelope.digest, inboxes=inboxes)
+    if type(envelope.event) in _HISTORY_EVENTS:
+        state = horizon.count_blobs(state, cast(HistoryEvent, envelope.event))
     return TRANSITIONS[type(envelope.event)](state, envelope.event)
 
 
@@ -215,6 +221,10 @@ def _on_checkpoint(state: RunState, event: CheckpointStored | CheckpointWritten)
     return state.with_learner(learner, changes_liveness=before.status != "live")
 
 
+def _on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
+    return stored_versions.on_fragment_merged(rounds.on_fragment_merged(state, event), event)
+
+
 def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
     return horizon.on_retention_asked(steering.on_message(state, event), event)
 
@@ -258,7 +268,8 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     DeltaOffered: offers.on_delta_offered,
     DeltaRefused: offers.on_delta_refused,
     WindowClosed: rounds.on_window_closed,
-    FragmentMerged: rounds.on_fragment_merged,
+    FragmentMerged: _on_fragment_merged,
+    VersionStored: stored_versions.on_version_stored,
     MergeAbandoned: rounds.on_merge_abandoned,
     CheckpointStored: _on_checkpoint,
     CheckpointWritten: _on_checkpoint,

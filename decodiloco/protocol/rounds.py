@@ -142,14 +142,7 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
     state = apply_penalties(state, round_, event.contributions, event.doubted, event.left_out)
     state = offers.settle_offers(state, _offer_outcomes(event.contributions, event.left_out))
     fragments = list(state.fragments)
-    fragments[event.fragment] = FragmentVersion(
-        version=event.version,
-        parameters=event.parameters,
-        momentum=event.momentum,
-        report=event.report,
-        round=event.round,
-        residual=event.residual,
-    )
+    fragments[event.fragment] = version_made_by(event)
     return replace(
         state,
         step=event.step,
@@ -159,6 +152,17 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
             state.timings,
             merge_seconds=moving_average(state.timings.merge_seconds, event.merge_seconds),
         ),
+    )
+
+
+def version_made_by(merge: FragmentMerged) -> FragmentVersion:
+    return FragmentVersion(
+        version=merge.version,
+        parameters=merge.parameters,
+        momentum=merge.momentum,
+        report=merge.report,
+        round=merge.round,
+        residual=merge.residual,
     )
 
 

@@ -51,6 +51,10 @@ _OPTIONAL_FIELDS = {
     "is_carried": False,
     "unlike": (),
     "earlier_incarnations": (),
+    "stored_versions": (),
+    "first_merge": 0,
+    "later": (),
+    "history_bytes": 0,
 }
 _MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
 _PLAIN_TYPES = frozenset((bool, int, float, str, bytes, type(None)))

@@ -25,11 +25,12 @@ from pydantic_core import CoreSchema, core_schema
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import SettingsChange, Values, changed_settings, settings_at
 from decodiloco.fragments.layout import Layout
+from decodiloco.merge.order import VersionName
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import RULE_SETS, rules_of
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import LineRates, ScriptWork, Traffic
-from streams.events import RunClosed
+from streams.events import RunClosed, VersionStored
 from streams.manifest import Manifest
 from streams.value import Value, replace
 
@@ -209,6 +210,17 @@ class FragmentVersion(Value):
     residual: Manifest | None = None  # what patches have lost so far; the next one adds it
 
 
+class StoredVersions(Value):
+    """Which versions of a fragment are stored whole; see `decodiloco.protocol.stored_versions`."""
+
+    due: FragmentVersion | None = None  # to be stored, even if newer ones have been merged since
+    due_merged_at: int = 0  # the position of its merge
+    newest: VersionStored | None = None  # learners and a new leader start from it
+    newest_at: int = 0  # the position of that event
+    newest_merged_at: int = 0  # to compare with the horizon; 0 if it was stored out of turn
+    replaced: VersionStored | None = None  # by `newest`; deleted before the next one is stored
+
+
 class SnapshotReference(Value):
     """A stored state. `step` is the run's when it was recorded, so the state may be older."""
 
@@ -222,7 +234,7 @@ class Horizon(Value):
 
     `raised_at` is the position of its HorizonRaised event. Until the store is swept, `after` and
     `kept_before` are position and kept events of the previous horizon, whose blobs may be deleted
-    now as well.
+    now as well. From rules 6 on, all states from `first_merge` on can be rebuilt.
     """
 
     position: int
@@ -231,6 +243,7 @@ class Horizon(Value):
     swept: bool = False
     after: int = 0
     kept_before: tuple[int, ...] = ()
+    first_merge: int = 0
 
 
 class RetentionState(Value):
@@ -244,6 +257,8 @@ class RetentionState(Value):
     next: SnapshotReference | None = None
     horizon: Horizon | None = None
     best: tuple[int, float] | None = None
+    later: tuple[SnapshotReference, ...] = ()  # from rules 6 on: the horizons after `next`
+    history_bytes: int = 0  # from rules 6 on: what counts against `retention.history_mb`
 
 
 class Timings(Value):
@@ -301,6 +316,7 @@ class RunState(Value):
     timings: Timings = Timings()
     snapshot_step: int = 0  # `step` at the last SnapshotStored; the next one is due from there
     retention: RetentionState = RetentionState()
+    stored_versions: tuple[StoredVersions, ...] = ()  # by fragment; empty until one is due
     # Position of the last join, leave, loss or return. A closing run without a quorum waits from
     # there, so that a restarting learner can still take part in the last pass.
     liveness_changed: int = 0
@@ -378,6 +394,22 @@ class RunState(Value):
         """Learners that have joined and neither left nor were lost, in id order."""
         live = [each for each in self.learners.values() if each.status == "live"]
         return tuple(sorted(live, key=attrgetter("id")))
+
+    def version_name(self, fragment: int, version: FragmentVersion | None = None) -> VersionName:
+        """What a `VersionReader` needs to give this version; by default the newest."""
+        version = version or self.fragments[fragment]
+        return VersionName(
+            run=self.run,
+            fragment=fragment,
+            version=version.version,
+            tensors=self.layout.tensors_of(fragment),
+            parameters=version.parameters,
+            momentum=version.momentum,
+            residual=version.residual,
+            report=version.report,
+            round=version.round,
+            rules=self.rules,
+        )
 
     def with_learner(self, learner: Learner, changes_liveness: bool = False) -> RunState:
         """The state with one learner added or replaced."""

@@ -23,6 +23,7 @@ from decodiloco.config.changes import with_change, with_checked_values
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, ramp_values
 from decodiloco.config.table import setting_name
 from decodiloco.protocol import bandwidth
+from decodiloco.protocol.horizon import HISTORY_MB, with_keep_merges
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from streams.errors import ChainBroken, UsageError
@@ -46,7 +47,7 @@ CHANGEABLE_KEYS = (
     *("training.lr", "outer.lr", "outer.momentum", "inner_steps", "quorum", *CODEC_KEYS),
     *("adapt.codecs", "adapt.inner_steps_max", "merge.norm_clip"),
     *("gates.direction", "gates.norm_extreme", "gates.strikes"),
-    *(BUDGET, KEEP_MERGES, STATES_MB, "retention.pins"),
+    *(BUDGET, KEEP_MERGES, HISTORY_MB, STATES_MB, "retention.pins"),
 )
 # These define the stored tensors or what the outer state means, so even a fork keeps them.
 MODEL_KEYS = (
@@ -126,6 +127,8 @@ def with_implied_values(
     implied: dict[str, Any] = {}
     if "inner_steps" in asked:
         implied["adapt.inner_steps_max"] = asked["inner_steps"]
+    if KEEP_MERGES in asked and run.retention.history_mb:
+        implied[HISTORY_MB] = "0"
     if any(key in asked for key in CODEC_KEYS):
         implied["adapt.codecs"] = "false"
     if any(key in asked for key in SCHEDULE_KEYS):
@@ -162,8 +165,7 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
     # Stored as `retain --apply` stores it, so that the default of keep_checkpoints stays.
     if values.pop(KEEP_MERGES, None) is not None:
         keep = state.settings_of(event.round).retention.keep_merges
-        following = state.retention.next if keep else None
-        state = replace(state, retention=replace(state.retention, asked=keep, next=following))
+        state = replace(state, retention=with_keep_merges(state.retention, keep))
     return replace(
         on_message(state, event),
         steered=tuple(sorted((dict(state.steered) | values).items())),
@@ -174,6 +176,8 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
 
 def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str]) -> None:
     after = with_checked_values(before, values)
+    if after.retention.history_mb and not rules_of(state.rules).rebuilds_versions:
+        raise UsageError(f"a run of an earlier release has no {HISTORY_MB}; set {BUDGET}")
     if after.outer.has_auto:
         raise UsageError("`auto` is chosen when a run opens; give a number")
     for way in ("delta", "fragment"):

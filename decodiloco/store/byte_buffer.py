@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -129,14 +130,15 @@ class FileBuffer:
 
     is_in_memory = False
 
-    def __init__(self, nbytes: int) -> None:
+    def __init__(self, nbytes: int, folder: Path | None = None) -> None:
         self.nbytes = nbytes
+        self._folder = folder if folder and _make_writable(folder) else None  # None is TMPDIR
         with self._translate_errors():
             self._descriptor = self._open()
         weakref.finalize(self, os.close, self._descriptor)
 
     def _open(self) -> int:
-        with tempfile.TemporaryFile(buffering=0) as file:
+        with tempfile.TemporaryFile(buffering=0, dir=self._folder) as file:
             return os.dup(file.fileno())
 
     def reserve(self, start: int, stop: int) -> Bytes:
@@ -161,9 +163,11 @@ class FileBuffer:
         try:
             yield
         except OSError as error:
+            folder = self._folder or _temporary_folder()
+            setting = "here.disk" if self._folder else "TMPDIR"
             raise StoreUnreachable(
-                f"cannot buffer {self.nbytes / 1e6:.0f} MB in {_temporary_folder()}: "
-                f"{error.strerror or error}; free some space there, or set TMPDIR to another folder"
+                f"cannot buffer {self.nbytes / 1e6:.0f} MB in {folder}: {error.strerror or error}; "
+                f"free some space there, or set {setting} to another folder"
             ) from error
 
 
@@ -232,6 +236,13 @@ def _warn_of_files(folder: str) -> None:
         "process more, or make sure that TMPDIR is on a local disk: a tmpfs takes memory too",
         folder=folder,
     )
+
+
+def _make_writable(folder: Path) -> bool:
+    """False where the folder cannot be created, as in a container with a read-only root."""
+    with suppress(OSError):
+        folder.mkdir(parents=True, exist_ok=True)
+    return os.access(folder, os.W_OK)
 
 
 def _temporary_folder() -> str:

@@ -18,6 +18,7 @@ from streams.events import (
     FragmentMerged,
     RunOpened,
     SnapshotStored,
+    VersionStored,
 )
 from streams.manifest import Manifest
 from streams.subjects import check_name
@@ -161,17 +162,40 @@ def manifests_of(merge: object) -> VersionManifests:
     return VersionManifests(*(getattr(merge, name) for name in VERSION_BLOBS))
 
 
+def stored_names(is_whole: bool, has_patch: bool) -> tuple[str, ...]:
+    """Those of `VERSION_BLOBS` that a merge stores: all, or its report and what learners fetch."""
+    if is_whole:
+        return VERSION_BLOBS
+    return ("report", "patch") if has_patch else ("parameters", "report")
+
+
 def version_blobs(
     run: str, fragment: int, version: int, round_number: int, made: VersionManifests
+) -> dict[str, tuple[str, Manifest]]:
+    """Key and manifest of each blob that a merge made, by the names in `VERSION_BLOBS`."""
+    blobs = {
+        "parameters": (global_key(run, fragment, version, made.parameters), made.parameters),
+        "momentum": (outer_key(run, fragment, version, made.momentum), made.momentum),
+        "report": (report_key(run, round_number, made.report), made.report),
+    }
+    if made.patch:
+        blobs["patch"] = patch_key(run, fragment, version, made.patch), made.patch
+    if made.residual:
+        blobs["residual"] = residual_key(run, fragment, version, made.residual), made.residual
+    return blobs
+
+
+def blobs_made_by(run: str, merge: FragmentMerged) -> dict[str, tuple[str, Manifest]]:
+    """Like `version_blobs`. They include those that the merge did not store."""
+    return version_blobs(run, merge.fragment, merge.version, merge.round, manifests_of(merge))
+
+
+def state_blobs(
+    run: str, fragment: int, version: int, manifests: Iterable[Manifest | None]
 ) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of each blob that exists, in the order of the fields."""
-    coded = ((patch_key, made.patch), (residual_key, made.residual))
-    return (
-        (global_key(run, fragment, version, made.parameters), made.parameters),
-        (outer_key(run, fragment, version, made.momentum), made.momentum),
-        (report_key(run, round_number, made.report), made.report),
-        *((key_of(run, fragment, version, each), each) for key_of, each in coded if each),
-    )
+    """Key and manifest of parameters, momentum and residual, as far as they are given."""
+    named = zip((global_key, outer_key, residual_key), manifests, strict=True)
+    return tuple((key_of(run, fragment, version, each), each) for key_of, each in named if each)
 
 
 def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
@@ -180,12 +204,8 @@ def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
     for index, (parameters, outer) in enumerate(
         zip(opening.fragments, opening.outer_states, strict=True)
     ):
-        named = (
-            (global_key, parameters),
-            (outer_key, outer.momentum),
-            (residual_key, outer.residual),
-        )
-        yield from ((key(run, index, outer.version, each), each) for key, each in named if each)
+        manifests = parameters, outer.momentum, outer.residual
+        yield from state_blobs(run, index, outer.version, manifests)
     for name, learner in opening.inherited.items():
         for each in learner.stored.manifests if learner.stored else ():
             yield checkpoint_key(run, name, 0, each), each
@@ -196,7 +216,7 @@ def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
 def blobs_named_by(
     run: str, event: Event, opening: Opening | None = None
 ) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of every blob that an event refers to, for `RunOpened` through `opening`."""
+    """Key and manifest of each blob that an event declares stored; `RunOpened` by `opening`."""
     match event:
         case RunOpened():
             initial = initial_blobs(opening) if opening else ()
@@ -204,9 +224,11 @@ def blobs_named_by(
         case DeltaOffered():
             return ((key_of_offer(run, event), event.manifest),)
         case FragmentMerged():
-            return version_blobs(
-                run, event.fragment, event.version, event.round, manifests_of(event)
-            )
+            names = stored_names(event.stored == "whole", event.patch is not None)
+            return tuple(blob for name, blob in blobs_made_by(run, event).items() if name in names)
+        case VersionStored():
+            state = event.parameters, event.momentum, event.residual
+            return state_blobs(run, event.fragment, event.version, state)
         case CheckpointStored(learner=learner, learner_step=step):
             manifests = (event.manifest, *event.parts)
             return tuple((checkpoint_key(run, learner, step, each), each) for each in manifests)

@@ -1,40 +1,31 @@
-"""Runs long commands in threads: merges, snapshots, retention and the final model digest.
+"""Runs long commands in threads: merges, stored versions, snapshots, retention, the final digest.
 
 Each returns an event draft once its blobs are durable. Transient store errors are retried, and a
 command that is no longer pending is cancelled. A merge that waits for a blob blocks no other.
-
-`MergerClient` is the leader's client for mergers: the I/O around `MergeRequest`. Mergers are
-discovered by their heartbeats and polled until they finish. If one fails or falls silent, the next
-is tried; if none is left, the syncer merges locally. The tape does not record who merged, because
-the result is bit-identical.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
 from functools import partial
+from typing import TypeVar
 
 import numpy as np
 
-from decodiloco.config import HereConfig, TimesConfig
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
-from decodiloco.health.liveness import Liveness
+from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import (
     CONCURRENT_MERGES_MAX,
     WAITING_JOBS_MAX,
     ComputeSlots,
-    merge_threads,
 )
-from decodiloco.merge.fragment import WrittenVersions, cache_bytes, merge_and_store
 from decodiloco.merge.model_digest import model_digest
-from decodiloco.merge.order import MergeOrder
-from decodiloco.merger.request import AskLater, MergeFailed, MergeRequest, MergeResult
-from decodiloco.process.host import Host
+from decodiloco.merge.order import VersionName
+from decodiloco.merge.storing import merge_and_store, open_base, store_version
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
     CloseRun,
@@ -42,37 +33,22 @@ from decodiloco.protocol.commands import (
     MergeFragment,
     RaiseHorizon,
     StoreSnapshot,
+    StoreVersion,
     SweepStore,
     merge_order,
 )
 from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
-from decodiloco.rules_versions import rules_of
-from decodiloco.store.blobs import BlobStore, put_small
+from decodiloco.protocol.stored_versions import is_newest_stored
+from decodiloco.store.blobs import put_small
 from decodiloco.store.formats.tensors import open_tensors
 from decodiloco.store.keys import (
-    global_key,
-    outer_key,
-    prefixes_of,
-    report_key,
-    residual_key,
     snapshot_key,
 )
-from decodiloco.store.run.retention import (
-    OlderStates,
-    PositionedBlobEvent,
-    RetainedVersions,
-    abandoned_deltas,
-    deletable_blobs,
-    positions_kept,
-)
-from decodiloco.store.run.sweep import delete_blobs, read_blob_events
-from decodiloco.syncer.follower import read_snapshot
-from streams.calls import CALL_BYTES_MAX, Calls
-from streams.errors import Failure, ServerUnreachable, TransientError
-from streams.event_parts import KEPT_MAX
-from streams.manifest import Manifest
+from decodiloco.syncer.merger_client import MergerClient
+from decodiloco.syncer.retention_jobs import RetentionJobs
+from streams.errors import Failure, ServerUnreachable
 from streams.times import doubling_pauses
 
 # For a store that does not answer; doubled from 0.2 s; then: the command is retried.
@@ -80,121 +56,9 @@ STORE_RETRY_SECONDS_MAX = 10.0
 
 RetentionCommand = RaiseHorizon | SweepStore
 ComputeCommand = MergeFragment | StoreSnapshot | CloseRun
-LongCommand = ComputeCommand | RetentionCommand
+LongCommand = ComputeCommand | StoreVersion | RetentionCommand
 
-
-async def read_needed_events(
-    backends: Backends, state: RunState, command: RetentionCommand
-) -> list[PositionedBlobEvent]:
-    """Reads the events that a command needs; runs on the event loop, before its thread starts."""
-    horizon = state.retention.horizon
-    if isinstance(command, RaiseHorizon):
-        kept = horizon.kept if horizon else ()
-        after = horizon.position if horizon else 0
-        return await read_blob_events(backends.tape, kept, after, command.position)
-    assert horizon is not None
-    return await read_blob_events(backends.tape, horizon.kept_before, horizon.after, state.position)
-
-
-def execute_retention(
-    store: BlobStore,
-    state: RunState,
-    command: RetentionCommand,
-    events: Collection[PositionedBlobEvent],
-    check: Callable[[], None],
-) -> EventDraft:
-    """Runs a retention command in this thread; `check` may raise to abort a sweep.
-
-    No blob is deleted before the HorizonRaised event is folded. The horizon moves only to a
-    snapshot that is readable and whose parameters and momentum are in the store.
-    """
-    if isinstance(command, RaiseHorizon):
-        return raise_horizon(store, state, command, events)
-    return draft_events.from_sweep(command, *sweep_below_horizon(store, state, events, check))
-
-
-def sweep_below_horizon(
-    store: BlobStore,
-    state: RunState,
-    events: Collection[PositionedBlobEvent],
-    check: Callable[[], None],
-) -> tuple[int, int]:
-    """Deletes what the horizon has released. Returns the blobs and bytes for `StoreSwept`."""
-    horizon = state.retention.horizon
-    assert horizon is not None
-    deletable = deletable_blobs(state.run, events, horizon.position, horizon.kept)
-    delete_blobs(store, [key for key, _ in deletable], check)
-    # Not counted: readers subtract StoreSwept from the sizes in events, and no event has these.
-    listed, ended = store.keys(prefixes_of(state.run)["delta"]), _ended_incarnations(state)
-    delete_blobs(store, abandoned_deltas(state.run, listed, events, horizon.position, ended), check)
-    if state.config.retention.checkpoints_kept:  # most were deleted when they were superseded
-        prefix = prefixes_of(state.run)["checkpoint"]
-        deletable = tuple(each for each in deletable if not each[0].startswith(prefix))
-    return len(deletable), sum(manifest.bytes for _, manifest in deletable)
-
-
-def raise_horizon(
-    store: BlobStore,
-    state: RunState,
-    command: RaiseHorizon,
-    events: Collection[PositionedBlobEvent],
-) -> EventDraft:
-    """Checks the snapshot and the inputs of the merges after it, and lists the events to keep.
-
-    Raises BlobMissing or BlobCorrupt if a blob does not match its manifest.
-    """
-    snapshot = state.retention.next
-    assert snapshot is not None and snapshot.position == command.position
-    at_horizon = read_snapshot(store, state.opening, snapshot.position, snapshot.manifest)
-    for key, manifest in _merge_input_blobs(at_horizon):
-        if store.size(key) != manifest.bytes:
-            raise BlobMissing(f"blob {key}, which the new horizon needs, is missing or incomplete")
-    retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
-    kept = positions_kept(events, command.position, retained)
-    kept = with_older_states(kept, state, events, command.position, state.step)
-    if len(kept) > KEPT_MAX:
-        advice = "; free some with `decodiloco retain --unpin MERGE`" if command.pins else ""
-        raise BlobCorrupt(
-            f"{len(kept)} events below position {command.position} still need their blobs; "
-            f"a horizon can keep at most {KEPT_MAX}{advice}"
-        )
-    return draft_events.from_horizon(command, snapshot.manifest, kept)
-
-
-def with_older_states(
-    needed: tuple[int, ...],
-    state: RunState,
-    events: Collection[PositionedBlobEvent],
-    horizon: int,
-    step: int,
-) -> tuple[int, ...]:
-    """All positions that a horizon keeps if it is raised at merge `step`."""
-    if not rules_of(state.rules).can_be_steered:
-        return needed
-    best = state.retention.best
-    older = OlderStates(events, horizon, state.opening.versions)
-    return older.added_to(needed, state.config.retention, best[0] if best else None, step)
-
-
-def _ended_incarnations(state: RunState) -> dict[str, int]:
-    """By learner, the position up to which its incarnations have ended. A lost one may return."""
-    return {
-        name: each.incarnation if each.status in ("left", "quarantined") else each.incarnation - 1
-        for name, each in state.learners.items()
-    }
-
-
-def _merge_input_blobs(state: RunState) -> Iterator[tuple[str, Manifest]]:
-    """The blobs of each fragment that its next merge reads."""
-    for fragment, merged in enumerate(state.fragments):
-        version = merged.version
-        yield global_key(state.run, fragment, version, merged.parameters), merged.parameters
-        if merged.momentum is not None:
-            yield outer_key(state.run, fragment, version, merged.momentum), merged.momentum
-        if merged.report is not None:  # the first versions of a fork have momentum, but no report
-            yield report_key(state.run, merged.round, merged.report), merged.report
-        if merged.residual is not None:
-            yield residual_key(state.run, fragment, version, merged.residual), merged.residual
+T = TypeVar("T")
 
 
 class CommandRunner:
@@ -209,18 +73,19 @@ class CommandRunner:
         done: Callable[[str, EventDraft], None],
         mergers: MergerClient | None = None,
         waits: Waits | None = None,
-        here: HereConfig | None = None,
+        versions: VersionReader | None = None,
     ) -> None:
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._mergers = mergers
         self._waits = waits or Waits("syncer", backends.host)
         self._on_done = done
-        self._written = WrittenVersions(backends.store, cache_bytes(here) if here else 0)
-        self._threads = merge_threads(here) if here else 1
+        self._versions = versions or VersionReader(backends.store, host=backends.host)
         self._jobs: dict[str, asyncio.Task[None]] = {}
         self._slots = ComputeSlots(CONCURRENT_MERGES_MAX, backends.host)
         self._pool = backends.host.executor(CONCURRENT_MERGES_MAX + WAITING_JOBS_MAX, "merge")
+        self._retention = RetentionJobs(backends, self._in_thread, self._slots.raise_if_closed)
+        self._has_failed_to_delete = False
 
     def reconcile(self, state: RunState, commands: tuple[Command, ...]) -> None:
         """Starts jobs for new commands and cancels those that are no longer pending."""
@@ -289,20 +154,54 @@ class CommandRunner:
             await asyncio.sleep(next(pauses))
 
     async def _attempt(self, state: RunState, command: LongCommand) -> EventDraft:
-        loop, clock = asyncio.get_running_loop(), self._backends.host.monotonic
-        if isinstance(command, RetentionCommand):
-            events = await read_needed_events(self._backends, state, command)
-            store, check = self._backends.store, self._slots.raise_if_closed
-            work = partial(execute_retention, store, state, command, events, check)
-            return await loop.run_in_executor(self._pool, work)
-        if self._mergers is not None and isinstance(command, MergeFragment):
-            began = clock()
-            result = await self._mergers.merge(merge_order(state, command.round))
-            if result is not None:  # else the merge must run locally
-                return draft_events.from_merge(command, result, clock() - began)
-        return await loop.run_in_executor(self._pool, self._run_in_thread, state, command)
+        match command:
+            case RaiseHorizon():
+                return await self._retention.raise_horizon(state, command)
+            case SweepStore():
+                return draft_events.from_sweep(command, *await self._retention.sweep(state))
+            case StoreVersion():
+                await self._delete_replaced(state, command, [command.fragment])
+                await self._store_version(state.version_name(command.fragment, command.version))
+                return draft_events.from_stored_version(command)
+            case CloseRun():
+                await self._delete_replaced(state, command, range(len(state.fragments)))
+            case MergeFragment() if self._mergers is not None:
+                clock = self._backends.host.monotonic
+                began = clock()
+                result = await self._mergers.merge(merge_order(state, command.round))
+                if result is not None:  # else the merge must run locally
+                    return draft_events.from_merge(command, result, clock() - began)
+        return await self._in_thread(partial(self._run_in_thread, state, command))
 
-    def _log_retention_failure(self, command: RetentionCommand, error: Failure) -> None:
+    async def _store_version(self, version: VersionName) -> None:
+        """Deletions will rely on it, so a merger's word is checked against the store."""
+
+        def is_in_store() -> bool:
+            size = self._backends.store.size
+            return all(size(key) == manifest.bytes for key, manifest in version.state_blobs)
+
+        mergers = None if self._versions.held(version) else self._mergers
+        if mergers and await mergers.store(version) and await self._in_thread(is_in_store):
+            return
+        await self._in_thread(partial(store_version, version, self._versions))
+
+    async def _delete_replaced(
+        self, state: RunState, command: LongCommand, fragments: Iterable[int]
+    ) -> None:
+        """The run does not wait for a deletion that is refused: a later sweep repeats it."""
+        try:
+            await self._retention.delete_replaced(state, fragments)
+        except (StoreUnreachable, ServerUnreachable):
+            raise
+        except Failure as error:
+            if not self._has_failed_to_delete:
+                self._log_retention_failure(command, error)
+            self._has_failed_to_delete = True
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._pool, work)
+
+    def _log_retention_failure(self, command: LongCommand, error: Failure) -> None:
         self._log.error(
             "retention failed; blobs were not deleted", command=command.key, error=str(error)
         )
@@ -311,7 +210,7 @@ class CommandRunner:
         # A snapshot that waited behind a cycle of merges would delay the horizon by as much.
         with nullcontext(self._slots) if type(command) is StoreSnapshot else self._slots as slots:
             sleep = slots.sleep_without_slot
-            return execute(self._backends, state, command, sleep, self._written, self._threads)
+            return execute(self._backends, state, command, sleep, self._versions)
 
 
 def execute(
@@ -319,8 +218,7 @@ def execute(
     state: RunState,
     command: ComputeCommand,
     sleep: Callable[[float], None],
-    written: WrittenVersions | None = None,
-    threads: int = 1,
+    versions: VersionReader,
 ) -> EventDraft:
     """Runs a command in this thread; its blobs are stored when it returns.
 
@@ -328,8 +226,12 @@ def execute(
     """
     match command:
         case MergeFragment():
-            began, order = backends.host.monotonic(), merge_order(state, command.round)
-            result = merge_and_store(order, backends.store, threads, sleep, written)
+            order = merge_order(state, command.round)
+            # A rebuild after a takeover must not count as merge time, which paces the rounds.
+            if not is_newest_stored(state, order.fragment):
+                open_base(order, versions, sleep)
+            began = backends.host.monotonic()
+            result = merge_and_store(order, backends.store, versions.threads, sleep, versions)
             return draft_events.from_merge(command, result, backends.host.monotonic() - began)
         case StoreSnapshot():
             payload = encode_state(state)
@@ -338,80 +240,16 @@ def execute(
             )
             return draft_events.from_snapshot(state.position, manifest)
         case CloseRun():
-            digest = model_digest(state.layout, newest_tensors(backends, state))
+            digest = model_digest(state.layout, newest_tensors(versions, state))
             return draft_events.while_pending(
                 command, draft_events.from_close(state.versions, digest)
             )
 
 
-def newest_tensors(backends: Backends, state: RunState) -> Iterator[tuple[str, np.ndarray]]:
+def newest_tensors(versions: VersionReader, state: RunState) -> Iterator[tuple[str, np.ndarray]]:
     """Every tensor's newest merged value, fragment by fragment."""
-    for fragment, merged in enumerate(state.fragments):
-        key = global_key(state.run, fragment, merged.version, merged.parameters)
-        blob = open_tensors(backends.store, key, merged.parameters)
+    for fragment in range(len(state.fragments)):
+        version = state.version_name(fragment)
+        blob = open_tensors(versions.weights(version), *version.weights_blob)
         for name in blob.names:
             yield name, blob.read(name)
-
-
-class MergerClient:
-    """Distributes merges over the live mergers of a run."""
-
-    def __init__(self, calls: Calls, liveness: Liveness, times: TimesConfig, host: Host) -> None:
-        self._calls = calls
-        self._liveness = liveness
-        self._times = times
-        self._clock = host.monotonic
-        self._log = host.logger("syncer")
-        self._load: Counter[str] = Counter()
-
-    async def merge(self, order: MergeOrder) -> MergeResult | None:
-        """Returns a merger's result, or None if the caller must merge locally."""
-        if not self._available():
-            return None
-        request = MergeRequest(order, self._load, self._times.takeover_seconds)
-        if request.is_too_large:
-            self._log.warning(
-                "merge request too large; merging locally",
-                round=order.round,
-                bytes=len(request.payload),
-                bytes_max=CALL_BYTES_MAX,
-            )
-            return None
-        try:
-            while name := request.next_merger(self._available(), self._clock()):
-                result = await self._poll(name, request)
-                if result is not None:
-                    return result
-        finally:
-            request.release_merger()
-        if request.tried_mergers:
-            self._log.warning(
-                "all mergers failed; merging locally",
-                round=order.round,
-                asked=sorted(request.tried_mergers),
-            )
-        return None
-
-    def _available(self) -> set[str]:
-        return self._liveness.heard_ids("merger", self._times.takeover_seconds)
-
-    async def _poll(self, name: str, request: MergeRequest) -> MergeResult | None:
-        """Polls one merger until it finishes; None if it fails or stays silent."""
-        while True:
-            try:
-                payload = await self._calls.call(name, request.payload)
-                outcome = request.handle_answer(payload, self._clock())
-            except TransientError as error:  # only the call failed; a local merge may still work
-                outcome = MergeFailed(str(error))
-            if isinstance(outcome, AskLater):
-                await asyncio.sleep(outcome.after_seconds)
-            elif isinstance(outcome, MergeFailed):
-                self._log.warning(
-                    "a merger does not merge",
-                    merger=name,
-                    round=request.order.round,
-                    why=outcome.why,
-                )
-                return None
-            else:
-                return outcome

@@ -2,17 +2,12 @@
 
 One batch is in flight at a time, and its events reach the state only when they are read back. The
 term ends when the tape has a higher fence.
-
-`CheckpointPruner` is the leader's background task that deletes superseded checkpoints. A checkpoint
-is deleted only after its successors are on the tape. Deleting is idempotent, so each leader starts
-at the horizon and completes what its predecessor left.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import Executor
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from decodiloco.config import Config
@@ -20,13 +15,16 @@ from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX, UPLOAD_IDLE_SECONDS
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
 from decodiloco.health.liveness import Liveness
+from decodiloco.health.relay import lacking_fragment_in
 from decodiloco.health.waits import Waits
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
     CloseRun,
     CloseWindow,
     Command,
     DeclareLost,
+    StoreVersion,
     pending_commands,
 )
 from decodiloco.protocol.draft_events import (
@@ -35,15 +33,15 @@ from decodiloco.protocol.draft_events import (
     TapeWriter,
     plan_batch,
 )
-from decodiloco.protocol.horizon import horizon_position
 from decodiloco.protocol.state import RunState
-from decodiloco.store.run.retention import PositionedBlobEvent, checkpoint_keys, split_superseded
-from decodiloco.store.run.sweep import UploadCleaner, read_blob_events
-from decodiloco.syncer.command_runner import CommandRunner, MergerClient
+from decodiloco.protocol.stored_versions import is_newest_stored
+from decodiloco.store.run.sweep import UploadCleaner
+from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
+from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.follower import TapeFollower
+from decodiloco.syncer.merger_client import MergerClient
 from streams.envelope import Envelope
-from streams.errors import Failure, ServerUnreachable
-from streams.events import CheckpointStored
+from streams.errors import ServerUnreachable
 from streams.inbox import Inbox, InboxMessage
 from streams.tape import BATCH_MAX, Appended, AppendRefused, Tape, append_confirmed
 
@@ -53,8 +51,6 @@ BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs
 GATHERING_LEARNERS_MIN = 32
 GATHERING_SECONDS = 2e-4  # for more messages, per learner of a run with over 32; then: a batch
 FLOOD_PAUSE_SECONDS = 0.005  # for heartbeats to go out while messages pile up; then: a batch
-
-PENDING_MAX = 10_000  # checkpoints per list; older ones are left to the horizon
 
 
 class LeaderTerm:
@@ -67,10 +63,13 @@ class LeaderTerm:
         follower: TapeFollower,
         liveness: Liveness,
         writer: TapeWriter,
+        versions: VersionReader,
     ) -> None:
         self.fence = writer.fence
         self.waits = Waits("syncer", backends.host)
-        self._here, self._times = config.here, config.run.times
+        self._times = config.run.times
+        self._versions = versions
+        self._asked_for: StoreVersion | None = None  # by a learner; one at a time
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._follower = follower
@@ -90,7 +89,9 @@ class LeaderTerm:
         """Leads until a higher fence is on the tape, or the run is over."""
         calls, host, times = self._backends.calls, self._backends.host, self._times
         mergers = None if calls is None else MergerClient(calls, self._liveness, times, host)
-        runner = CommandRunner(self._backends, self._on_job_done, mergers, self.waits, self._here)
+        runner = CommandRunner(
+            self._backends, self._on_job_done, mergers, self.waits, self._versions
+        )
         tasks = [
             asyncio.create_task(self._read_inbox(inbox), name=f"read inbox {region}")
             for region, inbox in sorted(self._backends.inboxes.items())
@@ -152,7 +153,10 @@ class LeaderTerm:
     async def _step(self, runner: CommandRunner) -> None:
         """Writes one batch, or waits for a change if there is nothing to write."""
         state = self._follower.state
+        if self._asked_for is None and self._clock() >= self._next_silence_check:
+            self._asked_for = self._version_to_repair(state)
         commands = self._without_recent_checks(pending_commands(state))
+        commands += (self._asked_for,) if self._asked_for else ()
         self._log_close_reasons(state, commands)
         runner.reconcile(state, tuple(command for command in commands if self._is_due(command)))
         drafts, due_seconds = self._due_drafts(commands)
@@ -170,10 +174,21 @@ class LeaderTerm:
         await self._write_batch(drafts)
         for key, _ in done:
             runner.forget(key)
+            if self._asked_for and self._asked_for.key == key:
+                self._asked_for = None
         # A batch costs two round trips, a sync and a look at every learner, however small it is.
         # So in a large run, messages gather (group commit); less so if a command is nearly due.
         if len(state.learners) > GATHERING_LEARNERS_MIN and self._messages.qsize() < BATCH_SHARE:
             await asyncio.sleep(min(GATHERING_SECONDS * len(state.learners), due_seconds / 2))
+
+    def _version_to_repair(self, state: RunState) -> StoreVersion | None:
+        """A learner that meets a damaged patch can only go on from a newer whole version."""
+        heard = self._liveness.recent_heartbeats(self._times.lost_seconds)
+        for _, heartbeat in sorted(heard.items()):
+            fragment = lacking_fragment_in(heartbeat)
+            if 0 <= fragment < len(state.fragments) and not is_newest_stored(state, fragment):
+                return StoreVersion(fragment, state.fragments[fragment])
+        return None
 
     async def _write_batch(self, drafts: list[EventDraft]) -> None:
         """Appends the drafts as one batch; retries until it is stored or the term ends.
@@ -304,94 +319,3 @@ async def append_and_report(
     finally:
         waits.abandon()
         appending.cancel()
-
-
-class CheckpointPruner:
-    """Keeps the newest checkpoints of each learner during one leader term."""
-
-    def __init__(self, backends: Backends, state: Callable[[], RunState]) -> None:
-        self._backends = backends
-        self._state = state
-        self._log = backends.host.logger("syncer")
-        self._wakeup = asyncio.Event()
-        self._recorded: list[PositionedBlobEvent] = []
-        self._stored: dict[str, list[CheckpointStored]] = {}  # by learner, in tape order
-        self._tape_read_to = 0
-
-    def add(self, batch: Iterable[Envelope]) -> None:
-        """Takes note of the checkpoints in a batch that is on the tape and folded."""
-        for envelope in batch:
-            if type(envelope.event) is CheckpointStored:
-                self._recorded.append(PositionedBlobEvent(envelope.position, envelope.event))
-                self._wakeup.set()
-        del self._recorded[:-PENDING_MAX]
-
-    async def run(self) -> None:
-        """Prunes until it is cancelled. After a failure it tries again at the next checkpoint."""
-        executor = self._backends.host.daemon_executor(1, "prune")
-        is_failing = False
-        try:
-            while True:
-                await self._wakeup.wait()
-                self._wakeup.clear()
-                try:
-                    await self.prune(executor)
-                except Failure as error:
-                    if not is_failing:
-                        self._log.warning(
-                            "old checkpoints were not deleted; retrying", error=str(error)
-                        )
-                    is_failing = True
-                else:
-                    is_failing = False
-        finally:
-            executor.shutdown(wait=False, cancel_futures=True)
-
-    async def prune(self, executor: Executor | None = None) -> None:
-        """Deletes the checkpoints that are superseded now. Raises the store's or tape's errors."""
-        if not checkpoints_to_keep(self._state()):
-            self._recorded, self._stored, self._tape_read_to = [], {}, 0
-            return
-        if not self._tape_read_to:
-            await self._read_tape()
-        self._remember(each for each in self._recorded if each.position > self._tape_read_to)
-        self._recorded.clear()
-        for learner in sorted(self._stored):
-            await self._prune_learner(learner, executor)
-
-    async def _read_tape(self) -> None:
-        state, tape = self._state(), self._backends.tape
-        horizon = state.retention.horizon
-        self._stored = {}
-        self._remember(await read_blob_events(tape, horizon.kept if horizon else (), 0, 0))
-        for after in range(horizon_position(state), state.position, BATCH_MAX):
-            last = min(after + BATCH_MAX, state.position)
-            self._remember(await read_blob_events(tape, (), after, last))
-        self._tape_read_to = state.position
-
-    def _remember(self, events: Iterable[PositionedBlobEvent]) -> None:
-        for _, event in events:
-            if isinstance(event, CheckpointStored):
-                stored = self._stored.setdefault(event.learner, [])
-                stored.append(event)
-                del stored[:-PENDING_MAX]
-
-    async def _prune_learner(self, name: str, executor: Executor | None) -> None:
-        state, stored = self._state(), self._stored[name]
-        keep, learner = checkpoints_to_keep(state), state.learners[name]
-        if not 0 < keep < len(stored):
-            return
-        is_current = stored[-1].incarnation == learner.incarnation
-        next_step_min = learner.learner_step if is_current else learner.joined_step
-        superseded, kept = split_superseded(stored, keep, next_step_min)
-        loop = asyncio.get_running_loop()
-        for key in checkpoint_keys(state.run, superseded):
-            await loop.run_in_executor(executor, self._backends.store.delete, key)
-        self._stored[name] = kept
-        if superseded:
-            self._log.debug("deleted old checkpoints", learner=name, count=len(superseded))
-
-
-def checkpoints_to_keep(state: RunState) -> int:
-    """Per learner; 0 keeps all. `decodiloco retain --keep-merges 0` stops all deletion."""
-    return 0 if state.retention.asked == 0 else state.config.retention.checkpoints_kept

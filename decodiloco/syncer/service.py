@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import platform
+from contextlib import closing
 from functools import partial
 
 import numpy as np
@@ -18,18 +19,21 @@ import numpy as np
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import DIAGNOSIS_SECONDS
-from decodiloco.connect.backends import Backends, role_backends
+from decodiloco.connect.backends import Backends, disk_folder, role_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
 from decodiloco.health.activity import Presence, RoundProgress, RunActivity
-from decodiloco.health.budget import StoreBudget
+from decodiloco.health.budget import StoreBudget, ThinningNotice
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
 from decodiloco.health.relay import FINAL_EVALUATION, is_leading, problem_values
 from decodiloco.health.waits import ProblemLog, Waits, retry_denied, retry_unreachable
+from decodiloco.merge.compute_slots import merge_threads
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.version_cache import VersionCache
+from decodiloco.merge.versions import VersionReader
 from decodiloco.process import kernel_loading
 from decodiloco.process.host import Host
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
@@ -37,6 +41,7 @@ from decodiloco.protocol.rounds import offers_for_round
 from decodiloco.protocol.state import RunState
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
+from decodiloco.syncer.warm_versions import keep_warm
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
 from streams.events import SyncerTookOver, WindowClosed
@@ -68,14 +73,22 @@ class Syncer:
         self._takeover_waits = Waits("syncer", backends.host)
         self._term: LeaderTerm | None = None
         self._transfer_heard_at = float("-inf")
+        cache = VersionCache.of(config.here, disk_folder(config))
+        threads = merge_threads(config.here)
+        self._versions = VersionReader(backends.store, cache, threads, host=backends.host)
+        self._thinning = ThinningNotice(follower.state)
         self._self_test = self_test()
         outer_step_named(follower.state.config.outer.method)  # refused before this syncer can lead
 
     async def run(self) -> None:
         """Serves until the run is closed and no learner or evaluator has more to send."""
         times = self._config.run.times
+        warming = keep_warm(
+            self._follower, self._versions, self._liveness, self._backends.host, self._load_kernels
+        )
         async with asyncio.TaskGroup() as group:
             tasks = [
+                group.create_task(warming, name="keep the versions warm"),
                 group.create_task(self._follower.follow(self._observe), name="follow the tape"),
                 group.create_task(self._liveness.listen(self._backends.heartbeats), name="listen"),
                 group.create_task(self._tape_watch.run(), name="check the tape"),
@@ -86,7 +99,8 @@ class Syncer:
                     name="send heartbeats",
                 ),
             ]
-            await self._serve()
+            with closing(self._versions):
+                await self._serve()
             # Mergers learn from this last heartbeat that the run is closed.
             await self._backends.heartbeats.send(self._heartbeat())
             for task in tasks:
@@ -119,13 +133,16 @@ class Syncer:
         self._diagnosis.activity.apply(envelope)
         if self._term is not None and isinstance(envelope.event, WindowClosed):
             self._load_kernels()
+        notice = self._thinning.at(self._follower.state)
+        if notice and self._term is not None:
+            self._log.warning(notice)
 
     async def _lead(self, fence: int) -> None:
         if self._follower.state.rounds:  # until then, learners that start may need the cores
             self._load_kernels()
         writer = TapeWriter(self.name, fence)
         self._term = LeaderTerm(
-            self._config, self._backends, self._follower, self._liveness, writer
+            self._config, self._backends, self._follower, self._liveness, writer, self._versions
         )
         try:
             await self._term.run(self._is_over)
@@ -282,7 +299,7 @@ class LeaderDiagnosis:
             return own
         if self._budgeted_learners < (count := len(state.learners)):
             self._budgeted_learners = count
-            if overrun := StoreBudget.of(state.config, state.layout, count).overrun():
+            if overrun := StoreBudget.of(state.config, state.layout, count, state.rules).overrun():
                 self._host.logger("syncer").warning(overrun)
         if self._host.monotonic() >= self._due_seconds:
             self._due_seconds = self._host.monotonic() + DIAGNOSIS_SECONDS

@@ -23,18 +23,20 @@ from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.waits import Waits, retry_unreachable
 from decodiloco.learner.joining import read_opening
+from decodiloco.merge.order import VersionName
+from decodiloco.merge.versions import VersionReader
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
 from decodiloco.process.threads import ChangeNotifier
+from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.store.formats.tensors import read_tensors
-from decodiloco.store.keys import global_key
+from decodiloco.store.keys import manifests_of
 from decodiloco.training.evaluation import load_parameters, mean_loss
 from decodiloco.training.run_model import EvaluationTask, evaluation_task, opened_config
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, TransientError
 from streams.events import EvaluationReported, FragmentMerged, RoundOpened, RunClosed, RunOpened
 from streams.heartbeats import Heartbeat
-from streams.manifest import Manifest
 from streams.subjects import check_name
 
 EVALUATOR_RETRY_SECONDS = 1.0  # for a store that failed during an evaluation; then: another attempt
@@ -52,6 +54,7 @@ class Evaluator:
         self._backends = backends
         self._name = check_name(name, "evaluator")
         self._task = task
+        self._versions = VersionReader(backends.store)
         self._incarnation = random_incarnation()
         self._message_number = 0
         self._position = 0
@@ -96,7 +99,9 @@ class Evaluator:
         opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
         self._layout = opening.layout
-        model = MergedModel(opening.step, opening.versions, opening.tokens, opening.fragments)
+        first = fold(initial_state(opening), envelope)
+        fragments = tuple(map(first.version_name, range(opening.layout.fragments)))
+        model = MergedModel(opening.step, opening.tokens, fragments)
         return EvaluationSchedule(run.evaluate_every_merges, self._task.digest, model, model)
 
     async def _follow(
@@ -187,11 +192,9 @@ class Evaluator:
                 return result
 
     def _loss(self, model: MergedModel) -> float:
-        run = self._config.run
         arrays = {}
-        for fragment, manifest in enumerate(model.parameters):
-            key = global_key(run.name, fragment, model.versions[fragment], manifest)
-            arrays.update(read_tensors(self._backends.store, key, manifest))
+        for version in model.fragments:
+            arrays.update(read_tensors(self._versions.weights(version), *version.weights_blob))
         load_parameters(self._task.model, self._layout.join(arrays.items()))
         return mean_loss(self._task.model, self._task.windows, self._task.sequences)
 
@@ -216,18 +219,20 @@ class MergedModel:
     """One state of the merged model: every fragment at its newest version after `step` merges."""
 
     step: int
-    versions: tuple[int, ...]
     tokens: int
-    parameters: tuple[Manifest, ...]
+    fragments: tuple[VersionName, ...]
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        return tuple(each.version for each in self.fragments)
 
     def after_merge(self, event: FragmentMerged) -> MergedModel:
         """The model after one more merge."""
-        return replace(
-            self,
-            step=event.step,
-            versions=_with(self.versions, event.fragment, event.version),
-            parameters=_with(self.parameters, event.fragment, event.parameters),
+        fragments = list(self.fragments)
+        fragments[event.fragment] = fragments[event.fragment].after(
+            event.round, manifests_of(event)
         )
+        return replace(self, step=event.step, fragments=tuple(fragments))
 
 
 @dataclass(slots=True)
@@ -283,7 +288,3 @@ class EvaluationSchedule:
     def is_finished(self) -> bool:
         """Whether the run is closed and the final model's evaluation is on the tape."""
         return self.closed is not None and self.newest.step in self.admitted
-
-
-def _with(values: tuple[Value, ...], index: int, value: Value) -> tuple[Value, ...]:
-    return (*values[:index], value, *values[index + 1 :])

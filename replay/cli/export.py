@@ -9,13 +9,13 @@ import re
 from contextlib import closing
 from dataclasses import asdict
 from enum import StrEnum
-from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
+from decodiloco.process.progress import progress
 from replay.cli.options import (
     MergeOption,
     PositionOption,
@@ -26,7 +26,6 @@ from replay.cli.options import (
     print_json,
     print_note,
 )
-from replay.progress import progress
 from streams.errors import UsageError
 from streams.json_text import to_json
 
@@ -92,6 +91,8 @@ def export(
     with progress("folding") as report_progress:
         state = rebuild_state(source, moment, report_progress, print_note)
     with closing(state), staged_folder(output) as staging:
+        with progress("rebuilding") as report_progress:
+            state.rebuild(report_progress=report_progress)
         model = exported_model(state, like, print_note, merged).as_dtype(dtype.value)
         with progress("writing") as report_progress:
             files = write_model(staging, model, state.origin, shard_bytes_max, report_progress)
@@ -161,9 +162,9 @@ def fork(
     """
     from decodiloco.config import load_config
     from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
+    from decodiloco.process.progress import progress
     from decodiloco.protocol.fork_point import NEWEST
     from decodiloco.store.run.stored_opening import read_opening
-    from replay.progress import progress
     from replay.tape.source import find_source
     from streams.events import RunOpened
     from streams.subjects import check_name
@@ -175,8 +176,7 @@ def fork(
     data_step = None if until is None else int(until)
     request = ForkRequest(check_name(name, "--name"), step, data_step, settings or (), folder)
     source = find_source(run, store, store_endpoint)
-    envelopes = source.envelopes()
-    first = next(envelopes, None)
+    first = next(source.envelopes(), None)
     if first is None or not isinstance(first.event, RunOpened):
         raise UsageError(f"{source.description} contains no run")
     old = source.stores.beside and source.stores.beside.parent
@@ -190,6 +190,6 @@ def fork(
             here["store"] = store or blobs.url
         here |= {"store_endpoint": store_endpoint} if store_endpoint else {}
         opening = read_opening(blobs, first.event)
-        parent = ParentRun(opening, chain([first], envelopes), blobs, place, here, old)
+        parent = ParentRun(opening, source.envelopes, blobs, place, here, old)
         report = fork_run(parent, request, report_progress)
     typer.echo(to_json(asdict(report)) if as_json else "\n".join(report.lines()))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from decodiloco.process.progress import progress
 from replay.cli.options import (
     StoreOption,
     TapeArgument,
@@ -19,7 +20,6 @@ from replay.cli.options import (
     print_note,
     refuse_options,
 )
-from replay.progress import progress
 from streams.errors import UsageError
 
 if TYPE_CHECKING:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from contextlib import closing
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
+from decodiloco.process.progress import progress
 from replay.cli.export import LikeOption
 from replay.cli.options import (
     LiveRunArgument,
@@ -26,8 +28,10 @@ from replay.cli.options import (
     refuse_options,
 )
 from replay.cli.verify import follow
-from replay.progress import progress
 from streams.errors import UsageError
+
+if TYPE_CHECKING:
+    from replay.state.rebuild import StateAt
 
 
 def record(
@@ -113,6 +117,12 @@ def state(
     output: Annotated[
         Path | None, typer.Option("-o", "--output", help="Write the model (safetensors).")
     ] = None,
+    momentum: Annotated[
+        Path | None, typer.Option(help="Write the outer optimizer's state (safetensors).")
+    ] = None,
+    residual: Annotated[
+        Path | None, typer.Option(help="Write the patches' quantization error (safetensors).")
+    ] = None,
     like: LikeOption = None,
     from_start: Annotated[
         bool,
@@ -128,14 +138,19 @@ def state(
     """Rebuild the merged model and the run's state at any moment.
 
     Replays the tape from the newest snapshot before that moment, and checks the result against the
-    state digest of the next merge.
+    state digest of the next merge. --json has learners, open rounds, token accounts and the vector
+    clock.
     """
-    from replay.export.choice import save_state
+    from replay.state.as_json import state_as_json
     from replay.state.moment import parse_moment
-    from replay.state.rebuild import rebuild_state, state_as_json
+    from replay.state.rebuild import rebuild_state
 
     if like is not None and output is None:
         raise UsageError("--like describes the model file; name that file with -o")
+    named = {"model": output, "momentum": momentum, "residual": residual}
+    files = {what: path for what, path in named.items() if path is not None}
+    if len({path.resolve() for path in files.values()}) < len(files):
+        raise UsageError("-o, --momentum and --residual each need a file of their own")
     source = find_tape(place, store, store_endpoint)
     moment = parse_moment(
         position, either_spelling({"--merge": merge, "--step": step}), fragment, version
@@ -143,8 +158,8 @@ def state(
     with progress("folding") as report_progress:
         rebuilt = rebuild_state(source, moment, report_progress, print_note, from_start)
     with closing(rebuilt):
-        if output is not None:
-            save_state(rebuilt, output, like, print_note)
+        if files:
+            _write_tensors(rebuilt, files, like)
         fields = state_as_json(rebuilt)
     if as_json:
         print_json(fields)
@@ -156,8 +171,21 @@ def state(
     print(f"versions {' '.join(map(str, rebuilt.versions))}")
     print(f"state digest {rebuilt.digest}")
     print(rebuilt.begun.description)
-    if output is not None:
-        print(f"model written to {output}")
+    for what, path in files.items():
+        print(f"{what} written to {path}")
+
+
+def _write_tensors(rebuilt: StateAt, files: Mapping[str, Path], like: str | None) -> None:
+    from replay.export.choice import save_state
+    from replay.state.weights_file import save_weights
+
+    with progress("rebuilding") as report_progress:
+        rebuilt.rebuild(files.keys() != {"model"}, report_progress)
+    if "model" in files:
+        save_state(rebuilt, files["model"], like, print_note)
+    for kind in ("momentum", "residual"):
+        if kind in files:
+            save_weights(files[kind], rebuilt.lazy_tensors(kind), rebuilt.origin)
 
 
 class TableName(StrEnum):

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decodiloco.process.command_line import AsJson
+from decodiloco.process.progress import progress
 from replay.cli.options import print_json
-from replay.progress import progress
 from replay.world.fault_plan import FAULT_KINDS
 from streams.errors import UsageError
 

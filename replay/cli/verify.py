@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
+from decodiloco.process.progress import progress
 from replay.cli.options import (
     TAPE_HELP,
     THREADS_MAX,
@@ -24,7 +25,6 @@ from replay.cli.options import (
     print_note,
     refuse_options,
 )
-from replay.progress import progress
 from streams.atomic_file import write_atomically
 from streams.errors import Corrupt, UsageError
 from streams.json_text import to_json

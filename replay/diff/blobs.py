@@ -6,7 +6,7 @@ A blob that fails its digest is still compared, to show where it differs.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -15,14 +15,16 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.formats.codecs import decode
 from decodiloco.store.formats.header import LENGTH_BYTES, TensorEntry, parse_header
-from decodiloco.store.formats.tensors import open_tensors
-from decodiloco.store.keys import global_key
-from replay.diff.merges import ComparedMerge, MergePair
+from decodiloco.store.formats.tensors import TensorBlob, open_tensors
+from replay.diff.merges import MergePair
 from replay.state.blob_checks import READ_BYTES, SMALL_CODEC, first_difference, read_whole
+from streams.events import FragmentMerged
 from streams.manifest import Manifest
 
 HEADER_BYTES_MAX = 64 * 1024 * 1024
 DIFFERENCES_MAX = 5
+
+OpenWeights = Callable[[FragmentMerged], TensorBlob]
 
 _CODECS = {"F32": "fp32", "BF16": "bf16"}
 
@@ -66,15 +68,13 @@ def compare_copies(
 def compare_merges(
     found: BlobComparison,
     pairs: Iterable[MergePair],
-    runs: tuple[str, str],
-    one: BlobStore,
-    other: BlobStore,
+    one: OpenWeights,
+    other: OpenWeights,
 ) -> None:
     """Measures the distance between differing parameters of versions that both runs created."""
     for pair in pairs:
         if pair.one is None or pair.other is None:
             continue
-        keys = _parameters_key(runs[0], pair.one), _parameters_key(runs[1], pair.other)
         manifests = pair.one.event.parameters, pair.other.event.parameters
         if manifests[0].digest == manifests[1].digest:
             continue
@@ -82,8 +82,8 @@ def compare_merges(
         found.bytes += manifests[0].bytes
         name = f"f{pair.fragment} v{pair.version} parameters"
         try:
-            mine = open_tensors(one, keys[0], manifests[0])
-            theirs = open_tensors(other, keys[1], manifests[1])
+            mine = one(pair.one.event)
+            theirs = other(pair.other.event)
             if mine.names != theirs.names:
                 found.add(name, "they hold different tensors")
                 continue
@@ -91,11 +91,6 @@ def compare_merges(
             found.add(name, _describe_arrays(arrays))
         except (BlobMissing, BlobCorrupt) as error:
             found.add(name, str(error))
-
-
-def _parameters_key(run: str, merge: ComparedMerge) -> str:
-    event = merge.event
-    return global_key(run, event.fragment, event.version, event.parameters)
 
 
 def _first_differing_byte(one: BlobStore, other: BlobStore, key: str, size: int) -> int | None:

@@ -4,24 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, islice
 
+from decodiloco.errors import BlobMissing
+from decodiloco.merge.versions import VersionReader
+from decodiloco.process.progress import Notify, ReportProgress
+from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.rounds import version_made_by
+from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.tensors import TensorBlob, open_tensors
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.opening import Opening
 from replay.diff.blobs import BlobComparison, compare_copies, compare_merges
 from replay.diff.comparison import ComparedTape, Comparison
 from replay.diff.merges import first_differing
 from replay.errors import TapeCorrupt, TapeUnsealed
-from replay.progress import Notify, ReportProgress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.checkpoints import is_deleted_from
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.source import TapeSource
 from streams.envelope import Envelope
 from streams.errors import Corrupt, Failure
-from streams.events import Event, RunOpened
+from streams.events import Event, FragmentMerged, RunOpened, VersionStored
 from streams.manifest import Manifest
 
 UNSEALED_NOTE = "no seal yet: it is still being recorded, or its recorder was killed"
@@ -50,6 +57,16 @@ class OpenedTape:
             for envelope in read_available(self.source, []):
                 horizon = horizon.after(envelope)
         return horizon
+
+    def open_weights(self, merge: FragmentMerged) -> TensorBlob:
+        """The parameters that one of its merges made. Raises BlobMissing or BlobCorrupt."""
+        if self.store is None or self.opening is None:
+            raise BlobMissing(f"the manifest of run {self.source.run} cannot be read")
+        first = replace(initial_state(self.opening), rules=self.opened.rules)
+        version = first.version_name(merge.fragment, version_made_by(merge))
+        recipes = TapeRecipes(self.opening, partial(read_available, self.source, []))
+        blobs = VersionReader(self.store, recipes=recipes).weights(version)
+        return open_tensors(blobs, *version.weights_blob)
 
     def close(self) -> None:
         if self.store is not None:
@@ -130,7 +147,9 @@ def compare_stores(
                 report_progress(envelope.position, comparison.agreed.position)
                 if not all(horizon.has_blobs_at(envelope.position) for horizon in horizons):
                     continue
-                if _is_deleted_checkpoint(envelope.event, tapes):
+                if _is_deleted_checkpoint(envelope.event, tapes) or _is_dropped(
+                    envelope.event, tapes
+                ):
                     continue
                 yield from blobs_named_by(one.source.run, envelope.event, one.opening)
 
@@ -143,8 +162,7 @@ def compare_stores(
             for merge, horizon in zip((pair.one, pair.other), horizons, strict=True)
         )
     ]
-    runs = one.source.run, other.source.run
-    compare_merges(compared, shown, runs, one.store, other.store)
+    compare_merges(compared, shown, one.open_weights, other.open_weights)
     return compared
 
 
@@ -154,4 +172,14 @@ def _is_deleted_checkpoint(event: Event, tapes: Iterable[OpenedTape]) -> bool:
         is_deleted_from(each.store, each.opening.run, event)
         for each in tapes
         if each.store is not None and each.opening is not None
+    )
+
+
+def _is_dropped(event: Event, tapes: Iterable[OpenedTape]) -> bool:
+    """Whether one of the stores lacks this stored version: a later one may have replaced it."""
+    return isinstance(event, VersionStored) and any(
+        each.store.size(key) is None
+        for each in tapes
+        if each.store is not None
+        for key, _ in blobs_named_by(each.source.run, event)
     )

@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from decodiloco.config import ModelConfig
+from decodiloco.process.progress import Notify
 from decodiloco.store.run.retention import KeptStates
 from decodiloco.training.export.model import (
     GENERATION_CONFIG,
@@ -26,7 +27,6 @@ from decodiloco.training.export.model import (
     encode_json,
 )
 from replay.errors import BeyondHorizon, NotExportable, NotReached
-from replay.progress import Notify
 from replay.state.rebuild import StateAt, read_run
 from replay.state.weights_file import save_weights
 from replay.tape.source import TapeSource

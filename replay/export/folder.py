@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from decodiloco.process.progress import ReportProgress
 from decodiloco.training.export.model import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -21,7 +22,6 @@ from decodiloco.training.export.model import (
     encode_json,
 )
 from replay.errors import Unwritable
-from replay.progress import ReportProgress
 from replay.state.weights_file import write_weights
 from streams.errors import UsageError
 

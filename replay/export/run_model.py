@@ -8,13 +8,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from decodiloco.process.progress import Notify
 from decodiloco.training.export.model import ADAPTER_CONFIG, CONFIG, ExportedModel
 from decodiloco.training.export.template import CAUSAL, Template, named_template, stored_template
 from decodiloco.training.export.transformers_model import Trained, transformers_model
 from decodiloco.training.lora import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable
-from replay.progress import Notify
 from replay.state.rebuild import StateAt
 
 

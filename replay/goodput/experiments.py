@@ -6,13 +6,13 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from decodiloco.process.progress import ReportProgress
 from replay.goodput import draws
 from replay.goodput.baselines import BarrierOutcome, run_with_barrier
 from replay.goodput.learner import LearnerHistory, simulate_learner, summarize_learners
 from replay.goodput.paper import CHIPS, TABLE_1
 from replay.goodput.rounds import RoundsOutcome, RoundsSimulation
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
-from replay.progress import ReportProgress
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from rich.table import Table
 from decodiloco.config.availability import Availability
 from decodiloco.config.spot_trace import read_trace
 from decodiloco.errors import ConfigInvalid
+from decodiloco.process.progress import progress
 from replay.errors import Unwritable
 from replay.goodput import bandwidth, baselines, draws, scavenging
 from replay.goodput.baselines import BarrierOutcome
@@ -36,7 +37,6 @@ from replay.goodput.experiments import (
 from replay.goodput.paper import CHIPS, TABLE_1, TABLE_13, UTILISATIONS, PaperRow
 from replay.goodput.rounds import RoundsOutcome
 from replay.goodput.settings import DAY_SECONDS, Clock, Scenario
-from replay.progress import progress
 from streams.errors import os_errors_as
 
 CHECKPOINT_FAILURES = 20_000

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from decodiloco.process.progress import ReportProgress
 from replay.errors import InvariantBroken
 from replay.invariants.checker import InvariantChecker
-from replay.progress import ReportProgress
 from replay.state.rebuild import read_run
 from replay.tape.horizon import horizon_of
 from replay.tape.source import TapeSource

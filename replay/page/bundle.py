@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from importlib.resources import files
 from string import Template
 
+from decodiloco.process.progress import ReportProgress, ignore_progress
 from replay.page.indexed_run import NO_REPORT, IndexedRun
 from replay.page.moments import Plain
-from replay.progress import ReportProgress, ignore_progress
 from streams.json_text import to_json
 
 BUNDLE_BYTES = 134_000  # with the dashboard, under 200 kB

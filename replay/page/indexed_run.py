@@ -27,6 +27,7 @@ from decodiloco.errors import BlobMissing
 from decodiloco.monitor.rounds import RoundFold
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
+from decodiloco.process.progress import Notify, ReportProgress, ignore_progress, progress
 from decodiloco.process.threads import DaemonExecutor
 from decodiloco.store.blobs import BlobStore, hide_credentials
 from decodiloco.store.run.opening import Opening
@@ -34,7 +35,6 @@ from decodiloco.store.run.retention import KeptStates
 from replay.errors import NotReached, PlaceSilent
 from replay.page.history import KEYFRAMES_BYTES_MAX, SPACING_EVENTS, RunHistory, SavedHistory
 from replay.page.moments import Plain, plain_moment, plain_round, recorded_status
-from replay.progress import Notify, ReportProgress, ignore_progress, progress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tables.norms import read_norms
 from replay.tape.file import UNSEALED

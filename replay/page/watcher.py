@@ -7,13 +7,13 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 
+from decodiloco.process.progress import Notify, progress
 from replay.errors import PlaceSilent, TapeCorrupt
 from replay.page.bundle import make_bundle
 from replay.page.comparison import compare_runs
 from replay.page.history import RunHistory
 from replay.page.indexed_run import IndexedRun, IndexFile, open_indexed_run
 from replay.page.moments import Plain, plain_moment, recorded_status
-from replay.progress import Notify, progress
 from replay.tape.source import TapeSource
 from replay.times import PAGE_PROBE_SECONDS, PAGE_READER_SECONDS
 from streams.errors import ChainBroken, Failure, TransientError, UsageError

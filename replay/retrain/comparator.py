@@ -11,15 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.errors import BlobCorrupt, BlobMissing, Disagreement
 from decodiloco.learner.checkpoint.format import MOMENT_PREFIX, RawArrays
 from decodiloco.learner.machine.residuals import RESIDUAL_PREFIX
-from decodiloco.merge.order import MergedFragment, MergeOrder
-from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.merge.order import MergedFragment, MergeOrder, VersionName
+from decodiloco.merge.versions import VersionReader
 from decodiloco.store.formats.tensors import read_raw, read_tensors
 from decodiloco.store.keys import (
     VersionManifests,
-    blobs_named_by,
     key_of_checkpoint,
     key_of_offer,
     manifests_of,
@@ -41,9 +40,10 @@ from streams.manifest import Manifest
 class TapeComparator:
     """Records comparisons in a `RetrainResult`. Compares nothing on a synthetic tape."""
 
-    def __init__(self, opening: Opening, store: BlobStore, result: RetrainResult) -> None:
+    def __init__(self, opening: Opening, versions: VersionReader, result: RetrainResult) -> None:
         self._run = opening.run.name
-        self._store = store
+        self._versions = versions
+        self._store = versions.store
         self._result = result
         self._recorded: dict[int, tuple[Manifest | None, ...]] = {
             fragment: (opening.fragments[fragment], outer.momentum, None, outer.residual)
@@ -139,7 +139,7 @@ class TapeComparator:
             fragment=event.fragment,
         )
         result.add_difference(difference, has_recorded_inputs)
-        if not self._can_read(event):
+        if not self._can_read(order.base.after(order.round, recorded)):
             result.merges.unread += 1
             return actual
         result.replaced_by_stored += 1
@@ -159,13 +159,12 @@ class TapeComparator:
             )
             self._result.add_difference(RetrainDifference(position, description), True)
 
-    def _can_read(self, event: FragmentMerged) -> bool:
-        parameters, momentum, report, *coded = blobs_named_by(self._run, event)
+    def _can_read(self, version: VersionName) -> bool:
         try:
-            for key, manifest in (parameters, momentum, *coded):
-                read_tensors(self._store, key, manifest)
-            read_small(self._store, *report)
-        except (BlobMissing, BlobCorrupt):
+            blobs = self._versions.whole(version)
+            for key, manifest in version.state_blobs:
+                read_tensors(blobs, key, manifest)
+        except (BlobMissing, BlobCorrupt, Disagreement):
             return False
         return True
 

@@ -13,6 +13,7 @@ from decodiloco.exact import Floats
 from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import AbandonedMerge, Contribution, MergedFragment, MergeOrder
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.state import RunState
 from decodiloco.store.backends.memory import MemoryStore
@@ -37,11 +38,12 @@ class RetrainedModel:
     def __init__(
         self,
         opening: Opening,
-        store: BlobReader,
+        recorded: VersionReader,
         history: TrainingHistory,
     ) -> None:
         self._opening = opening
-        self._store = OverlayStore(store)
+        self._recorded = recorded
+        self._store = OverlayStore(recorded.store)
         self._offers: dict[int, DeltaOffered] = {}  # by position, with the manifest to merge
         self._remaining_uses = dict(history.version_uses)
         self._versions = list(opening.versions)
@@ -110,11 +112,15 @@ class RetrainedModel:
     ) -> None:
         """Advances the fragment to `chosen`, which is the recomputed or the recorded version."""
         if chosen == recomputed.manifests:
-            for key, parts in recomputed.blobs(order):
-                self._store.put(key, parts)
+            blobs = dict(recomputed.blobs(order))
+        else:
+            blobs = self._recorded.whole(order.base.after(order.round, chosen)).parts
+        for key, parts in blobs.items():
+            self._store.put(key, parts)
         fragment, previous = order.fragment, order.version - 1
         if fragment in self._merged:
-            for key, _ in version_blobs(order.run, fragment, previous, *self._merged[fragment]):
+            replaced = version_blobs(order.run, fragment, previous, *self._merged[fragment])
+            for key, _ in replaced.values():
                 self._store.forget(key)
         for each in order.contributions:
             del self._offers[each.position]

@@ -17,6 +17,8 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.joining import fingerprint
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.versions import VersionReader
+from decodiloco.process.progress import ReportProgress, ignore_progress
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
@@ -27,7 +29,6 @@ from decodiloco.training.evaluation import load_parameters
 from decodiloco.training.text.corpus import Corpus, read_corpus
 from decodiloco.training.text.shards import Cursor
 from replay.errors import Differs, NotReached
-from replay.progress import ReportProgress, ignore_progress
 from replay.retrain.comparator import TapeComparator
 from replay.retrain.history import (
     IncarnationHistory,
@@ -241,9 +242,10 @@ class _Retraining:
         self._opening = opening
         self._store = store
         self._workload = workload
-        self._model = RetrainedModel(opening, store, history)
+        recorded = VersionReader(store)
+        self._model = RetrainedModel(opening, recorded, history)
         self._context = RunContext(opening, workload, history, self._model.take_version)
-        self._comparator = TapeComparator(opening, store, self.result)
+        self._comparator = TapeComparator(opening, recorded, self.result)
         self._evaluated = workload.model()
         self._learners: dict[int, RetrainedLearner] = {}
         self._moments: dict[int, RawArrays] = {}

@@ -7,22 +7,28 @@ event names the snapshot by its digest; the state digests of later merges confir
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import chain, islice
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
 
-from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
 from decodiloco.merge.model_digest import model_digest
+from decodiloco.merge.outer_steps.interface import STATE_PREFIX
+from decodiloco.merge.versions import VersionReader, rebuilding_threads
+from decodiloco.process.progress import Notify, ReportProgress, ignore_note, ignore_progress
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
-from decodiloco.store.blobs import BlobStore
+from decodiloco.protocol.tape_recipes import TapeRecipes
+from decodiloco.store.blobs import BlobReader, BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors, read_tensors
 from decodiloco.store.keys import (
     AVERAGE_PREFIX,
@@ -30,15 +36,16 @@ from decodiloco.store.keys import (
     key_of_buffers,
     opening_key,
     outer_key,
+    residual_key,
     snapshot_key,
 )
+from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
 from decodiloco.store.run.retention import KeptStates
 from decodiloco.syncer.follower import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
 from decodiloco.training.export.model import LazyTensor
 from replay.errors import Differs, NotReached
-from replay.progress import Notify, ReportProgress, ignore_note, ignore_progress
 from replay.state.blob_checks import CHUNK_ELEMENTS, check_layout, read_small_blob
 from replay.state.checked_fold import next_state
 from replay.state.moment import Moment, parse_moment
@@ -60,6 +67,9 @@ from streams.events import (
 from streams.manifest import Manifest
 
 Array = npt.NDArray[np.float32]
+Kind = Literal["parameters", "momentum", "residual"]
+
+_KEY_OF = {"parameters": global_key, "momentum": outer_key, "residual": residual_key}
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +102,7 @@ class FoldStart:
 
 
 class StateAt:
-    """A run after one position: the syncer's state, and access to the blobs that it names.
+    """A run after one position: the syncer's state, and its tensors, rebuilt on first use.
 
     `begun` is where the fold started. `source` is read again only when a blob is missing.
     """
@@ -108,6 +118,14 @@ class StateAt:
         self._state = state
         self._store = store
         self._source = source
+        self._versions = VersionReader(store, recipes=TapeRecipes(state.opening, source.envelopes))
+        self._fragments: list[BlobReader] = []
+        self._has_outer_state = False
+
+    @property
+    def run_state(self) -> RunState:
+        """The folded events. Its fields are internal; `replay state --json` has stable names."""
+        return self._state
 
     @property
     def run(self) -> str:
@@ -155,39 +173,71 @@ class StateAt:
 
     def model_digest(self) -> str:
         """The digest of the model in hex, as RunClosed and leaving learners carry it."""
-        return model_digest(self._state.layout, self._tensors(self._parameters_of)).hex()
+        return model_digest(self._state.layout, self._tensors("parameters")).hex()
 
     def parameters(self) -> dict[str, Array]:
         """Every trained tensor by name: float32, shaped.
 
         Raises BlobMissing or BlobCorrupt, and BeyondHorizon if retention deleted the blobs.
         """
-        return self._state.layout.join(self._tensors(self._parameters_of))
+        return self._state.layout.join(self._tensors("parameters"))
 
     def momentum(self) -> dict[str, Array]:
         """The outer optimizer's momentum by tensor name: float32, shaped, zeros at version 0."""
-        return self._state.layout.join(self._tensors(self._momentum_of))
+        return self._state.layout.join(self._tensors("momentum"))
+
+    def residual(self) -> dict[str, Array]:
+        """What the patches so far lack of the outer steps, like `momentum`; zeros without any."""
+        return self._state.layout.join(self._tensors("residual"))
+
+    def rebuild(
+        self, with_outer_state: bool = False, report_progress: ReportProgress = ignore_progress
+    ) -> None:
+        """Rebuilds the weights now, and perhaps momentum and residual, which takes longer."""
+        if self._fragments and (self._has_outer_state or not with_outer_state):
+            return
+        names = [self._state.version_name(index) for index in range(len(self.versions))]
+        read = self._versions.whole if with_outer_state else self._versions.weights
+        fragments: list[BlobReader] = []
+        pool = ThreadPoolExecutor(rebuilding_threads(), "rebuild")
+        try:
+            with self._explain_missing():
+                for blobs in pool.map(read, names):
+                    fragments.append(blobs)
+                    report_progress(len(fragments), len(names))
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+        self._fragments = fragments
+        self._has_outer_state = with_outer_state
 
     def lazy_parameters(self) -> list[LazyTensor]:
         """The trained tensors in stored order, read on demand; a tied one under each name."""
+        return self.lazy_tensors("parameters")
+
+    def lazy_tensors(self, kind: Kind) -> list[LazyTensor]:
+        """Like `lazy_parameters`. The momentum has the outer step's further state too."""
         layout = self._state.layout
 
         @lru_cache(maxsize=1)  # an open blob holds a chunk in memory
-        def blob_of(fragment: int) -> TensorBlob:
-            blob = self._open_blob(fragment, *self._parameters_of(fragment))
-            return blob.with_chunk_source(blob.read_chunk)  # its cached chunk is freed with it
+        def blob_of(fragment: int) -> TensorBlob | None:
+            blob = self._open_blob(fragment, kind)
+            return blob and blob.with_chunk_source(blob.read_chunk)  # its chunk is freed with it
 
         def elements(name: str) -> Iterator[Array]:
             for piece in layout.pieces_of(name):
                 blob = blob_of(piece.fragment)
+                if blob is None:
+                    yield np.zeros(piece.elements, np.float32)
+                    continue
                 with self._explain_missing():  # a live run may delete the blob meanwhile
                     yield from blob.iter_elements(piece.name, CHUNK_ELEMENTS)
 
-        return [
+        tensors = [
             LazyTensor(name, tensor.shape, partial(elements, tensor.name))
             for tensor in sorted(layout.model_tensors, key=lambda tensor: tensor.fragment)
             for name in (tensor.name, *tensor.aliases)
         ]
+        return [*tensors, *self._further_state()] if kind == "momentum" else tensors
 
     def running_statistics(self) -> tuple[int, dict[str, Array]]:
         """The merge nearest to this one for which a learner stored any, and their flat values.
@@ -231,34 +281,37 @@ class StateAt:
 
     def close(self) -> None:
         """Closes the store."""
+        self._versions.close()
         self._store.close()
 
-    def _parameters_of(self, fragment: int) -> tuple[str, Manifest]:
-        manifest = self._state.parameters[fragment]
-        return global_key(self.run, fragment, self.versions[fragment], manifest), manifest
+    def _further_state(self) -> Iterator[LazyTensor]:
+        blobs = (self._open_blob(index, "momentum") for index in range(len(self.versions)))
+        for blob in filter(None, blobs):
+            for name in blob.names:
+                if name.startswith(STATE_PREFIX):
+                    elements = partial(blob.iter_elements, name, CHUNK_ELEMENTS)
+                    yield LazyTensor(name, blob.shape(name), elements)
 
-    def _momentum_of(self, fragment: int) -> tuple[str, Manifest] | None:
-        manifest = self._state.momentum[fragment]
-        if manifest is None:
-            return None
-        return outer_key(self.run, fragment, self.versions[fragment], manifest), manifest
-
-    def _tensors(
-        self, blob_of: Callable[[int], tuple[str, Manifest] | None]
-    ) -> Iterator[tuple[str, Array]]:
+    def _tensors(self, kind: Kind) -> Iterator[tuple[str, Array]]:
         layout = self._state.layout
         for fragment in range(layout.fragments):
-            named = blob_of(fragment)
-            blob = None if named is None else self._open_blob(fragment, *named)
+            blob = self._open_blob(fragment, kind)
             for tensor in layout.tensors_of(fragment):
                 if blob is None:
                     yield tensor.name, np.zeros(tensor.shape, np.float32)
                 else:
                     yield tensor.name, blob.read(tensor.name)
 
-    def _open_blob(self, fragment: int, key: str, manifest: Manifest) -> TensorBlob:
+    def _open_blob(self, fragment: int, kind: Kind) -> TensorBlob | None:
+        """None stands for zeros."""
+        version = self._state.fragments[fragment]
+        manifest: Manifest | None = getattr(version, kind)
+        if manifest is None:
+            return None
+        self.rebuild(with_outer_state=kind != "parameters")
+        key = _KEY_OF[kind](self.run, fragment, version.version, manifest)
         with self._explain_missing():
-            blob = open_tensors(self._store, key, manifest)
+            blob = open_tensors(self._fragments[fragment], key, manifest)
         check_layout(blob, self._state.layout.tensors_of(fragment))
         return blob
 
@@ -266,15 +319,21 @@ class StateAt:
     def _explain_missing(self) -> Iterator[None]:
         try:
             yield
-        except BlobMissing:
+        except BlobMissing as error:
             horizon, kept = NO_HORIZON, KeptStates(self.opening.step)
             for envelope in self._source.envelopes():
                 horizon = horizon.after(envelope)
                 kept.add(envelope)
-            if kept.has(self.step):
+            if not kept.has(self.step):
+                what = f"the model at position {self.position} (merge {self.step})"
+                raise horizon.beyond_horizon(self.run, what, kept.describe()) from None
+            if not isinstance(error, VersionLost):
                 raise
-            what = f"the model at position {self.position} (merge {self.step})"
-            raise horizon.beyond_horizon(self.run, what, kept.describe()) from None
+            lost = error.fragment, error.version
+            cost = describe_lost_states(self._store, self.run, self._source.envelopes(), *lost)
+            raise BlobMissing(
+                f"{error}. {cost}; copy the blob back, or use another merge"
+            ) from None
 
 
 def state_at(
@@ -402,18 +461,6 @@ def read_opening(store: BlobStore, opened: RunOpened) -> Opening:
         return decode_named_opening(opened, payload)
     except BlobCorrupt as error:
         raise Differs(str(error), 1, key) from None
-
-
-def state_as_json(state: StateAt) -> Mapping[str, object]:
-    """The fields that `replay state --json` prints; `snapshot` only where a fold began with one."""
-    return {
-        "position": state.position,
-        "step": state.step,
-        "tokens": state.tokens,
-        "versions": list(state.versions),
-        "digest": state.digest,
-        **({"snapshot": state.begun.snapshot} if state.begun.snapshot else {}),
-    }
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from decodiloco.connect.run_connection import connect_server
+from decodiloco.process.progress import ReportProgress, ignore_progress
 from decodiloco.process.signals import stop_on_signal
 from replay.errors import Differs, NotReached
-from replay.progress import ReportProgress, ignore_progress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import TapeFileWriter, open_writer
 from replay.tape.source import find_live_run

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote
 
 from decodiloco.connect.archive import ArchiveReader, list_segments
+from decodiloco.process.progress import Notify, ReportProgress
 from decodiloco.store.backends.open_store import open_store, recorded_store
 from decodiloco.store.blobs import BlobStore
 from replay.errors import PlaceSilent, PlaceUnknown, TapeUnsealed
-from replay.progress import Notify, ReportProgress
 from replay.tape.file import MAGIC, read_header, read_tape_file
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.reader import TapeReader

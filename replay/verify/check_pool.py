@@ -47,8 +47,9 @@ def check_horizon(run: str, gone: BlobGone, horizon: BlobHorizon) -> None:
 class CheckPool:
     """Blob checks in a bounded number of threads, with counts of what agreed.
 
-    Queued checks hold no blobs, so memory is bounded by the merges that run. A blob that a merge
-    reads is not read twice: its deferred check runs only when a difference follows it on the tape.
+    Queued checks hold no blobs, so memory holds only the merges that run and the newest versions.
+    A blob that a merge reads is not read twice: its deferred check runs only when a difference
+    follows it on the tape.
     """
 
     def __init__(self, threads: int) -> None:
@@ -57,6 +58,7 @@ class CheckPool:
         self.queued_max = QUEUED_CHECKS_PER_THREAD_MAX * threads
         self._pool = ThreadPoolExecutor(threads, "verify", initializer=check_this_thread)
         self._pending: deque[tuple[BlobCheck, Future[int]]] = deque()
+        self._newest: dict[int, Future[int]] = {}  # by fragment
         self._deferred: dict[int, Callable[[], int]] = {}
 
     def close(self) -> None:
@@ -65,7 +67,10 @@ class CheckPool:
 
     def submit(self, check: BlobCheck) -> Future[int]:
         """Queues a check. The caller keeps the queue near `queued_max`."""
-        self._pending.append((check, future := self._pool.submit(check.run)))
+        earlier = [self._newest[each] for each in check.fragments if each in self._newest]
+        future = self._pool.submit(_run_after, earlier, check)
+        self._newest.update(dict.fromkeys(check.fragments, future))
+        self._pending.append((check, future))
         return future
 
     def is_full(self) -> bool:
@@ -112,3 +117,10 @@ class CheckPool:
                 except Corrupt as earlier:
                     return earlier
         return error
+
+
+def _run_after(earlier: list[Future[int]], check: BlobCheck) -> int:
+    """Threads take checks in order, so the earlier ones have begun. Their failure is this one's."""
+    for each in earlier:
+        each.result()
+    return check.run()

@@ -6,44 +6,49 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
+from decodiloco.errors import BlobCorrupt
 from decodiloco.exact import Floats
-from decodiloco.merge.fragment import merge_fragment
-from decodiloco.merge.gates import CORRUPT, MISSING, STORE_REASONS, UNREACHABLE
+from decodiloco.merge.gates import CORRUPT, MISSING
 from decodiloco.merge.model_digest import model_digest
-from decodiloco.merge.order import AbandonedMerge, MergedFragment, MergeOrder
+from decodiloco.merge.order import MergeOrder
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.commands import merge_order
-from decodiloco.protocol.draft_events import LEFT_OUT_MAX
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from decodiloco.protocol.state import RunState
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import (
-    VERSION_BLOBS,
     blobs_named_by,
-    global_key,
     initial_blobs,
     key_of_buffers,
     key_of_offer,
+    prefixes_of,
     snapshot_key,
 )
+from decodiloco.store.run.inventory import Inventory
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.state.blob_checks import (
+    SMALL_CODEC,
     blob_errors_as_differs,
-    check_same_bytes,
     check_tensor_header,
     check_tensors,
-    describe_blob_difference,
     read_small_blob,
 )
 from replay.state.checked_fold import FoldedEvent
 from replay.tape.checkpoints import DeletedCheckpoints
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.synthetic_marker import SyntheticMarker
+from replay.verify.absent_blobs import AbsentBlobs
+from replay.verify.merge_checks import (
+    MergeReads,
+    check_abandoned_merge,
+    check_merge,
+    readable_offers,
+)
 from streams.envelope import Envelope
-from streams.event_parts import LeftOut
 from streams.events import (
     BuffersStored,
     CheckpointStored,
@@ -53,6 +58,7 @@ from streams.events import (
     RunClosed,
     RunOpened,
     SnapshotStored,
+    VersionStored,
 )
 
 UNREADABLE_REASONS = (MISSING, CORRUPT)
@@ -65,7 +71,8 @@ class BlobCheck:
 
     `run` returns how many bytes it checked, or raises Differs. `is_merge`: it recomputes a merge.
     `deferred` does the rest of this check, which a later merge does otherwise. `covers`: the
-    positions whose deferred checks this one does.
+    positions whose deferred checks this one does. It needs the versions that the earlier checks of
+    its `fragments` have computed.
     """
 
     position: int
@@ -73,6 +80,7 @@ class BlobCheck:
     is_merge: bool = False
     deferred: Callable[[], int] | None = None
     covers: tuple[int, ...] = ()
+    fragments: tuple[int, ...] = ()
 
 
 @dataclass(slots=True)
@@ -91,6 +99,7 @@ class TapeSurvey:
     marker: SyntheticMarker = field(default_factory=SyntheticMarker)
     horizon: BlobHorizon = NO_HORIZON
     deleted: DeletedCheckpoints = field(default_factory=DeletedCheckpoints)
+    inventory: Inventory | None = None
     _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
 
     def add(self, envelope: Envelope) -> None:
@@ -98,12 +107,24 @@ class TapeSurvey:
         self.deleted.observe(envelope)
         self.horizon = self.horizon.after(envelope)
         event = envelope.event
+        if isinstance(event, RunOpened):
+            self.inventory = Inventory(event.run)
+        if self.inventory:
+            self.inventory.add(envelope)
         if isinstance(event, FragmentMerged):
             self._add_reads(event, envelope.position)
         if isinstance(event, FragmentMerged | MergeAbandoned):
             self.left_out_reasons.update((each.position, each.reason) for each in event.left_out)
         elif isinstance(event, SnapshotStored):
             self.snapshots[event.position] = self.snapshots.get(event.position, 0) + 1
+
+    def has_blobs_of(self, envelope: Envelope) -> bool:
+        """Whether retention keeps the blobs that this event has stored, apart from its report."""
+        if self.inventory and isinstance(
+            envelope.event, DeltaOffered | FragmentMerged | VersionStored
+        ):
+            return self.inventory.has_blobs_at(envelope.position)
+        return self.horizon.has_blobs_at(envelope.position)
 
     def release_state(self, envelope: Envelope, states: dict[int, RunState]) -> None:
         """Drops a position's entry in `states` after the last SnapshotStored for that position."""
@@ -126,6 +147,8 @@ class TapeSurvey:
 
     def _add_reads(self, event: FragmentMerged, position: int) -> None:
         self.read_by.update(dict.fromkeys(event.contributions, position))
+        if event.stored != "whole":
+            return
         base = self._last_merges.get(event.fragment)
         if base is not None:
             self.read_by[base] = position
@@ -140,6 +163,8 @@ class CheckContext:
     store: BlobStore
     opening: Opening
     survey: TapeSurvey
+    versions: VersionReader
+    absent: AbsentBlobs = field(default_factory=AbsentBlobs)
 
 
 def blob_checks(
@@ -152,7 +177,7 @@ def blob_checks(
     """
     event, before = folded.envelope.event, folded.before
     position, store, survey = folded.envelope.position, context.store, context.survey
-    if not survey.horizon.has_blobs_at(position):
+    if not survey.has_blobs_of(folded.envelope):
         return
     match event:
         case RunOpened():
@@ -167,7 +192,8 @@ def blob_checks(
                 yield BlobCheck(position, run)
         case BuffersStored():
             key = key_of_buffers(before.run, event)
-            yield BlobCheck(position, partial(check_tensors, store, key, event.manifest, position))
+            read = partial(check_tensors, store, key, event.manifest, position)
+            yield BlobCheck(position, partial(_unless_only_record, context, read))
         case DeltaOffered():
             if survey.left_out_reasons.get(position, "").startswith(UNREADABLE_REASONS):
                 return
@@ -178,46 +204,86 @@ def blob_checks(
             else:
                 yield BlobCheck(position, whole)
         case FragmentMerged():
-            whole = partial(_check_version, store, before, event, position)
-            if not survey.horizon.is_complete_at(position):
-                yield BlobCheck(position, whole)
-                key, manifest = blobs_named_by(before.run, event)[2]
-                read = partial(read_small_blob, store, key, manifest, position)
-                yield BlobCheck(position, lambda: len(read()))
-                return
-            judged = (*event.contributions, *readable_offers(event.left_out))
-            order = merge_order(before, event.round, contributions=judged)
-            reads = survey.reads_of(event, position)
-            run = partial(check_merge, store, order, event, position, reads)
-            deferred = whole if reads.is_read_later else None
-            yield BlobCheck(position, run, True, deferred, reads.positions)
-        case MergeAbandoned():
-            readable = readable_offers(event.left_out)
-            left_out = {each.position for each in event.left_out}
-            if readable:  # they are compared with the other offers, so these are read too
-                judged = tuple(
-                    each
-                    for each in before.rounds[event.round].offers
-                    if each in readable or each not in left_out
-                )
-                order = merge_order(before, event.round, contributions=judged)
-                run = partial(check_abandoned_merge, store, order, event, position)
-                yield BlobCheck(position, run)
+            yield _merge_check(context, before, event, position)
+        case VersionStored():
+            yield BlobCheck(position, partial(_check_stored, context, before, event, position))
+        case MergeAbandoned() if readable_offers(event.left_out):
+            yield _abandoned_check(context, before, event, position)
         case CheckpointStored():
-            yield BlobCheck(position, partial(_check_checkpoint, context, event, position))
+            read = partial(_check_checkpoint, context, event, position)
+            yield BlobCheck(position, partial(_unless_only_record, context, read))
         case SnapshotStored():
-            state = snapshots[event.position]
-            yield BlobCheck(position, partial(_check_snapshot, context, state, event, position))
+            read = partial(_check_snapshot, context, snapshots[event.position], event, position)
+            yield BlobCheck(position, partial(context.absent.unless_absent, read))
         case RunClosed():
-            yield BlobCheck(position, partial(_check_model, store, before, event, position))
+            read = partial(_check_model, context.versions, before, event, position)
+            yield BlobCheck(position, read, fragments=tuple(range(len(before.fragments))))
         case _:
             pass
 
 
-def _check_version(store: BlobStore, before: RunState, event: FragmentMerged, position: int) -> int:
-    """Reads a version's blobs of tensors whole."""
-    tensors, named = before.layout.tensors_of(event.fragment), blobs_named_by(before.run, event)
-    return sum(check_tensors(store, *each, position, tensors) for each in (*named[:2], *named[3:]))
+def _merge_check(
+    context: CheckContext, before: RunState, event: FragmentMerged, position: int
+) -> BlobCheck:
+    whole = partial(_check_version, context.store, before, event, position)
+    if not context.survey.horizon.is_complete_at(position):
+        return BlobCheck(position, whole)
+    judged = (*event.contributions, *readable_offers(event.left_out))
+    order = merge_order(before, event.round, contributions=judged)
+    reads = context.survey.reads_of(event, position)
+    run = partial(check_merge, context.versions, order, event, position, reads, context.absent)
+    deferred = whole if reads.is_read_later else None
+    return BlobCheck(position, run, True, deferred, reads.positions, _chained(order))
+
+
+def _abandoned_check(
+    context: CheckContext, before: RunState, event: MergeAbandoned, position: int
+) -> BlobCheck:
+    """The excluded offers are compared with the others, so these are read too."""
+    unreadable = {each.position for each in event.left_out} - {*readable_offers(event.left_out)}
+    judged = [each for each in before.rounds[event.round].offers if each not in unreadable]
+    order = merge_order(before, event.round, contributions=judged)
+    run = partial(check_abandoned_merge, context.versions, order, event, position)
+    return BlobCheck(position, run, fragments=_chained(order))
+
+
+def _chained(order: MergeOrder) -> tuple[int, ...]:
+    """The merge's fragment, unless its base is read from the store."""
+    return (order.fragment,) if rules_of(order.rules).rebuilds_versions else ()
+
+
+def _check_version(
+    store: BlobStore, before: RunState, event: FragmentMerged | VersionStored, position: int
+) -> int:
+    """Reads all that the event has stored."""
+    tensors = before.layout.tensors_of(event.fragment)
+    return sum(
+        len(read_small_blob(store, key, manifest, position))
+        if manifest.codec == SMALL_CODEC
+        else check_tensors(store, key, manifest, position, tensors)
+        for key, manifest in blobs_named_by(before.run, event)
+    )
+
+
+def _check_stored(
+    context: CheckContext, before: RunState, event: VersionStored, position: int
+) -> int:
+    read = partial(_check_version, context.store, before, event, position)
+    if not context.survey.horizon.is_complete_at(position):  # no deltas could replace it
+        return read()
+    # A live run may have replaced it in an event that is not read yet.
+    absent = context.absent if context.survey.inventory else AbsentBlobs(is_allowed=True)
+    return absent.unless_absent(read)
+
+
+def _unless_only_record(context: CheckContext, check: Callable[[], int]) -> int:
+    """A learner's own blobs cannot be recomputed. Only a copy without any report may lack them."""
+    try:
+        return check()
+    except BlobGone:
+        if context.store.keys_after(prefixes_of(context.opening.run.name)["report"], "", 1):
+            raise
+    return context.absent.unless_absent(check)
 
 
 def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: int) -> int:
@@ -247,13 +313,13 @@ def _check_snapshot(
     return len(payload)
 
 
-def _check_model(store: BlobStore, state: RunState, event: RunClosed, position: int) -> int:
+def _check_model(versions: VersionReader, state: RunState, event: RunClosed, position: int) -> int:
     """The final model has the recorded digest. Returns 0: other checks count its bytes."""
 
     def tensors() -> Iterator[tuple[str, Floats]]:
-        for fragment, manifest in enumerate(state.parameters):
-            key = global_key(state.run, fragment, state.versions[fragment], manifest)
-            yield from read_tensors(store, key, manifest).items()
+        for fragment in range(len(state.fragments)):
+            version = state.version_name(fragment)
+            yield from read_tensors(versions.weights(version), *version.weights_blob).items()
 
     with blob_errors_as_differs(position):
         digest = model_digest(state.layout, tensors())
@@ -264,156 +330,3 @@ def _check_model(store: BlobStore, state: RunState, event: RunClosed, position: 
             position,
         )
     return 0
-
-
-@dataclass(frozen=True, slots=True)
-class MergeReads:
-    """Blobs that a recomputed merge reads completely, by the positions of the events naming them.
-
-    `deltas` it merges; `base` is the merge that created the version from which it starts.
-    `is_read_later`: a later merge reads the version that this one creates.
-    """
-
-    deltas: tuple[int, ...] = ()
-    base: int | None = None
-    is_read_later: bool = False
-
-    @property
-    def positions(self) -> tuple[int, ...]:
-        return self.deltas if self.base is None else (*self.deltas, self.base)
-
-
-NO_READS = MergeReads()
-
-
-def check_merge(
-    store: BlobStore,
-    order: MergeOrder,
-    event: FragmentMerged,
-    position: int,
-    reads: MergeReads = NO_READS,
-) -> int:
-    """Recomputes a merge and compares its result and its blobs. Returns the bytes checked.
-
-    `order` includes the left-out offers that can be read: they must be left out for the same
-    reasons. Of the tensors that a later merge reads, only the headers are checked here.
-    """
-    merged = _recompute_merge(store, order, position)
-    _check_left_out(merged.left_out, event.left_out, position)
-    contributions = merged.contributions if isinstance(merged, MergedFragment) else ()
-    if not isinstance(merged, MergedFragment) or contributions != event.contributions:
-        raise Differs(
-            f"the recomputed merge takes the deltas {list(contributions)}; the tape has "
-            f"{list(event.contributions)}",
-            position,
-        )
-    for name, ours, theirs in (
-        ("suspect deltas", list(merged.doubted), list(event.doubted)),
-        ("attendance", order.attendance, event.attendance),
-        ("steps of a cycle", order.contributions[0].cycle_steps, event.cycle_steps),
-        ("note on clipping", merged.clipped, event.clipped),
-        ("outer gradient norm", merged.outer_gradient_norm, event.outer_gradient_norm),
-    ):
-        if ours != theirs:
-            raise Differs(f"recomputed {name}: {ours!r}; the tape has {theirs!r}", position)
-    size_bytes = sum(_read_bytes(order, reads))
-    made = [name for name in VERSION_BLOBS if getattr(merged, name)]
-    if made != (named := [name for name in VERSION_BLOBS if getattr(event, name)]):
-        raise Differs(f"the recomputed merge makes {made}; the tape has {named}", position)
-    for name, (_, parts), (key, recorded) in zip(
-        made, merged.blobs(order), blobs_named_by(order.run, event), strict=True
-    ):
-        manifest = getattr(merged, name).manifest
-        if manifest != recorded:
-            try:
-                difference = describe_blob_difference(store, key, recorded, parts)
-            except (BlobCorrupt, BlobMissing, Differs) as error:
-                difference = str(error)
-            raise Differs(
-                f"recomputed {name}: digest {manifest.digest.hex()[:16]}; the tape has "
-                f"{recorded.digest.hex()[:16]}. The same deltas give other bytes here than on the "
-                f"syncer ({difference}): compare the builds",
-                position,
-            )
-        if reads.is_read_later and name not in ("report", "patch"):
-            check_tensor_header(store, key, recorded, position)
-        else:
-            size_bytes += check_same_bytes(store, key, recorded, parts, position)
-    return size_bytes
-
-
-def check_abandoned_merge(
-    store: BlobStore, order: MergeOrder, event: MergeAbandoned, position: int
-) -> int:
-    """Recomputes why an abandoned merge left offers out. Returns 0: other checks count the bytes.
-
-    An event that is full lists only the first offers that were left out.
-    """
-    left_out = _recompute_merge(store, order, position).left_out
-    if len(event.left_out) == LEFT_OUT_MAX:
-        last = max(each.position for each in event.left_out)
-        left_out = tuple(each for each in left_out if each.position <= last)
-    _check_left_out(left_out, event.left_out, position)
-    return 0
-
-
-def readable_offers(left_out: tuple[LeftOut, ...]) -> tuple[int, ...]:
-    """Offers left out because of their content, which can be read and checked again."""
-    return tuple(each.position for each in left_out if not each.reason.startswith(STORE_REASONS))
-
-
-def _recompute_merge(
-    store: BlobStore, order: MergeOrder, position: int
-) -> MergedFragment | AbandonedMerge:
-    prefix = "the merge cannot be recomputed: "
-    try:
-        with blob_errors_as_differs(position, prefix=prefix):
-            merged = merge_fragment(order, store, sleep=_no_sleep)
-    except AssertionError as error:
-        raise Differs(f"{prefix}{error}", position) from error
-    for each in merged.left_out:
-        if each.reason.startswith(UNREACHABLE):
-            raise StoreUnreachable(f"position {position}: {prefix}{each.reason}")
-    return merged
-
-
-def _check_left_out(
-    found: tuple[LeftOut, ...], recorded: tuple[LeftOut, ...], position: int
-) -> None:
-    """The same offers are left out for the same reasons."""
-    reasons = {each.position: each.reason for each in found}
-    for each in sorted(each for each in reasons if reasons[each].startswith(MISSING)):
-        raise BlobGone(
-            f"the recomputed merge leaves out the delta at {each}: {reasons[each]}", position
-        )
-    for offer in recorded:
-        if offer.reason.startswith(STORE_REASONS):
-            continue
-        reason = reasons.pop(offer.position, None)
-        if reason != offer.reason:
-            raise Differs(
-                f"the tape leaves out the delta at {offer.position}: {offer.reason}; the "
-                "recomputed "
-                "merge " + ("accepts it" if reason is None else f"gives the reason: {reason}"),
-                position,
-            )
-    for each in sorted(reasons):
-        raise Differs(
-            f"the recomputed merge leaves out the delta at {each}: {reasons[each]}", position
-        )
-
-
-def _read_bytes(order: MergeOrder, reads: MergeReads) -> Iterator[int]:
-    """The size of each blob in `reads`."""
-    for each in order.contributions:
-        if each.position in reads.deltas:
-            yield each.manifest.bytes
-    if reads.base is not None:
-        assert order.momentum is not None, "a merged version has momentum"
-        yield order.parameters.bytes
-        yield order.momentum.bytes
-        yield order.residual.bytes if order.residual else 0
-
-
-def _no_sleep(seconds: float) -> None:
-    """Retries at once: the deltas of a finished merge are stored already, or gone."""

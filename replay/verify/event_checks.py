@@ -23,6 +23,8 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.draft_events import MeasuredWaits, TimedCommand, from_timed_command
 from decodiloco.protocol.state import RunState
+from decodiloco.protocol.stored_versions import stored_of, version_stored
+from decodiloco.rules_versions import rules_of
 from replay.errors import Differs
 from replay.invariants import rules
 from streams.codec import encode_event
@@ -43,6 +45,7 @@ from streams.events import (
     SettingsChanged,
     SnapshotStored,
     SyncerTookOver,
+    VersionStored,
     WindowClosed,
     sender_of,
 )
@@ -132,9 +135,16 @@ class EventChecker:
                 fault = rules.merge_fault(event, window, before.merge_quorum(event.round))
                 if not fault:  # only now is the fragment known to exist
                     fault = rules.version_fault(event, before.versions[event.fragment], before.step)
+                if (
+                    not fault
+                    and (event.stored == "patch") != rules_of(before.rules).rebuilds_versions
+                ):
+                    fault = f"a merge of rules {before.rules} with stored = {event.stored}"
                 if not fault:
                     self._count_merge(before, event)
                 return fault
+            case VersionStored():
+                return _stored_fault(before, event)
             case MergeAbandoned():
                 window = _closed_window(before, event.round)
                 return rules.abandon_fault(event, window, before.merge_quorum(event.round))
@@ -174,6 +184,19 @@ class EventChecker:
         if event.versions == versions:
             return ""
         return f"evaluates versions {event.versions} at merge {event.step}, which had {versions}"
+
+
+def _stored_fault(before: RunState, event: VersionStored) -> str:
+    """It has the digests of its merge. The state knows those of the due and the newest version."""
+    fragment, first = event.fragment, before.opening.versions
+    what = f"stores version {event.version} of fragment {fragment}"
+    if fragment >= len(first) or not first[fragment] < event.version <= before.versions[fragment]:
+        return f"{what}, which no merge has made"
+    for known in (stored_of(before, fragment).due, before.fragments[fragment]):
+        if known is not None and known.version == event.version:
+            is_same = event == version_stored(before, fragment, known)
+            return "" if is_same else f"{what} with other values than the syncer would"
+    return ""
 
 
 def _closed_window(state: RunState, number: int, fragment: int | None = None) -> tuple[int, ...]:

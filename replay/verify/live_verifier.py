@@ -23,6 +23,7 @@ from functools import partial
 from decodiloco.connect.run_connection import check_reader_key, connect_server
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.versions import VersionReader
 from decodiloco.process.signals import stop_on_signal
 from decodiloco.protocol.commands import StoreSnapshot, pending_commands
 from decodiloco.protocol.machine import initial_state
@@ -315,7 +316,7 @@ class ShadowSyncer:
         self.state = initial_state(opening) if state is None else state
         self.unchecked_snapshots = 0
         self._first = first
-        self._context = CheckContext(store, opening, TapeSurvey())
+        self._context = CheckContext(store, opening, TapeSurvey(), VersionReader(store))
         self.deleted = self._context.survey.deleted
         answer = self_test()
         self._event_checker = (

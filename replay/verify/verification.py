@@ -1,7 +1,7 @@
 """Verifies a run: folds its tape, recomputes every merge and reads every blob that the tape names.
 
-A merge is recomputed from stored blobs that the tape names by digest, not from earlier results, so
-merges run in parallel. The result does not depend on the number of threads.
+The merges of one fragment build on each other, and those of different fragments run in
+parallel. The result does not depend on the number of threads.
 
 `report_lines` and `result_as_json` give the result of a verification as text and as JSON.
 
@@ -18,21 +18,26 @@ from pathlib import Path
 from shlex import quote
 
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.versions import VersionReader
 from decodiloco.monitor.status.describe import format_bytes
+from decodiloco.process.progress import ReportProgress
 from decodiloco.protocol.fork_point import ForkPoint
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
+from decodiloco.protocol.tape_recipes import TapeRecipes
+from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import global_key
+from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run import stored_opening
+from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
-from replay.progress import ReportProgress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.checkpoints import describe_deleted
 from replay.tape.horizon import horizon_of
 from replay.tape.source import TapeSource, find_source
+from replay.verify.absent_blobs import AbsentBlobs
 from replay.verify.check_pool import CheckPool, Difference, check_horizon, difference_from
 from replay.verify.event_blobs import BlobCheck, CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker, TokenAccount
@@ -50,6 +55,7 @@ class VerificationResult:
 
     `merges` are those on the tape, `merges_checked` those recomputed. `horizon` is the position up
     to which blobs were deleted, 0 for none. A `synthetic` tape has only the blobs of RunOpened.
+    `absent` are the missing blobs that no state depends on.
     """
 
     run: str
@@ -63,6 +69,7 @@ class VerificationResult:
     horizon: int = 0
     checkpoints_deleted: int = 0
     token_accounts: tuple[TokenAccount, ...] = ()
+    absent: tuple[str, ...] = ()
     closed: bool = False
     synthetic: bool = False
 
@@ -95,9 +102,12 @@ def verify_run(
         opened = opened or opening_event(None, source)
         with closing(source.open_store(opened)) as store:
             result.store = store.url
-            context = CheckContext(store, read_opening(store, opened), survey)
+            opening = read_opening(store, opened)
+            versions = VersionReader(store, recipes=TapeRecipes(opening, source.envelopes))
+            absent = AbsentBlobs(is_allowed=rules_of(opened.rules).rebuilds_versions)
+            context = CheckContext(store, opening, survey, versions, absent)
             checks = _all_checks(source, context, result, report_progress)
-            _run_checks(source, checks, threads, survey, result)
+            _run_checks(source, checks, threads, context, result)
     except Corrupt as error:
         result.first_difference = difference_from(error)
     return result
@@ -107,10 +117,11 @@ def _run_checks(
     source: TapeSource,
     checks: Iterable[BlobCheck],
     threads: int,
-    survey: TapeSurvey,
+    context: CheckContext,
     result: VerificationResult,
 ) -> None:
     """Runs all checks and fills in `result`. Raises the difference that is first on the tape."""
+    survey = context.survey
     with closing(CheckPool(threads)) as pool:
         try:
             for check in checks:
@@ -124,11 +135,27 @@ def _run_checks(
                 horizon = horizon_of(source.envelopes())
                 if horizon != survey.horizon:
                     check_horizon(source.run, first, horizon)
-            raise first from None
+            raise _with_cost(first, source, context) from None
         finally:
             result.merges_checked = pool.merges_checked
             result.bytes_checked = pool.bytes_checked
             result.checkpoints_deleted = survey.deleted.count
+            result.absent = tuple(sorted(context.absent.keys))
+
+
+def _with_cost(error: Corrupt, source: TapeSource, context: CheckContext) -> Corrupt:
+    """For a merged delta that is missing or damaged, adds the states that depend on it."""
+    if not isinstance(error, Differs) or error.key is None:
+        return error
+    for envelope in source.envelopes():
+        merge = envelope.event
+        if not isinstance(merge, FragmentMerged) or merge.stored == "whole":
+            continue
+        if error.position in merge.contributions:
+            lost = merge.fragment, merge.version
+            cost = describe_lost_states(context.store, source.run, source.envelopes(), *lost)
+            return type(error)(f"{error.what}. {cost}", error.position, error.key)
+    return error
 
 
 def _all_checks(
@@ -159,9 +186,9 @@ def _all_checks(
 
 def _check_synthetic(store: BlobStore, run: str, position: int, event: FragmentMerged) -> None:
     """Raises Differs when a merge of a synthetic tape has a blob: the tape is a real run's."""
-    key = global_key(run, event.fragment, event.version, event.parameters)
-    if store.size(key) is not None:
-        raise Differs(f"the tape claims to be synthetic, but blob {key} exists", position)
+    for key, _ in blobs_named_by(run, event):
+        if store.size(key) is not None:
+            raise Differs(f"the tape claims to be synthetic, but blob {key} exists", position)
 
 
 def result_as_json(result: VerificationResult) -> Mapping[str, object]:
@@ -176,6 +203,7 @@ def result_as_json(result: VerificationResult) -> Mapping[str, object]:
         **({"synthetic": True} if result.synthetic else {}),
         **({"horizon": result.horizon} if result.horizon else {}),
         **({"checkpoints_deleted": deleted} if deleted else {}),
+        **({"blobs_absent": len(result.absent)} if result.absent else {}),
         "first_difference": None if difference is None else asdict(difference),
     }
 
@@ -198,6 +226,11 @@ def report_lines(
         )
     if result.checkpoints_deleted:
         yield describe_deleted(result.checkpoints_deleted)
+    if result.absent:
+        yield (
+            f"the store lacks {len(result.absent):,} blob(s), such as {result.absent[0]}; every "
+            "state can be rebuilt without them, but to train on, use `decodiloco fork`"
+        )
     if result.synthetic:
         yield "SYNTHETIC: nothing was trained; only the events and the run's manifest are checked"
     difference = result.first_difference

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from decodiloco.process.progress import ReportProgress
 from decodiloco.store.backends.open_store import open_store
-from replay.progress import ReportProgress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.world.branches import missed_branches

@@ -31,6 +31,7 @@ from decodiloco.learner.disk import disk_name, inherited_keys
 from decodiloco.open_run import store_opening
 from decodiloco.operate.fork import ForkStores, fork_settings, store_fork
 from decodiloco.process import kernel_loading
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore
@@ -41,7 +42,6 @@ from decodiloco.store.run.retention import KeptStates
 from decodiloco.store.run.stored_opening import find_opening
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold
-from replay.progress import ignore_progress
 from replay.world.case import RUN, ForkPlan, WorldScenario
 from replay.world.checks import WorldChecks
 from replay.world.cluster import WorldClients, WorldCluster

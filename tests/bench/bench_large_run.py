@@ -29,7 +29,7 @@ from pathlib import Path
 import psutil
 
 from decodiloco.gateway.quota import bytes_in
-from decodiloco.health.budget import MB
+from decodiloco.health.store_size import MB
 from decodiloco.launch.folder import write_config
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.run.stored_opening import find_opening

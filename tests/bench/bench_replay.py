@@ -18,12 +18,12 @@ from pathlib import Path
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.self_test import self_test
+from decodiloco.process.progress import ignore_progress
 from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore
-from replay.progress import ignore_progress
 from replay.tape.file_reader import TapeFileReader
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run

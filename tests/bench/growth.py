@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
 
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import StoredMerge
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.merge.tensor_compiled import TileExecutor
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch

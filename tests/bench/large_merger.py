@@ -17,8 +17,8 @@ from typing import Any
 from threadpoolctl import threadpool_limits
 
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings, StoredMerge
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.process import kernel_loading
 from decodiloco.store.backends.open_store import open_store
 from streams.manifest import Manifest

@@ -6,9 +6,9 @@ import json
 import sys
 from pathlib import Path
 
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.store.backends.open_store import open_store
 from tests.bench.stored import order_of
 

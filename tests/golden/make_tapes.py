@@ -26,10 +26,10 @@ from blake3 import blake3
 from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import resolve_run
 from decodiloco.merger.request import encode_order
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RULES_VERSION
-from replay.progress import ignore_progress
 from replay.state.checked_fold import fold_checked
 from replay.state.rebuild import opening_event, read_opening, state_at
 from replay.tape.source import TapeSource, find_source

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from decodiloco.process.progress import ignore_progress
 from replay.goodput.experiments import RunLength, simulate_table
 from replay.goodput.paper import CHIPS, TABLE_1
 from replay.goodput.reporting import cell_json
 from replay.goodput.settings import Scenario
-from replay.progress import ignore_progress
 
 FIGURES = Path(__file__).with_name("goodput_table.json")
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.snapshot import state_digest
 from replay.invariants.recorded_run import check_recorded_run
-from replay.progress import ignore_progress
 from replay.state.checked_fold import fold_checked
 from replay.state.moment import Moment
 from replay.state.rebuild import opening_event, read_opening, rebuild_state, state_at

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from decodiloco.process.progress import ignore_progress
 from replay.goodput import draws
 from replay.goodput.bandwidth import gigabits_needed, traffics
 from replay.goodput.baselines import (
@@ -31,7 +32,6 @@ from replay.goodput.experiments import (
 from replay.goodput.learner import summarize_learners
 from replay.goodput.paper import TABLE_13, UTILISATIONS
 from replay.goodput.settings import YEAR_SECONDS, Scenario
-from replay.progress import ignore_progress
 from tests.support.goodput_formulas import utilisation_at
 from tests.support.goodput_scenarios import NO_FAILURES, digest, outcome, scenario
 

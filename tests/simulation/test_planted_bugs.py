@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from replay.progress import ignore_progress
+from decodiloco.process.progress import ignore_progress
 from replay.world import campaign
 from replay.world.world import World
 from tests.simulation.planted_bugs import BUGS, planted

@@ -14,9 +14,9 @@ import torch
 from typer.testing import CliRunner
 
 from decodiloco.config.settings import EndConfig
+from decodiloco.process.progress import ignore_progress
 from decodiloco.store.formats.codecs import tensor_codec
 from replay import cli
-from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from replay.world import branches

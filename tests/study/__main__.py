@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from replay.progress import progress
+from decodiloco.process.progress import progress
 from streams.errors import Failure, UsageError
 from tests.study.campaign import run_campaign
 from tests.study.page import write_page

@@ -9,8 +9,8 @@ from importlib.metadata import version
 from multiprocessing import get_context
 from pathlib import Path
 
+from decodiloco.process.progress import ReportProgress
 from replay.cli.simulate import code_version
-from replay.progress import ReportProgress
 from tests.study.plan import AnyCase
 from tests.study.results import Environment, Result, add_environment, add_result, read_results
 from tests.study.settings import Study

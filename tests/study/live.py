@@ -20,8 +20,8 @@ import torch
 import decodiloco
 import replay
 from decodiloco.launch.config import to_toml
+from decodiloco.process.progress import ignore_progress
 from decodiloco.training.evaluation import load_parameters
-from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import LearnerJoined

@@ -276,6 +276,13 @@ def horizon_raised(position: int = 8, *kept: int) -> events.HorizonRaised:
     return events.HorizonRaised(position=position, snapshot=stored.manifest, kept=kept)
 
 
+def version_stored(fragment: int = 0, version: int = 1, replaces: int = 0) -> events.VersionStored:
+    momentum = merged().momentum
+    return events.VersionStored(
+        fragment=fragment, version=version, momentum=momentum, replaces=replaces
+    )
+
+
 def swept(position: int = 8) -> events.StoreSwept:
     return events.StoreSwept(position=position, blobs=3, bytes=12288)
 
@@ -360,6 +367,7 @@ def one_of_each() -> tuple[Event, ...]:
         message_refused(),
         window_closed(),
         merged(left_out=(left_out(6),)),
+        version_stored(),
         abandoned(),
         evaluated(),
         checkpointed(),

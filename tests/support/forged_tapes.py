@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from decodiloco.process.progress import ignore_progress
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import blobs_named_by
-from replay.progress import ignore_progress
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.tape.source import find_source

@@ -8,17 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 import numpy as np
 
 from decodiloco.config import RunConfig
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.order import AbandonedMerge
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.storing import merge_and_store, store_version
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
     CloseRun,
@@ -28,6 +29,7 @@ from decodiloco.protocol.commands import (
     MergeFragment,
     OpenRound,
     StoreSnapshot,
+    StoreVersion,
     merge_order,
     pending_commands,
 )
@@ -304,7 +306,10 @@ class SampleRun:
         pending = pending_commands(self.state)
         commands = [each for each in pending if not isinstance(each, DeclareLost)]
         assert commands, "the run is stuck: no command is pending"
-        command = next((each for each in commands if isinstance(each, StoreSnapshot)), commands[0])
+        command = next(
+            (each for each in commands if isinstance(each, StoreSnapshot | StoreVersion)),
+            commands[0],
+        )
         match command:
             case MergeFragment():
                 self._merge(command)
@@ -313,6 +318,10 @@ class SampleRun:
                 key_of = partial(snapshot_key, self.name, state.position)
                 manifest = put_small(self.store, key_of, payload)
                 self._put(draft_events.from_snapshot(state.position, manifest))
+            case StoreVersion():
+                version = self.state.version_name(command.fragment, command.version)
+                store_version(version, self._versions)
+                self._put(draft_events.from_stored_version(command))
             case CloseRun():
                 digest = model_digest(self.opening.layout, self._newest())
                 self._put(draft_events.from_close(self.state.versions, digest))
@@ -331,9 +340,15 @@ class SampleRun:
                     self.offer(learner, command.round)
         assert isinstance(command, OpenRound | CloseWindow) or self.state.closing
 
+    @cached_property
+    def _versions(self) -> VersionReader:
+        return VersionReader(self.store)
+
     def _merge(self, command: MergeFragment) -> None:
         order = merge_order(self.state, command.round)
-        result = merge_and_store(order, self.store, sleep=lambda seconds: None)
+        result = merge_and_store(
+            order, self.store, sleep=lambda seconds: None, versions=self._versions
+        )
         self._put(draft_events.from_merge(command, result, 0.25))
         if isinstance(result, AbandonedMerge):
             left_out = [each.position for each in result.left_out]
@@ -375,9 +390,8 @@ class SampleRun:
         )
 
     def _newest(self) -> Iterator[tuple[str, np.ndarray]]:
-        for fragment, manifest in enumerate(self.state.parameters):
-            key = global_key(self.name, fragment, self.state.versions[fragment], manifest)
-            yield from read_tensors(self.store, key, manifest).items()
+        for version in map(self.state.version_name, range(len(self.state.fragments))):
+            yield from read_tensors(self._versions.weights(version), *version.weights_blob).items()
 
     def _delta(self, learner: SampleLearner, fragment: int, defect: str) -> dict[str, np.ndarray]:
         rng = np.random.default_rng([ord(learner.name), fragment, learner.step])

@@ -6,6 +6,7 @@ There are no clocks or threads. Every message passes admission, and every event 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import count
 from pathlib import Path
 
@@ -18,9 +19,10 @@ from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.storing import merge_and_store, store_version
+from decodiloco.merge.versions import VersionReader
 from decodiloco.process.logs import get_logger
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.admission import InvalidMessage
@@ -29,6 +31,7 @@ from decodiloco.protocol.commands import (
     Command,
     MergeFragment,
     OpenRound,
+    StoreVersion,
     merge_order,
     pending_commands,
 )
@@ -232,8 +235,19 @@ class SteppedRun:
         self.close_windows()
         for command in self.commands(MergeFragment):
             assert isinstance(command, MergeFragment)
-            merged = merge_and_store(merge_order(self.state, command.round), self.store)
+            order = merge_order(self.state, command.round)
+            merged = merge_and_store(order, self.store, versions=self.reader)
             self.draft(draft_events.from_merge(command, merged, 0.0))
+        for command in self.commands(StoreVersion):
+            self.store_version(command)
+
+    @cached_property
+    def reader(self) -> VersionReader:
+        return VersionReader(self.store)
+
+    def store_version(self, command: StoreVersion) -> None:
+        store_version(self.state.version_name(command.fragment, command.version), self.reader)
+        self.draft(draft_events.from_stored_version(command))
 
     def close(self) -> RunClosed:
         """Closes the run at its current versions."""
@@ -251,9 +265,8 @@ class SteppedRun:
 
     def merged(self, fragment: int) -> dict[str, object]:
         """The newest version of a fragment."""
-        newest = self.state.fragments[fragment]
-        key = global_key("trial", fragment, newest.version, newest.parameters)
-        return dict(read_tensors(self.store, key, newest.parameters))
+        newest = self.state.version_name(fragment)
+        return dict(read_tensors(self.reader.weights(newest), *newest.weights_blob))
 
     def events_of(self, kind: type[Event]) -> list:
         return [envelope.event for envelope in self.tape if isinstance(envelope.event, kind)]

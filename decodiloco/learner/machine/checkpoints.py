@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from decodiloco.health.store_size import DELTA_BYTES_PER_CHECKPOINT_BYTE, checkpoint_cycles
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine import traffic
 from decodiloco.learner.machine.state import (
@@ -24,9 +25,6 @@ from decodiloco.store.run.opening import ParentCheckpoint
 from streams.events import CheckpointStored, CheckpointWritten
 from streams.value import replace
 
-# Checkpoint uploads may add a tenth to the traffic of deltas. They are needed only if the disk is
-# lost, and old optimizer state costs little loss (docs/explanation/codecs.md).
-DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
 # A learner trains this many times as long as its last checkpoint took, so that checkpoints cost at
 # most about 5 % of its time, even on a slow disk.
 TIME_PER_WRITING_TIME = 20
@@ -58,6 +56,8 @@ def is_due(state: LearnerState) -> bool:
         return False
     disk = state.disk
     if uses_disk(state) and disk.since_seconds < TIME_PER_WRITING_TIME * disk.write_seconds:
+        return False
+    if uses_disk(state) and state.learner_step - state.checkpointed_step < _spaced_steps(state):
         return False
     # The run asks for all checkpoints.
     if state.opening.run.retention.keep_checkpoints == 0:
@@ -186,6 +186,15 @@ def record_of(event: CheckpointStored | CheckpointWritten, position: int = 0) ->
     )
 
 
+def _spaced_steps(state: LearnerState) -> int:
+    """The steps between two checkpoints on the disk; the first one of a process comes early."""
+    last = state.disk.newest
+    if last is None or not rules_of(state.rules).rebuilds_versions:
+        return 0
+    run = state.opening.run
+    return run.checkpoint_steps * checkpoint_cycles(run, last.bytes)
+
+
 def _needs_message(state: LearnerState) -> bool:
     return state.lost and state.in_flight is None and not (state.drafts or state.making)
 
@@ -194,14 +203,18 @@ def _is_upload_due(state: LearnerState) -> bool:
     disk = state.disk
     if disk.newest is None or disk.is_newest_sent or disk.uploading or state.checkpointing:
         return False
+    has_room = state.opening.run.retention.upload_checkpoints
     # A leaving learner may never see its disk again, so only time limits this upload, not the
     # budget.
     if state.leaving is not None:
         seconds = state.leaving.checkpoint_seconds - disk.write_seconds
-        return seconds > 0 and traffic.upload_seconds(state, disk.newest.bytes) <= seconds
+        has_time = seconds > 0 and traffic.upload_seconds(state, disk.newest.bytes) <= seconds
+        return has_room and has_time
     # Without a disk, a lost learner has no other message to show that it is alive.
     if disk.has_failed and _needs_message(state):
         return True
+    if not has_room:
+        return False
     own, earlier = state.moved, state.moved_earlier
     spent_bytes = (
         own.checkpoints_up + earlier.checkpoints_up + disk.failed_bytes + disk.newest.bytes

@@ -152,7 +152,14 @@ def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
 
 def fetch_newest(index: int, fragment: FragmentState) -> FetchVersion:
     """The command that gets a fragment's newest version."""
-    return FetchVersion(index, fragment.newest, fragment.manifest, fragment.clock, fragment.patches)
+    return FetchVersion(
+        index,
+        fragment.newest,
+        fragment.manifest,
+        fragment.clock,
+        fragment.patches,
+        fragment.stored_age,
+    )
 
 
 def is_anchored(state: LearnerState, wanted: FetchVersion) -> bool:

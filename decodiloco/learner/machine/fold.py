@@ -139,6 +139,8 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return rounds.on_window_closed(state, event)
         case events.FragmentMerged():
             return rounds.on_fragment_merged(state, event)
+        case events.VersionStored():
+            return rounds.on_version_stored(state, event)
         case events.MergeAbandoned():
             return rounds.on_merge_abandoned(state, event)
         case events.BuffersStored() if state.buffers is None or state.buffers.step < event.step:

@@ -40,6 +40,7 @@ from streams.events import (
     FragmentMerged,
     MergeAbandoned,
     RoundOpened,
+    VersionStored,
     WindowClosed,
 )
 from streams.value import replace
@@ -171,13 +172,16 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
     """A fragment has a new version. Steps that it contains must not be submitted again."""
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
+    has_weights = event.stored == "whole" or event.patch is None
+    stored_age = 0 if has_weights else fragment.stored_age + 1
     fragment = replace(
         fragment,
         newest=event.version,
         manifest=event.parameters,
         clock=RunClock(event.step, fragment.round.tokens, event.round),
         round=None,
-        patches=_patches_after(fragment, event),
+        patches=_patches_after(fragment, event, stored_age),
+        stored_age=stored_age,
     )
     for offer in state.sent:
         if offer.position in event.contributions:
@@ -194,14 +198,25 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
     return replace(state, sent=sent)
 
 
-def _patches_after(fragment: FragmentState, event: FragmentMerged) -> tuple[Patch, ...]:
-    """The newest patches that together have fewer bytes than the whole version."""
+def _patches_after(
+    fragment: FragmentState, event: FragmentMerged, stored_age: int
+) -> tuple[Patch, ...]:
+    """The patches since the stored version, and earlier ones that together are smaller than it."""
     if event.patch is None:
         return ()
     patches = (*fragment.patches, Patch(fragment.manifest, event.patch))
-    while patches and sum(each.manifest.bytes for each in patches) >= event.parameters.bytes:
-        patches = patches[1:]
-    return patches
+    earlier = patches[: len(patches) - stored_age]
+    since = patches[len(earlier) :]
+    while earlier and sum(each.manifest.bytes for each in earlier) >= event.parameters.bytes:
+        earlier = earlier[1:]
+    return earlier + since
+
+
+def on_version_stored(state: LearnerState, event: VersionStored) -> LearnerState:
+    """A whole download can start from this version."""
+    fragment = state.fragments[event.fragment]
+    stored_age = min(fragment.stored_age, fragment.newest - event.version)
+    return state.with_fragment(event.fragment, replace(fragment, stored_age=stored_age))
 
 
 def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerState:

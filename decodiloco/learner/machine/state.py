@@ -170,8 +170,9 @@ class FragmentState(Value):
     fetching: int = -1  # being downloaded; one download per fragment at a time
     fetched: int = -1  # in host memory, waiting for a step boundary
     fetch_seconds: float = 0.0  # reported with the adoption, for the pace of the run
-    # Those that lead to `newest`, oldest first, as long as they are smaller than that version.
+    # Those that lead to `newest`, oldest first, as long as they are less than a fresh download.
     patches: tuple[Patch, ...] = ()
+    stored_age: int = 0  # how many of them follow the newest version that the store has whole
 
     def merged_step_since_anchor(self, version: int) -> int | None:
         """The step of the last copy made since the anchor, if merged in a version up to this."""
@@ -397,6 +398,7 @@ class FetchVersion(Value):
     manifest: Manifest
     clock: RunClock = RUN_START
     patches: tuple[Patch, ...] = ()
+    stored_age: int = 0
 
 
 class StoreCheckpoint(Value):

@@ -255,7 +255,8 @@ class LearnerTensors:
         if cleared is not None:
             cleared.keep_only(folder_of(version.key), ())
         staged = self._anchors.allocate(self._formats[fragment])
-        return VersionPart(self.parts[fragment], version, staged, self.threads)
+        becomes_anchor = not self.opening.run.adoption.alpha  # otherwise a blend does
+        return VersionPart(self.parts[fragment], version, staged, self.threads, becomes_anchor)
 
     def save_checkpoint(
         self,

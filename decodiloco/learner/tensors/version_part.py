@@ -113,14 +113,23 @@ class PartLayout:
 
 
 class VersionPart:
-    """Fills `staged` with a version, by `patch`, or by `put` and then `finish`."""
+    """Fills `staged` with a version, by `patch`, or by `put` and then `finish`.
+
+    If `staged` is in float32 and `becomes_anchor`, the next patch needs no copy on the disk.
+    """
 
     def __init__(
-        self, layout: PartLayout, version: Version, staged: HostTensors, threads: int
+        self,
+        layout: PartLayout,
+        version: Version,
+        staged: HostTensors,
+        threads: int,
+        becomes_anchor: bool = True,
     ) -> None:
         self.shards = layout.shards
         self._layout, self._version, self._staged = layout, version, staged
         self._threads = min(threads, layout.elements // THREAD_ELEMENTS_MIN)
+        self._can_hold = becomes_anchor and all(x.dtype == torch.float32 for x in staged.values())
         self._checksums: list[int] = []
         self._arrays = {
             name: each.view(-1).numpy()
@@ -207,6 +216,10 @@ class VersionPart:
             work.result(index)
             return self._arrays[name][tile.start : tile.stop].data.cast("B")
 
+        if self._can_hold and not disk.wants_version(folder_of(key)):
+            arrays = [self._arrays[name].view(np.uint8).data for name in layout.shards]
+            disk.hold_only(folder_of(key), key, [header(), *arrays])
+            return
         tiles = [
             (4 * len(tile), partial(load, index, name, tile))
             for index, chunk in enumerate(layout.chunks)

@@ -38,6 +38,7 @@ from streams.events import (
     SnapshotStored,
     StoreSwept,
     SyncerTookOver,
+    VersionStored,
     WindowClosed,
 )
 from streams.sanitize import sanitize
@@ -84,7 +85,7 @@ def describe(event: Event) -> Description:
             return Description(text, learner=event.learner)
         case RoundOpened() | WindowClosed() | FragmentMerged() | MergeAbandoned():
             return _describe_round(event)
-        case SnapshotStored() | HorizonRaised() | StoreSwept() | RetentionAsked():
+        case VersionStored() | SnapshotStored() | HorizonRaised() | StoreSwept() | RetentionAsked():
             return Description(_retention_text(event))
         case QuorumChanged():
             return _describe_quorum(event)
@@ -237,8 +238,13 @@ def _describe_round(
             return Description(f"{text}; excluded: {len(event.left_out)}", "alarm")
 
 
-def _retention_text(event: SnapshotStored | HorizonRaised | StoreSwept | RetentionAsked) -> str:
+def _retention_text(
+    event: VersionStored | SnapshotStored | HorizonRaised | StoreSwept | RetentionAsked,
+) -> str:
     match event:
+        case VersionStored():
+            replaces = f", in place of version {event.replaces}" if event.replaces else ""
+            return f"fragment {event.fragment} stored whole at version {event.version}{replaces}"
         case SnapshotStored():
             return f"snapshot of position {event.position}, {format_bytes(event.manifest.bytes)}"
         case HorizonRaised():

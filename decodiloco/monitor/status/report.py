@@ -35,7 +35,16 @@ StatusReport = dict[str, Any]
 
 NO_PROBES, ANY_SOURCE = ProbeResults(), ForkSource()
 NEEDS_STATE = (
-    *("end_steps", "tokens", "versions", "keep_merges", "horizon", "round_seconds", "quorum"),
+    *(
+        "end_steps",
+        "tokens",
+        "versions",
+        "keep_merges",
+        "history_bytes_max",
+        "horizon",
+        "round_seconds",
+        "quorum",
+    ),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
     *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
     *("parent", "changes", "spikes", "end_tokens"),
@@ -78,6 +87,7 @@ def status_report(
         "tokens_per_second": token_rate,
         "versions": list(state.versions),
         "settings": _settings_report(view),
+        "history_bytes_max": state.config.retention.history_mb * 10**6 or None,
         "keep_merges": state.keep_merges or None,
         "horizon": state.retention.horizon.position if state.retention.horizon else 0,
         "round_seconds": _round_seconds(view),

@@ -65,6 +65,7 @@ class RunView:
         self.state = next_state(self.state, envelope)
         self.activity.apply(envelope)
         self.activity.growth.keep_merges = self.state.keep_merges
+        self.activity.growth.history_bytes_max = self.state.config.retention.history_mb * 10**6
         self.activity.growth.snapshot_merges = self.state.config.snapshot_every_merges
         self.time_seconds = envelope.time_seconds
         match envelope.event:

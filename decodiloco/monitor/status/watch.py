@@ -218,6 +218,8 @@ def _retention_lines(report: StatusReport) -> list[str]:
     horizon = report["horizon"]
     exact = f"complete from position {horizon} on" if horizon else "complete"
     keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "everything"
+    if report["keep_merges"] and report["history_bytes_max"]:
+        keeps = f"all merges that fit into {format_bytes(report['history_bytes_max'])}"
     return [f"blobs      {exact}; retention keeps {keeps}"]
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Any, TypeVar
@@ -270,9 +270,20 @@ class S3Store:
         return self._client.call(self._describe(key), method, **request)
 
     def _map_threads(self, work: Callable[[int], T], starts: Iterable[int]) -> list[T]:
-        """Map `work` over `starts` in the thread pool. A failure cancels work not yet started."""
-        futures = [self._threads.submit(work, start) for start in starts]
+        """Map `work` over `starts` in the thread pool. A failure cancels work not yet started.
+
+        Work is queued as threads come free, so that a patch does not wait behind a whole version.
+        """
+        futures: list[Future[T]] = []
+        running: set[Future[T]] = set()
         try:
+            for start in starts:
+                if len(running) >= THREADS:
+                    done, running = wait(running, return_when=FIRST_COMPLETED)
+                    if any(each.exception() for each in done):
+                        break
+                futures.append(self._threads.submit(work, start))
+                running.add(futures[-1])
             return [future.result() for future in futures]
         finally:
             for future in futures:

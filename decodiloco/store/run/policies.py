@@ -101,8 +101,8 @@ def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[s
             shared = ("opening", "model", "tokens", "global", "checkpoint", "buffers")
             doctor = doctor_prefix(identity.run, identity)
             return (*(prefixes[kind] for kind in shared), own[0], doctor), (*own, doctor)
-        case "evaluator":
-            kinds = ("opening", "model", "global", "buffers", "snapshot")  # also for `export`
+        case "evaluator":  # its key also serves `export`
+            kinds = ("opening", "model", "global", "report", "buffers", "snapshot")
             return tuple(prefixes[kind] for kind in kinds), ()
         case "viewer":
             return (prefixes["run"],), ()

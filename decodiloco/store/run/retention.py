@@ -4,12 +4,12 @@ Three kinds may go: blobs of events below the horizon, deltas that no event name
 checkpoints that newer ones supersede. No event announces the last: it follows from `run.retention`
 and from the CheckpointStored events of their successors.
 
-`KeptStates` says which states of a run are still in the store, according to its tape. The state at
+`KeptStates` says which states of a run can still be rebuilt, according to its tape. The state at
 merge N is each fragment's version right after that merge: parameters, momentum and residual. It is
 whole until a horizon releases one of them. The opening's state is never released.
 
 `OlderStates` decides which older states a horizon keeps: the pinned ones, the best, and a thinning
-series. It sees only the merges whose blobs are still stored, so it never chooses a state that is
+series. It sees only the merges whose versions are still kept, so it never chooses a state that is
 gone.
 """
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 import re
 from array import array
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeGuard
 
@@ -36,7 +36,6 @@ from streams.events import (
     HorizonRaised,
     SnapshotStored,
 )
-from streams.manifest import Manifest
 
 BlobEvent = (
     DeltaOffered | DeltaRefused | FragmentMerged | CheckpointStored | SnapshotStored | BuffersStored
@@ -100,28 +99,6 @@ def positions_kept(
     return tuple(sorted((*needed, *checkpoints.values())))
 
 
-def deletable_blobs(
-    run: str, events: Iterable[PositionedBlobEvent], horizon: int, kept: Collection[int]
-) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of each blob that may be deleted, sorted by key.
-
-    Two events can share a blob, as when a delta is offered twice or a snapshot is recorded twice.
-    The blob stays if either event is kept or above the horizon.
-    """
-    deletable: dict[str, Manifest] = {}
-    needed: list[str] = []
-    kept_positions = frozenset(kept)
-    for position, event in events:
-        blobs = blobs_named_by(run, event)
-        if position > horizon or position in kept_positions:
-            needed.extend(key for key, _ in blobs)
-        else:
-            deletable.update(blobs)
-    for key in needed:
-        deletable.pop(key, None)
-    return tuple(sorted(deletable.items()))
-
-
 def abandoned_deltas(
     run: str,
     listed: Iterable[str],
@@ -176,15 +153,6 @@ def split_superseded(
 def checkpoint_keys(run: str, checkpoints: Iterable[CheckpointStored]) -> list[str]:
     """The keys of these checkpoints, with the blobs of all ranks."""
     return [key for each in checkpoints for key, _ in blobs_named_by(run, each)]
-
-
-def superseded_positions(events: Iterable[PositionedBlobEvent], keep: int) -> frozenset[int]:
-    """The positions of the checkpoints that `keep` newer ones follow; none if `keep` is 0."""
-    by_learner: dict[str, list[int]] = {}
-    for position, event in events:
-        if keep and isinstance(event, CheckpointStored):
-            by_learner.setdefault(event.learner, []).append(position)
-    return frozenset(each for positions in by_learner.values() for each in positions[:-keep])
 
 
 class KeptStates:
@@ -260,12 +228,18 @@ class OlderStates:
     """The whole states among the stored merges up to a horizon, given in tape order.
 
     `first_versions` are the opening's. `steps` are the merges whose states are whole, without the
-    opening's and the horizon's, which stay anyway. `state_bytes` bounds the size of one state.
+    opening's and the horizon's, which stay anyway. `state_bytes` bounds the size of one state
+    that is stored whole. One that is rebuilt takes more, which `bytes_to_keep` measures.
     """
 
     def __init__(
-        self, events: Iterable[PositionedBlobEvent], horizon: int, first_versions: Sequence[int]
+        self,
+        events: Iterable[PositionedBlobEvent],
+        horizon: int,
+        first_versions: Sequence[int],
+        bytes_to_keep: Callable[[Collection[int]], int] = lambda _: 0,
     ) -> None:
+        self._bytes_to_keep = bytes_to_keep
         versions, sizes = list(first_versions), [0] * len(first_versions)
         self._merges: list[list[tuple[int, int]]] = [[] for _ in versions]  # step and position
         self._first_step = self._horizon_step = sum(versions)
@@ -318,14 +292,21 @@ class OlderStates:
         count = self.room_bytes(retention) // max(1, self.state_bytes)
         count = max(0, min(count, (KEPT_MAX - len(kept)) // fragments))
         others = [each for each in self.steps if each not in pinned]
-        chosen = [each for each in others if each == best][:count]
-        cycles = [each for each in others if each % fragments == 0 and each != best]
-        chosen += thinned(
-            [self._first_step, *cycles, self._horizon_step], count - len(chosen), step
-        )
+        chosen = self._choose(others, best, count, step)
+        if retention.states_mb is not None:
+            bytes_max = self._bytes_to_keep(kept) + self.room_bytes(retention)
+            while self._bytes_to_keep(kept | self.positions_of(chosen)) > bytes_max:
+                chosen = self._choose(others, best, len(chosen) - 1, step)
         kept |= self.positions_of(chosen)
         self._add_statistics(kept, chosen)
         return tuple(sorted(kept))
+
+    def _choose(self, steps: Sequence[int], best: int | None, count: int, now: int) -> list[int]:
+        """At most `count` of these merges: the best, and then ends of cycles."""
+        chosen = [each for each in steps if each == best][:count]
+        cycles = [each for each in steps if each % len(self._merges) == 0 and each != best]
+        series = [self._first_step, *cycles, self._horizon_step]
+        return chosen + thinned(series, count - len(chosen), now)
 
     def _add_statistics(self, kept: set[int], steps: Iterable[int]) -> None:
         """The running statistics for an export and a fork of each merge, while there is room."""

@@ -7,10 +7,10 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
+from decodiloco.process.progress import ignore_progress
 from decodiloco.store.keys import key_of_offer
 from replay.errors import InvariantBroken
 from replay.invariants.checker import InvariantChecker
-from replay.progress import ignore_progress
 from replay.state.rebuild import opening_event, read_opening
 from replay.tape.source import TapeSource
 from replay.verify.verification import COLUMNS, VerificationResult, verify_run

@@ -12,7 +12,8 @@ from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.config.resolving import first_difference, with_values
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.health.budget import MB, StoreBudget, learner_bytes
+from decodiloco.health.budget import StoreBudget
+from decodiloco.health.store_size import MB, learner_bytes
 from decodiloco.open_run import store_opening
 from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
 from decodiloco.operate.set_settings import checked_message

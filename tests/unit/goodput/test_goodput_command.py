@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from decodiloco.errors import ConfigInvalid
+from decodiloco.process.progress import ignore_progress
 from replay.cli import app
 from replay.errors import Unwritable
 from replay.goodput.experiments import Cell, RunLength, simulate_table
 from replay.goodput.paper import TABLE_1
 from replay.goodput.reporting import write_plot
 from replay.goodput.settings import Scenario
-from replay.progress import ignore_progress
 from streams.errors import Failure
 from tests.support.invoke import invoke_json
 

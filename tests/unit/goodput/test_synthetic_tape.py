@@ -13,6 +13,7 @@ from decodiloco.config.changes import with_chosen_limits
 from decodiloco.errors import ConfigInvalid
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.bandwidth import network_load
 from decodiloco.protocol.pace import pacing_step_seconds
 from decodiloco.training.gpt import build_gpt
@@ -20,7 +21,6 @@ from replay.cli import app
 from replay.errors import Unwritable
 from replay.goodput.synthetic_cluster import HEADER_BYTES, SyntheticCluster
 from replay.goodput.synthetic_tape import synthetic_records, write_synthetic
-from replay.progress import ignore_progress
 from replay.state.rebuild import opening_event, read_opening, state_at
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run

@@ -12,8 +12,8 @@ from decodiloco.config import OuterConfig
 from decodiloco.errors import Disagreement
 from decodiloco.merge.outer_steps import registry
 from decodiloco.merge.self_test import check_outer_step
+from decodiloco.process.progress import ignore_progress
 from replay.cli import app
-from replay.progress import ignore_progress
 from replay.retrain.merged_model import tensors_of
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run

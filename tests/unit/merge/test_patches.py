@@ -8,7 +8,8 @@ import pytest
 from decodiloco.errors import BlobMissing
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge import kernels, patch
-from decodiloco.merge.fragment import WrittenVersions, merge_and_store, merge_fragment
+from decodiloco.merge.fragment import WrittenVersions, merge_fragment
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.merger.request import MergeDone, decode_answer, encode_answer, result_error
 from decodiloco.store import byte_buffer
 from decodiloco.store.formats.bf16 import to_bf16

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.state import RunState
 from replay.errors import InvariantBroken
 from replay.invariants import InvariantChecker, checker
@@ -13,7 +14,6 @@ from replay.invariants.recorded_run import check_recorded_run
 from replay.invariants.rounds import RefusalsHaveReasons
 from replay.invariants.state import BoundedState
 from replay.invariants.tape import DataCursorContinues
-from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, LearnerJoined, WindowClosed
 from tests.support.builders import refused

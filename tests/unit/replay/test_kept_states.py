@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from decodiloco.errors import BlobMissing
+from decodiloco.process.progress import ignore_note, ignore_progress
 from replay.errors import BeyondHorizon, InvariantBroken, NotReached
 from replay.export.choice import best_evaluation
 from replay.invariants import InvariantChecker
 from replay.invariants.recorded_run import check_recorded_run
-from replay.progress import ignore_note, ignore_progress
 from replay.state.rebuild import state_at
 from replay.tape.source import find_source
 from streams.event_parts import ChangedSetting

@@ -1,6 +1,6 @@
 """Progress of a long command whose stderr is no terminal."""
 
-from replay.progress import progress, progress_lines
+from decodiloco.process.progress import progress, progress_lines
 
 
 def test_long_work_prints_a_line_a_minute(capsys):
@@ -16,7 +16,7 @@ def test_long_work_prints_a_line_a_minute(capsys):
 
 
 def test_a_command_without_a_terminal_gets_these_lines(capsys, monkeypatch):
-    monkeypatch.setattr("replay.progress.PROGRESS_LINE_SECONDS", 0)
+    monkeypatch.setattr("decodiloco.process.progress.PROGRESS_LINE_SECONDS", 0)
 
     with progress("verifying") as report:
         report(1, 2)

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.config.resolving import with_values
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
 from decodiloco.syncer.command_runner import RetentionCommand, execute_retention
 from replay.errors import BeyondHorizon
 from replay.invariants.recorded_run import check_recorded_run
-from replay.progress import ignore_progress
 from replay.state.rebuild import state_at
 from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import find_source

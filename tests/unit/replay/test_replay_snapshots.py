@@ -13,6 +13,7 @@ from blake3 import blake3
 
 from decodiloco.connect.archive import encode_archive_segment
 from decodiloco.errors import RulesUnknown
+from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
@@ -20,7 +21,6 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import put_small
 from decodiloco.store.keys import snapshot_key
 from replay.errors import Differs, NotReached, TapeCorrupt
-from replay.progress import ignore_progress
 from replay.state.moment import Moment
 from replay.state.rebuild import FoldStart, StateAt, rebuild_state
 from replay.tape.file import TapeFileHeader, encode_header, read_tape_file

@@ -13,7 +13,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.errors import StoreUnreachable
-from decodiloco.merge.fragment import merge_and_store, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.store import byte_buffer
 from decodiloco.store.backends import local
 from decodiloco.store.backends.local import TEMPORARY_PREFIX, LocalStore

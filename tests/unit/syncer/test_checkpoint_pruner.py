@@ -12,7 +12,7 @@ from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats.tensors import encode_raw
 from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.retention import checkpoint_keys, split_superseded, superseded_positions
-from decodiloco.syncer.leader_term import CheckpointPruner
+from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from replay.tape.source import find_source
 from replay.verify.live_verifier import ShadowSyncer
 from replay.verify.verification import report_lines, verify_run

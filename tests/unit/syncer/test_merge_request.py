@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import StoredMerge
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.merger.request import (
     MERGER_POLL_SECONDS,
     MERGER_POLL_SECONDS_MAX,

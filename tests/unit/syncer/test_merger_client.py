@@ -13,8 +13,8 @@ from structlog.testing import capture_logs
 
 from decodiloco.config import TimesConfig
 from decodiloco.health.liveness import Liveness
-from decodiloco.merge.fragment import merge_and_store
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
+from decodiloco.merge.storing import merge_and_store
 from decodiloco.merger.request import (
     UNANSWERED_MAX,
     MergeDone,
@@ -26,7 +26,7 @@ from decodiloco.merger.request import (
 )
 from decodiloco.merger.service import JOBS_KEPT_MAX, MergeJobs
 from decodiloco.process.host import Host
-from decodiloco.syncer.command_runner import MergerClient
+from decodiloco.syncer.merger_client import MergerClient
 from streams.calls import CallHandler
 from streams.errors import PermissionDenied, TransientError
 from streams.heartbeats import Heartbeat

@@ -6,9 +6,9 @@ import math
 
 import pytest
 
+from decodiloco.process.progress import ignore_progress
 from decodiloco.store.backends.open_store import open_store
 from replay.invariants.recorded_run import check_recorded_run
-from replay.progress import ignore_progress
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.events import LearnerLost, QuorumChanged

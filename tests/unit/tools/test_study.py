@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from decodiloco.errors import ConfigInvalid
-from replay.progress import ignore_progress
+from decodiloco.process.progress import ignore_progress
 from streams.errors import UsageError
 from tests.study import paper
 from tests.study.campaign import current_environment, run_campaign

@@ -1,0 +1,75 @@
+"""What a run writes, downloads and requests in a day, which is what disks wear and buckets bill."""
+
+from __future__ import annotations
+
+import math
+
+from decodiloco.config.times import ARCHIVE_AGE_SECONDS
+from decodiloco.health.growth import DAY
+from decodiloco.health.store_size import (
+    DELTA_BYTES_PER_CHECKPOINT_BYTE,
+    StoreSize,
+    checkpoint_bytes,
+    checkpoint_cycles,
+)
+from decodiloco.store.backends.s3 import (
+    BACKGROUND_PART_BYTES,
+    PART_BYTES,
+    RANGE_BYTES_MAX,
+    SINGLE_PUT_BYTES_MAX,
+)
+from decodiloco.store.formats.codecs import LOSSLESS
+
+
+def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
+    """By `--json` key, for a run without joins and takeovers. Requests are those of S3."""
+    run, fragments = size.run, size.layout.fragments
+    delta = size.blobs_bytes(run.codecs.delta)
+    uploaded = size.learners * _uploaded_checkpoint_bytes(size)
+    whole = [LOSSLESS] if run.codecs.fragment == LOSSLESS else [LOSSLESS, LOSSLESS, "bf16"]
+    version_puts = sum(_puts(size.blobs_bytes(codec) / fragments) for codec in whole)
+    small_puts = 1 + 1 / run.snapshot_every_merges  # the report and a snapshot
+    puts: float = size.learners * _puts(delta / fragments) + _puts(size.patch_bytes / fragments)
+    puts += small_puts + version_puts / size.stores_every
+    gets = size.learners * (_gets(delta / fragments) + _gets(size.patch_bytes / fragments))
+    stored = size.learners * delta + size.patch_bytes + size.whole_bytes / size.stores_every
+    segments = cycle_seconds / ARCHIVE_AGE_SECONDS
+    per_cycle = {
+        "written_bytes": stored + uploaded,
+        "disk_written_bytes": _disk_bytes(size),
+        "downloaded_bytes": size.learners * (delta + size.patch_bytes),
+        "write_requests": fragments * puts + uploaded / BACKGROUND_PART_BYTES + segments,
+        "read_requests": fragments * gets,
+    }
+    return {f"{key}_per_day": round(each * DAY / cycle_seconds) for key, each in per_cycle.items()}
+
+
+def _uploaded_checkpoint_bytes(size: StoreSize) -> float:
+    """By one learner in a cycle."""
+    run = size.run
+    if run.training.checkpoint_steps:
+        return checkpoint_bytes(size.layout) * run.inner_steps / run.training.checkpoint_steps
+    if not run.retention.upload_checkpoints:
+        return 0.0
+    return size.blobs_bytes(run.codecs.delta) / DELTA_BYTES_PER_CHECKPOINT_BYTE
+
+
+def _disk_bytes(size: StoreSize) -> float:
+    """The most that one learner writes to its own disk in a cycle."""
+    run, written = size.run, 0.0
+    if run.codecs.fragment != LOSSLESS:
+        is_held = not run.adoption.alpha and all(x.dtype == "float32" for x in size.layout.tensors)
+        written += size.blobs_bytes(LOSSLESS) / (run.store_every_versions if is_held else 1)
+    if not run.training.checkpoint_steps:
+        checkpoint = checkpoint_bytes(size.layout)
+        written += checkpoint / (checkpoint_cycles(run, checkpoint) if size.rebuilds else 1)
+    return written
+
+
+def _puts(size_bytes: float) -> int:
+    """An upload in parts takes a request to begin and one to complete."""
+    return 1 if size_bytes <= SINGLE_PUT_BYTES_MAX else 2 + math.ceil(size_bytes / PART_BYTES)
+
+
+def _gets(size_bytes: float) -> int:
+    return math.ceil(size_bytes / RANGE_BYTES_MAX)

@@ -1,0 +1,36 @@
+"""Which states a missing or damaged delta costs: those up to its fragment's next stored version."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import blobs_made_by
+from streams.envelope import Envelope
+from streams.events import FragmentMerged
+
+
+def describe_lost_states(
+    store: BlobStore, run: str, envelopes: Iterable[Envelope], fragment: int, version: int
+) -> str:
+    """A sentence about the merge that made this version, if that cannot be repeated."""
+    lost: list[int] = []
+    has_weights = version > 0  # without the initial weights, patches are of no use
+    for envelope in envelopes:
+        merge = envelope.event
+        if not isinstance(merge, FragmentMerged):
+            continue
+        if merge.fragment == fragment and merge.version >= version:
+            made = blobs_made_by(run, merge).items()
+            missing = {name for name, (key, each) in made if store.size(key) != each.bytes}
+            if missing <= {"patch"}:
+                break
+            has_weights &= ("patch" if merge.patch else "parameters") not in missing
+            lost.append(merge.step)
+        elif lost:
+            lost.append(merge.step)
+    if not lost:
+        return "This costs no state, since the result of its merge is stored"
+    merges = f"merge {lost[0]}" if len(lost) == 1 else f"merges {lost[0]} to {lost[-1]}"
+    what = "outer momentum" if has_weights else "state"
+    return f"This costs the {what} at {merges}"

@@ -1,0 +1,157 @@
+"""The leader's part of retention: it raises the horizon, and deletes what the tape has released.
+
+Before it deletes anything, it archives the tape up to the event that allows it. A tape that is
+restored from the archive therefore never needs a deleted blob, however far the archiver lags.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
+from typing import Any
+
+from decodiloco.connect.archiver import ArchiveGuard
+from decodiloco.connect.backends import Backends
+from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.protocol import draft_events
+from decodiloco.protocol.commands import RaiseHorizon
+from decodiloco.protocol.draft_events import EventDraft
+from decodiloco.protocol.state import RunState
+from decodiloco.protocol.stored_versions import stored_of
+from decodiloco.rules_versions import rules_of
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import blobs_named_by, prefixes_of
+from decodiloco.store.run.inventory import Inventory
+from decodiloco.store.run.retention import (
+    OlderStates,
+    PositionedBlobEvent,
+    RetainedVersions,
+    abandoned_deltas,
+    positions_kept,
+)
+from decodiloco.store.run.sweep import delete_blobs, read_blob_events
+from decodiloco.syncer.follower import read_snapshot
+from streams.event_parts import KEPT_MAX
+from streams.tape import BATCH_MAX, read_existing
+
+InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+
+class RetentionJobs:
+    """Every job can be interrupted and repeated. `check` may raise before each deletion."""
+
+    def __init__(
+        self,
+        backends: Backends,
+        in_thread: InThread = asyncio.to_thread,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._tape = backends.tape
+        self._store = backends.store
+        self._archive = ArchiveGuard(backends.tape, backends.store)
+        self._in_thread = in_thread
+        self._check = check
+        self._inventory: Inventory | None = None
+
+    async def raise_horizon(self, state: RunState, command: RaiseHorizon) -> EventDraft:
+        """Checks what replaces the older blobs, and lists the events to keep.
+
+        Raises BlobMissing or BlobCorrupt if a blob does not match its manifest.
+        """
+        events = await self.events_up_to(state, command.position)
+        inventory = await self.inventory_at(state)
+        work = partial(_raise_horizon, self._store, state, command, events, inventory)
+        draft: EventDraft = await self._in_thread(work)
+        return draft
+
+    async def sweep(self, state: RunState) -> tuple[int, int]:
+        """Deletes what the horizon has released. Returns the blobs and bytes for `StoreSwept`."""
+        horizon = state.retention.horizon
+        assert horizon is not None
+        inventory = await self.inventory_at(state)
+        await self._archive.cover(state.position, state.position)
+        await self._delete(inventory.released_keys())
+        # Not counted: readers subtract StoreSwept from the sizes in events, and no event has these.
+        listed = await self._in_thread(partial(self._store.keys, prefixes_of(state.run)["delta"]))
+        unnamed = [key for key in listed if not inventory.names(key)]
+        events = await read_blob_events(self._tape, (), horizon.after, horizon.position)
+        ended = _ended_incarnations(state)
+        await self._delete(abandoned_deltas(state.run, unnamed, events, horizon.position, ended))
+        return inventory.released_size()
+
+    async def delete_replaced(self, state: RunState, fragments: Iterable[int]) -> None:
+        """Deletes the stored version of each fragment that its newest one has replaced."""
+        for fragment in fragments:
+            stored = stored_of(state, fragment)
+            if stored.replaced is not None and state.keep_merges:
+                await self._archive.cover(stored.newest_at, state.position)
+                await self._delete([key for key, _ in blobs_named_by(state.run, stored.replaced)])
+
+    async def events_up_to(self, state: RunState, position: int) -> list[PositionedBlobEvent]:
+        """The events that a new horizon at this position may keep."""
+        horizon = state.retention.horizon
+        if horizon is None:
+            return await read_blob_events(self._tape, (), 0, position)
+        return await read_blob_events(self._tape, horizon.kept, horizon.position, position)
+
+    async def inventory_at(self, state: RunState) -> Inventory:
+        """The first call reads the whole tape, and later ones only what is new."""
+        if self._inventory is None:
+            self._inventory = Inventory(state.run, state.config.retention.checkpoints_kept)
+        inventory = self._inventory
+        while (unread := state.position - inventory.position) > 0:
+            count = min(BATCH_MAX, unread)
+            for envelope in await read_existing(self._tape, inventory.position, count):
+                inventory.add(envelope)
+        return inventory
+
+    async def _delete(self, keys: list[str]) -> None:
+        await self._in_thread(partial(delete_blobs, self._store, keys, self._check))
+
+
+def _raise_horizon(
+    store: BlobStore,
+    state: RunState,
+    command: RaiseHorizon,
+    events: Collection[PositionedBlobEvent],
+    inventory: Inventory,
+) -> EventDraft:
+    snapshot = state.retention.next
+    assert snapshot is not None and snapshot.position == command.position
+    at_horizon = read_snapshot(store, state.opening, snapshot.position, snapshot.manifest)
+    for fragment, version in enumerate(at_horizon.versions):
+        for key, size_bytes in inventory.base_blobs(fragment, version):
+            if store.size(key) != size_bytes:
+                raise BlobMissing(
+                    f"blob {key}, which the new horizon needs, is missing or incomplete"
+                )
+    retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
+    kept = positions_kept(events, command.position, retained)
+    older = OlderStates(events, command.position, state.opening.versions, inventory.bytes_to_keep)
+    kept = with_older_states(kept, state, older, state.step)
+    if len(kept) > KEPT_MAX:
+        advice = "; free some with `decodiloco retain --unpin MERGE`" if command.pins else ""
+        raise BlobCorrupt(
+            f"{len(kept)} events below position {command.position} still need their blobs; "
+            f"a horizon can keep at most {KEPT_MAX}{advice}"
+        )
+    return draft_events.from_horizon(command, snapshot.manifest, kept)
+
+
+def with_older_states(
+    needed: tuple[int, ...], state: RunState, older: OlderStates, step: int
+) -> tuple[int, ...]:
+    """All positions that a horizon keeps if it is raised at merge `step`."""
+    if not rules_of(state.rules).can_be_steered:
+        return needed
+    best = state.retention.best
+    return older.added_to(needed, state.config.retention, best[0] if best else None, step)
+
+
+def _ended_incarnations(state: RunState) -> dict[str, int]:
+    """By learner, the position up to which its incarnations have ended. A lost one may return."""
+    return {
+        name: each.incarnation if each.status in ("left", "quarantined") else each.incarnation - 1
+        for name, each in state.learners.items()
+    }

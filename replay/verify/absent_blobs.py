@@ -1,0 +1,29 @@
+"""Tells a blob that no state depends on from one whose loss is a difference.
+
+From rules 6 on, the tape, the initial weights and the deltas are the whole record. Patches,
+reports, snapshots and stored versions can be computed from them, so a copy may leave them out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from replay.errors import BlobGone
+
+
+class AbsentBlobs:
+    """Collects their keys, from any thread. Unless `is_allowed`, each is a difference."""
+
+    def __init__(self, is_allowed: bool = False) -> None:
+        self.is_allowed = is_allowed
+        self.keys: set[str] = set()
+
+    def unless_absent(self, check: Callable[[], int]) -> int:
+        """The bytes that the check has read."""
+        try:
+            return check()
+        except BlobGone as gone:
+            if not self.is_allowed or gone.key is None:
+                raise
+            self.keys.add(gone.key)
+            return 0
