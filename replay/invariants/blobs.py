@@ -1,7 +1,8 @@
 """Invariants of the blobs that events name: present, finite, and the result of their inputs.
 
 Merges are recomputed in float64 from the stored deltas, independently of `decodiloco.merge`, and
-compared within rounding. (`replay verify` compares them bit for bit.)
+compared within rounding. (`replay verify` compares them bit for bit.) A version that is not stored
+comes from the shipped reader; that is safe, since its bytes must have the digests on the tape.
 """
 
 from __future__ import annotations
@@ -9,18 +10,22 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from fractions import Fraction
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from decodiloco.errors import Disagreement
 from decodiloco.merge.report import Report, decode_report
-from decodiloco.store.blobs import BlobStore, read_small
+from decodiloco.merge.versions import VersionReader
+from decodiloco.store.blobs import BlobReader, BlobStore, read_small
 from decodiloco.store.formats.tensors import open_tensors, read_tensors
 from decodiloco.store.keys import (
     blobs_named_by,
     global_key,
     key_of_offer,
     outer_key,
+    patch_key,
     report_key,
     residual_key,
 )
@@ -40,6 +45,7 @@ from replay.invariants.reference_merge import (
     remember,
     stepped_gradient,
 )
+from replay.invariants.versions import version_name
 from replay.tape.checkpoints import is_superseded_in
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from streams.envelope import Envelope
@@ -51,6 +57,12 @@ Float64s = npt.NDArray[np.float64]
 
 DIRECTION_NORM_MIN = 2.0**-20
 TOLERANCE = 1e-4  # relative to a tensor's largest value: some hundred times the float32 rounding
+
+
+class _FragmentState(NamedTuple):
+    parameters: Tensors
+    momentum: Tensors
+    residual: Tensors  # empty without a patch
 
 
 class BlobsBeforeEvents(Invariant):
@@ -86,30 +98,32 @@ class MergeMatchesDeltas(Invariant):
     def __init__(self, store: BlobStore, horizon: BlobHorizon = NO_HORIZON) -> None:
         super().__init__()
         self._store, self._horizon = store, horizon
+        self._versions = VersionReader(store)
+        self._merges: dict[int, FragmentMerged] = {}  # the newest of each fragment
         self._histories: dict[int, NormHistory] = {}
         self._reports: dict[int, Report] = {}  # the newest of each fragment
-        self._skipped: dict[int, FragmentMerged] = {}  # by fragment: last merge below the horizon
 
     def check(self, ledger: Ledger, envelope: Envelope) -> None:
         event, position = envelope.event, envelope.position
         if not isinstance(event, FragmentMerged):
             return
+        previous = self._merges.get(event.fragment)
+        self._merges[event.fragment] = event
         if not self._horizon.is_complete_at(position):
-            self._skipped[event.fragment] = event
             return
         offers = [ledger.offers[each] for each in event.contributions]
         run = ledger.opening.run.name
         try:
-            if skipped := self._skipped.pop(event.fragment, None):
-                self._reports[event.fragment] = self._read_report(run, skipped)
+            if previous and event.fragment not in self._reports:  # it is below the horizon
+                self._reports[event.fragment] = self._read_report(run, previous)
                 self._histories[event.fragment] = NormHistory.of(self._reports[event.fragment])
             activities = self._read_activities(run, offers) if ledger.rules >= 4 else None
             report = self._reports[event.fragment] = self._read_report(run, event)
             deltas = [self._read(key_of_offer(run, offer), offer.manifest) for offer in offers]
-            before = self._read_fragment(ledger, event)
-            parameters, momentum = (self._read(*each) for each in blobs_named_by(run, event)[:2])
-            stepped, lost = self._undo_patch(ledger, event, before[0], parameters, position)
-        except Corrupt as error:
+            before = self._read_state(ledger, event.fragment, previous)
+            after = self._read_state(ledger, event.fragment, event)
+            stepped = self._undo_patch(ledger, event, before, after, position)
+        except (Corrupt, Disagreement) as error:
             self.require(False, f"a blob of the merge is unreadable: {error}", position)
             return
         shares = self._check_weights(ledger, event, report, position)
@@ -121,7 +135,7 @@ class MergeMatchesDeltas(Invariant):
         fault = find_outlier(window, config.gates, event.left_out, unlike)
         self.require(not fault, fault, position)
         tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
-        clips = window.clip(tensors, math.inf if bound == "none" else bound, before[0])
+        clips = window.clip(tensors, math.inf if bound == "none" else bound, before.parameters)
         held = event.attendance * float(np.dot(shares, steps))
         usual = max(event.cycle_steps, positive_median(history.window_steps))
         work = 1.0 if config.outer.method == "nesterov" else held / usual
@@ -132,7 +146,7 @@ class MergeMatchesDeltas(Invariant):
         fades = fades_min(deltas) if event.cycle_steps else 1.0
         for tensor, reported in zip(tensors, report.tensors, strict=True):
             name = tensor.name
-            merged = [stepped[name], momentum[name]]
+            merged = [stepped[name], after.momentum[name]]
             is_finite = all(bool(np.isfinite(array).all()) for array in merged)
             self.require(is_finite, f"{name} is not finite", position)
             clipped = [
@@ -143,7 +157,7 @@ class MergeMatchesDeltas(Invariant):
             mean, plain = _merge(
                 tensor.rule, list(says / says.sum()), clipped, ledger.rules, bool(event.cycle_steps)
             )
-            velocity = before[1][name].astype(np.float64)
+            velocity = before.momentum[name].astype(np.float64)
             if config.outer.method not in ("nesterov", "isotropic"):
                 self.unchecked = f"the outer step {config.outer.method} is not built in"
                 continue
@@ -151,18 +165,23 @@ class MergeMatchesDeltas(Invariant):
                 config.outer, tensor, event.version, mean, velocity, reported.factor or 1.0
             )
             step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
-            expected = [before[0][name].astype(np.float64) - lr * step, velocity]
+            expected = [before.parameters[name].astype(np.float64) - lr * step, velocity]
             # A residual is rounded to bf16.
-            slack = 2.0**-8 * float(np.abs(lost[name]).max()) if lost else 0.0
+            slack = 2.0**-8 * float(np.abs(after.residual[name]).max()) if event.patch else 0.0
             slacks = {"values": slack + lr * (1 + mu) * rounding, "momentum": rounding}
             for array, other, what in zip(merged, expected, slacks, strict=True):
                 fault = f"{name}: {what} differ from the recomputed merge"
                 self.require(_is_close(array, other, slacks[what]), fault, position)
 
     def _undo_patch(
-        self, ledger: Ledger, event: FragmentMerged, before: Tensors, after: Tensors, position: int
-    ) -> tuple[Tensors, Tensors]:
-        """The result of the exact outer step, and the residual by which the version lacks it.
+        self,
+        ledger: Ledger,
+        event: FragmentMerged,
+        before: _FragmentState,
+        after: _FragmentState,
+        position: int,
+    ) -> Tensors:
+        """The result of the exact outer step, which the version lacks by its residual.
 
         Requires that the version is the last one plus the patch, to the bit.
         """
@@ -170,17 +189,15 @@ class MergeMatchesDeltas(Invariant):
         fault = f"a run with fragments in {codec} has the patch {event.patch}"
         self.require((event.patch.codec if event.patch else "fp32") == codec, fault, position)
         if event.patch is None:
-            return after, {}
+            return after.parameters
         self.require(event.residual is not None, "a patch without a residual", position)
-        patch, lost = (self._read(*each) for each in blobs_named_by(run, event)[3:])
-        owed: Tensors = {}
-        if (stored := ledger.residuals.get(event.fragment)) is not None:
-            owed = self._read(residual_key(run, event.fragment, event.version - 1, stored), stored)
-        for name, array in after.items():
-            is_sum = np.array_equal(array, before[name] + patch[name])
+        patch = self._read(patch_key(run, event.fragment, event.version, event.patch), event.patch)
+        stepped: Tensors = {}
+        for name, array in after.parameters.items():
+            is_sum = np.array_equal(array, before.parameters[name] + patch[name])
             self.require(is_sum, f"{name} is not the last version plus the patch", position)
-        stepped = {name: after[name] + (lost[name] - owed.get(name, 0)) for name in after}
-        return stepped, lost
+            stepped[name] = array + (after.residual[name] - before.residual.get(name, 0))
+        return stepped
 
     def _check_weights(
         self, ledger: Ledger, event: FragmentMerged, report: Report, position: int
@@ -229,17 +246,28 @@ class MergeMatchesDeltas(Invariant):
     def _read(self, key: str, manifest: Manifest) -> dict[str, npt.NDArray[np.float32]]:
         return read_tensors(self._store, key, manifest)
 
-    def _read_fragment(
-        self, ledger: Ledger, event: FragmentMerged
-    ) -> tuple[dict[str, npt.NDArray[np.float32]], dict[str, npt.NDArray[np.float32]]]:
-        """The fragment before the merge: parameters, and momentum, which starts at zero."""
-        run, index, version = ledger.opening.run.name, event.fragment, event.version - 1
-        manifest = ledger.parameters[index]
-        parameters = self._read(global_key(run, index, version, manifest), manifest)
-        stored = ledger.momentum[index]
-        if stored is None:
-            return parameters, {name: np.zeros_like(each) for name, each in parameters.items()}
-        return parameters, self._read(outer_key(run, index, version, stored), stored)
+    def _read_state(
+        self, ledger: Ledger, fragment: int, merge: FragmentMerged | None
+    ) -> _FragmentState:
+        """The fragment after this merge, or else in the opening. Momentum starts at zero."""
+        opening = ledger.opening
+        named = merge or opening.outer_states[fragment]
+        source: BlobReader = self._store
+        if merge and ledger.rules >= 6:
+            source = self._versions.whole(version_name(ledger, merge))
+
+        def read(
+            key_of: Callable[[str, int, int, Manifest], str], blob: Manifest | None
+        ) -> Tensors:
+            if blob is None:
+                return {}
+            key = key_of(opening.run.name, fragment, named.version, blob)
+            return read_tensors(source, key, blob)
+
+        parameters = read(global_key, merge.parameters if merge else opening.fragments[fragment])
+        momentum = read(outer_key, named.momentum)
+        momentum = momentum or {name: np.zeros_like(each) for name, each in parameters.items()}
+        return _FragmentState(parameters, momentum, read(residual_key, named.residual))
 
 
 def _moved_per_step(report: Report | None) -> dict[tuple[str, str], float]:

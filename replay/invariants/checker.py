@@ -12,7 +12,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from replay.errors import InvariantBroken
-from replay.invariants import blobs, retention, rounds, state, tape
+from replay.invariants import blobs, retention, rounds, state, tape, versions
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
@@ -70,6 +70,7 @@ EVENT_INVARIANTS: tuple[type[Invariant], ...] = (
     rounds.QuarantinedForStrikes,
     rounds.CountersIncrease,
     rounds.RefusalsHaveReasons,
+    versions.VersionsStoredInTurn,
     retention.HorizonKeepsNeededBlobs,
     state.ClosedWithCurrentState,
     state.FinishedWithFinalModel,
@@ -98,7 +99,10 @@ class InvariantChecker:
         self.recordings = state.TornRecordingContinues()
         self.same_bytes = state.MergesAreReproducible()
         self.deletions = retention.DeletesOnlyBelowHorizon(opening.run.retention.checkpoints_kept)
+        self.promises = versions.PromisedStatesCanBeRebuilt(opening.run.name)
         self.internal_errors = NoInternalErrors()
+        self._store = store
+        self._is_excused = is_excused
         self._reference_fold = reference
         self._digests: list[bytes] = []
         self._event_invariants: list[Invariant] = [
@@ -130,6 +134,7 @@ class InvariantChecker:
             self._snapshot_round_trip,
             self._fold_ignores_time,
             self.deletions,
+            self.promises,
             self.internal_errors,
             self._acknowledged_is_recorded,
             self.recordings,
@@ -150,6 +155,7 @@ class InvariantChecker:
             self.state_digest.check_merge(before, self._reference_fold, event, envelope.position)
         self.state = self._fold(before, envelope)
         self.ledger.apply(envelope)
+        self.promises.add(envelope)
         if self._reference_fold is not None:
             self._reference_fold.apply(envelope)
         self._digests.append(envelope.digest)
@@ -167,9 +173,11 @@ class InvariantChecker:
         attempted: Mapping[bytes, int] | None = None,
         acknowledged: Mapping[bytes, int] | None = None,
     ) -> None:
-        """Checks the final state and, if given, the writers' own logs (digest: position)."""
+        """Checks the final state and store and, if given, the writers' logs (digest: position)."""
         self._tokens_add_up.check_state(self.ledger, self.state)
         self._snapshot_round_trip.check_state(self.state.opening, self.state)
+        if self._store is not None:
+            self.promises.check_store(self._store.size, self._is_excused)
         if attempted is not None and acknowledged is not None:
             self._acknowledged_is_recorded.check_records(self._digests, attempted, acknowledged)
 

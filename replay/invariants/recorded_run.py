@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from decodiloco.process.progress import ReportProgress
 from replay.errors import InvariantBroken
-from replay.invariants.checker import InvariantChecker
+from replay.invariants.checker import InvariantChecker, is_delta
+from replay.invariants.versions import replaced_keys
 from replay.state.rebuild import read_run
 from replay.tape.horizon import horizon_of
 from replay.tape.source import TapeSource
@@ -20,8 +21,15 @@ def check_recorded_run(
     unreachable.
     """
     horizon = horizon_of(source.envelopes())
+    replaced = replaced_keys(source.run, source.envelopes())
+
+    def is_excused(key: str) -> bool:
+        return is_delta(key) or key in replaced
+
     with read_run(source) as (opening, store, envelopes):
-        checker = InvariantChecker(opening, store if with_bytes else None, horizon=horizon)
+        checker = InvariantChecker(
+            opening, store if with_bytes else None, is_excused, horizon=horizon
+        )
         try:
             for envelope in envelopes:
                 checker.check(envelope)

@@ -29,6 +29,7 @@ from streams.events import (
     SettingsChanged,
     SnapshotStored,
     StoreSwept,
+    VersionStored,
 )
 from streams.manifest import Manifest
 
@@ -175,6 +176,7 @@ class DeletesOnlyBelowHorizon(Invariant):
         super().__init__()
         self._checkpoints_kept = checkpoints_kept
         self._checkpoints: dict[str, list[int]] = {}  # learner: positions of its newest ones
+        self._versions: dict[tuple[int, int], int] = {}  # fragment and stored version: position
         self._superseded: set[int] = set()
         self._horizon = BlobHorizon()
         self._named: dict[str, list[int]] = {}
@@ -189,6 +191,10 @@ class DeletesOnlyBelowHorizon(Invariant):
                 newest.append(envelope.position)
                 if len(newest) > self._checkpoints_kept:
                     self._superseded.add(newest.pop(0))
+            if isinstance(stored := envelope.event, VersionStored):
+                self._versions[stored.fragment, stored.version] = envelope.position
+                if stored.replaces:
+                    self._superseded.add(self._versions.pop((stored.fragment, stored.replaces)))
             for name, _ in blobs_named_by(run, envelope.event):
                 self._named.setdefault(name, []).append(envelope.position)
         self._read = len(records)

@@ -1,6 +1,6 @@
 """The classes of all invariants, for the reference page and for the planted bugs."""
 
-from replay.invariants import blobs, retention, rounds, state
+from replay.invariants import blobs, retention, rounds, state, versions
 from replay.invariants.checker import EVENT_INVARIANTS, EventsApply, NoInternalErrors
 from replay.invariants.invariant import Invariant
 from replay.world import invariants as world
@@ -40,6 +40,7 @@ def invariant_classes() -> tuple[type[Invariant], ...]:
         state.SnapshotRoundTrip,
         state.FoldIgnoresTime,
         retention.DeletesOnlyBelowHorizon,
+        versions.PromisedStatesCanBeRebuilt,
         NoInternalErrors,
         state.AcknowledgedIsRecorded,
         state.TornRecordingContinues,

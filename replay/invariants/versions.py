@@ -1,0 +1,187 @@
+"""Invariants of stored versions: when they are stored, and that the others can be rebuilt.
+
+They read events alone, and know neither the syncer's state nor its inventory of blobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from decodiloco.merge.order import VersionName
+from decodiloco.store.keys import blobs_made_by, blobs_named_by, key_of_offer
+from replay.invariants.invariant import Invariant
+from replay.invariants.ledger import Ledger
+from replay.tape.horizon import BlobHorizon
+from streams.envelope import Envelope
+from streams.events import DeltaOffered, FragmentMerged, HorizonRaised, VersionStored
+from streams.manifest import Manifest
+
+LASTING_EVERY = 4  # of a fragment's scheduled versions
+
+Version = tuple[int, int]  # the fragment, and its version
+Blob = tuple[str, Manifest]
+
+
+class VersionsStoredInTurn(Invariant):
+    """From rules 6 on, a fragment is stored as it was merged, less than two intervals ago. Every
+    fourth stored version is never replaced.
+    """
+
+    name = "stored in turn"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._unstored: dict[Version, tuple[Manifest | None, ...]] = {}  # what each merge left out
+        self._newest: dict[int, int] = {}  # the stored version, by fragment
+
+    def check(self, ledger: Ledger, envelope: Envelope) -> None:
+        event = envelope.event
+        if isinstance(event, FragmentMerged):
+            self._check_merged(ledger, event, envelope.position)
+        elif isinstance(event, VersionStored):
+            self._check_stored(ledger, event, envelope.position)
+
+    def _check_merged(self, ledger: Ledger, event: FragmentMerged, position: int) -> None:
+        expected = "patch" if ledger.rules >= 6 else "whole"
+        fault = f"a merge of rules {ledger.rules} is stored as {event.stored}"
+        self.require(event.stored == expected, fault, position)
+        if event.stored == "whole":
+            return
+        parameters = event.parameters if event.patch else None
+        self._unstored[event.fragment, event.version] = parameters, event.momentum, event.residual
+        newest = self._newest.get(event.fragment, ledger.opening.versions[event.fragment])
+        is_near = event.version - newest < 2 * ledger.config.store_every_versions
+        fault = f"version {event.version} is merged, and the newest stored one is {newest}"
+        self.require(is_near or bool(ledger.closing_at), fault, position)
+
+    def _check_stored(self, ledger: Ledger, event: VersionStored, position: int) -> None:
+        what = f"version {event.version} of fragment {event.fragment}"
+        named = event.parameters, event.momentum, event.residual
+        is_as_merged = named == self._unstored.get((event.fragment, event.version))
+        self.require(is_as_merged, f"{what} is not stored as it was merged", position)
+        newest = self._newest.get(event.fragment, 0)
+        self._newest[event.fragment] = max(newest, event.version)
+        if not event.replaces:
+            return
+        fault = f"{what} replaces version {event.replaces}"
+        is_successor = event.replaces == newest < event.version
+        self.require(is_successor, f"{fault}; the newest stored one is {newest}", position)
+        lasting_versions = LASTING_EVERY * ledger.config.store_every_versions
+        is_lasting = (event.replaces + event.fragment) % lasting_versions == 0
+        self.require(not is_lasting, f"{fault}, which must last", position)
+
+
+class PromisedStatesCanBeRebuilt(Invariant):
+    """Each version above the horizon or kept by it is stored, or else an earlier one is, with the
+    deltas and patches since. From rules 6 on, all reports stay.
+
+    A blob counts only while the tape says that it is stored.
+    """
+
+    name = "states can be rebuilt"
+
+    def __init__(self, run: str) -> None:
+        super().__init__()
+        self.position = 0
+        self._run = run
+        self._horizon = BlobHorizon()
+        self._deltas: dict[int, Blob] = {}  # by position
+        self._merges: dict[Version, tuple[int, FragmentMerged]] = {}  # each with its position
+        self._stored: set[Version] = set()
+        self._needs: dict[str, tuple[int, str]] | None = None  # by key: bytes, and what needs it
+
+    def add(self, envelope: Envelope) -> None:
+        """Takes the next record."""
+        self.position = envelope.position
+        match event := envelope.event:
+            case DeltaOffered():
+                self._deltas[self.position] = key_of_offer(self._run, event), event.manifest
+                return
+            case FragmentMerged():
+                self._merges[event.fragment, event.version] = self.position, event
+                if event.stored == "whole":
+                    self._stored.add((event.fragment, event.version))
+            case VersionStored():
+                self._stored.add((event.fragment, event.version))
+                self._stored.discard((event.fragment, event.replaces))
+            case HorizonRaised():
+                self._horizon = self._horizon.after(envelope)
+            case _:
+                return
+        self._needs = None
+
+    def promised(self) -> list[FragmentMerged]:
+        """The merges whose versions retention promises, oldest first."""
+        return [merge for at, merge in self._merges.values() if self._horizon.has_blobs_at(at)]
+
+    def check_delete(self, key: str) -> None:
+        """Checks a blob about to be deleted."""
+        _, user = self._needed().get(key, (0, ""))
+        self.require(not user, f"{key} is deleted, but {user} needs it", self.position)
+
+    def check_store(
+        self, size: Callable[[str], int | None], is_excused: Callable[[str], bool]
+    ) -> None:
+        """Checks a store that is as new as the last record. Only a patch can be excused."""
+        for key, (size_bytes, user) in self._needed().items():
+            if "-patch-" in key and is_excused(key):
+                continue
+            fault = f"{key} is missing or incomplete, but {user} needs it"
+            self.require(size(key) == size_bytes, fault, self.position)
+
+    def _needed(self) -> dict[str, tuple[int, str]]:
+        if self._needs is None:
+            self._needs = {key: (each.bytes, user) for (key, each), user in self._find_needs()}
+        return self._needs
+
+    def _find_needs(self) -> Iterator[tuple[Blob, str]]:
+        for _, merge in self._merges.values():
+            if merge.stored == "patch":
+                yield blobs_made_by(self._run, merge)["report"], f"merge {merge.step}"
+        visited: set[Version] = set()
+        for promised in self.promised():
+            user = f"version {promised.version} of fragment {promised.fragment}"
+            version = promised.fragment, promised.version
+            while version in self._merges and version not in visited:
+                visited.add(version)
+                yield from ((blob, user) for blob in self._blobs_for(version))
+                if version not in self._stored:
+                    version = promised.fragment, version[1] - 1
+
+    def _blobs_for(self, version: Version) -> Sequence[Blob]:
+        """Its stored state, or else what leads to it from the version before."""
+        _, merge = self._merges[version]
+        made = blobs_made_by(self._run, merge)
+        if version in self._stored:
+            return [made[name] for name in ("parameters", "momentum", "residual") if name in made]
+        deltas = [self._deltas[position] for position in merge.contributions]
+        return [made.get("patch", made["parameters"]), *deltas]
+
+
+def replaced_keys(run: str, envelopes: Iterable[Envelope]) -> set[str]:
+    """The blobs of the stored versions that later ones have replaced."""
+    stored: dict[Version, VersionStored] = {}
+    keys: set[str] = set()
+    for envelope in envelopes:
+        event = envelope.event
+        if type(event) is VersionStored:
+            if replaced := stored.pop((event.fragment, event.replaces), None):
+                keys.update(key for key, _ in blobs_named_by(run, replaced))
+            stored[event.fragment, event.version] = event
+    return keys
+
+
+def version_name(ledger: Ledger, merge: FragmentMerged) -> VersionName:
+    """The version that a merge has made, for a `VersionReader`."""
+    return VersionName(
+        run=ledger.opening.run.name,
+        fragment=merge.fragment,
+        version=merge.version,
+        tensors=ledger.opening.layout.tensors_of(merge.fragment),
+        parameters=merge.parameters,
+        momentum=merge.momentum,
+        residual=merge.residual,
+        report=merge.report,
+        round=merge.round,
+        rules=ledger.rules,
+    )
