@@ -176,7 +176,7 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
 
 def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str]) -> None:
     after = with_checked_values(before, values)
-    if after.retention.history_mb and not rules_of(state.rules).rebuilds_versions:
+    if HISTORY_MB in values and not rules_of(state.rules).rebuilds_versions:
         raise UsageError(f"a run of an earlier release has no {HISTORY_MB}; set {BUDGET}")
     if after.outer.has_auto:
         raise UsageError("`auto` is chosen when a run opens; give a number")

@@ -17,6 +17,7 @@ from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import RaiseHorizon
 from decodiloco.protocol.draft_events import EventDraft
+from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import stored_of
 from decodiloco.rules_versions import rules_of
@@ -120,12 +121,7 @@ def _raise_horizon(
     snapshot = state.retention.next
     assert snapshot is not None and snapshot.position == command.position
     at_horizon = read_snapshot(store, state.opening, snapshot.position, snapshot.manifest)
-    for fragment, version in enumerate(at_horizon.versions):
-        for key, size_bytes in inventory.base_blobs(fragment, version):
-            if store.size(key) != size_bytes:
-                raise BlobMissing(
-                    f"blob {key}, which the new horizon needs, is missing or incomplete"
-                )
+    _check_bases(store, at_horizon, inventory)
     retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
     kept = positions_kept(events, command.position, retained)
     older = OlderStates(events, command.position, state.opening.versions, inventory.bytes_to_keep)
@@ -137,6 +133,18 @@ def _raise_horizon(
             f"a horizon can keep at most {KEPT_MAX}{advice}"
         )
     return draft_events.from_horizon(command, snapshot.manifest, kept)
+
+
+def _check_bases(store: BlobStore, state: RunState, inventory: Inventory) -> None:
+    """The store has the versions from which this state is rebuilt."""
+    first = initial_state(state.opening)
+    for fragment, version in enumerate(state.versions):
+        initial = [(key, each.bytes) for key, each in first.version_name(fragment).state_blobs]
+        for key, size_bytes in inventory.base_blobs(fragment, version) or initial:
+            if store.size(key) != size_bytes:
+                raise BlobMissing(
+                    f"blob {key}, which the new horizon needs, is missing or incomplete"
+                )
 
 
 def with_older_states(

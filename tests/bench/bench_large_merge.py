@@ -1,4 +1,4 @@
-"""Merges and stores four q4 deltas of one fragment of a 7 B model, against release a7ac471.
+"""Merges and stores four q4 deltas of one fragment of a 7 B model, against release 350e636.
 
 python -m tests.bench.bench_large_merge [--quick]
 
@@ -11,18 +11,20 @@ limits them too, so they are taken again with the store in a tmpfs, which takes 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from math import prod
 from pathlib import Path
 from statistics import median
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from blake3 import blake3
@@ -33,11 +35,12 @@ from decodiloco.process import kernel_loading
 from decodiloco.protocol.commands import merge_settings
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import LocalStore
+from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats.tensors import PreparedBlob, encode_tensors
 from decodiloco.store.keys import delta_key, global_key
+from tests.bench.counting_proxy import counting_proxy
 from tests.bench.figures import Figure, Target, Timings, at_least, at_most, interleaved
 from tests.bench.large_fragment import (
-    LAST_RELEASE,
     QUICK_SHAPES,
     ROOT,
     SHAPES,
@@ -47,9 +50,10 @@ from tests.bench.large_fragment import (
     old_release,
     started_release,
 )
+from tests.support.s3_server import S3Server
 
 MEMORY_FOLDER = Path("/dev/shm")
-OLD_RULES = 4
+LAST_RELEASE, OLD_RULES = "350e636", 5
 RUN, LEARNERS, TURNS = "large", 4, 3
 VERSION_BYTES = 10.5  # a parameter: itself, momentum, residual and patch
 
@@ -63,13 +67,14 @@ def figures(quick: bool) -> Iterator[Figure]:
     turns = _take_turns(shapes, ("old", "one", "two"), None)
     old, one = (_times(turns[name], "cpu") for name in ("old", "one"))
     detail = f"{_shown(one)}, {LAST_RELEASE} {_shown(old)}"
-    yield Figure(f"{title}, CPU", one.over(old), f"of {LAST_RELEASE}", at_most(0.65), detail)
+    yield Figure(f"{title}, CPU", one.over(old), f"of {LAST_RELEASE}", at_most(0.75), detail)
     seconds, one_copy = median(one.seconds), copy_seconds(elements)
     detail = f"{1e9 * seconds / elements:.1f} ns a parameter, a copy {one_copy:.3f} s"
     yield Figure(f"{title}, CPU", seconds / one_copy, "copies", detail=detail)
     peak, old_peak = (turns[name][-1]["peak_bytes"] / 1e6 for name in ("two", "old"))
     yield Figure(f"{title}, peak memory", peak, "MB", detail=f"{LAST_RELEASE} {old_peak:.0f} MB")
     yield _gain(f"{title}, 2 threads, disk", turns, "one", at_least(1.6))
+    yield from _s3_figures(title, shapes)
     yield Figure(f"{title}, only writing and syncing", _write_seconds(elements), "s")
     needed_bytes = 3 * VERSION_BYTES * elements
     if MEMORY_FOLDER.is_dir() and shutil.disk_usage(MEMORY_FOLDER).free > needed_bytes:
@@ -77,6 +82,33 @@ def figures(quick: bool) -> Iterator[Figure]:
         yield _gain(f"{title}, 2 threads, tmpfs", turns, "one", at_least(1.6))
         yield _gain(f"{title}, the same, both on 2 cores", turns, "free", None)
     yield Figure("large merge: 2 threads that only hash", _second_core_gain(), "times as fast")
+
+
+def _s3_figures(title: str, shapes: Shapes) -> Iterator[Figure]:
+    """One merge of each release into a bucket, with the requests counted before the server."""
+    cores = sorted(os.sched_getaffinity(0))[:1] if hasattr(os, "sched_getaffinity") else []
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        server = stack.enter_context(S3Server.start(Path(name, "s3")))
+        endpoint, writes = stack.enter_context(counting_proxy(server.endpoint))
+        own = {"AWS_ENDPOINT_URL": endpoint, "AWS_EC2_METADATA_DISABLED": "true"}
+        stack.enter_context(patch.dict(os.environ, server.environment() | own))
+        given = store_inputs(stack.enter_context(closing(open_store(server.url, endpoint))), shapes)
+
+        def measure(merger, *request):
+            writes.clear()
+            return ask(merger, (1, cores, *request))["cpu_seconds"], len(writes)
+
+        with started_release(ROOT, "large_merger.py", given) as merger:
+            _, merging = measure(merger, "only merge")
+            seconds, storing = measure(merger)
+        release = old_release(Path(name, "old"), LAST_RELEASE)
+        with started_release(release, "large_merger.py", given | {"rules": OLD_RULES}) as merger:
+            old_seconds, old = measure(merger)
+    ours = merging + (storing - merging) / given["store_every_versions"]
+    unit, detail = f"of {LAST_RELEASE}", f"{ours:.1f} against {old}"
+    yield Figure(f"{title}, S3 write requests", ours / old, unit, at_most(0.35), detail)
+    detail = f"{seconds:.2f} s against {old_seconds:.2f}"
+    yield Figure(f"{title}, CPU with S3", seconds / old_seconds, unit, at_most(0.75), detail)
 
 
 def _gain(name: str, turns: Mapping[str, Turns], against: str, target: Target | None) -> Figure:
@@ -112,7 +144,10 @@ def _take_turns(shapes: Shapes, cases: Sequence[str], parent: Path | None) -> di
         turns: dict[str, Turns] = {case: [] for case in cases}
         for case in [*cases] * TURNS:
             turns[case].append(ask(mergers[case], requests[case]))
-    results = {each["result"] for case in cases for each in turns[case]}
+    # Only the newer report has a recipe.
+    results = {
+        re.sub(r"report=.*?msgpack", "", each["result"]) for case in cases for each in turns[case]
+    }
     assert len(results) == 1, "the result depends on the threads or the release"
     return turns
 
@@ -144,6 +179,7 @@ def store_inputs(store: LocalStore, shapes: Shapes) -> dict[str, Any]:
         "run": RUN, "store": store.url, "shapes": shapes, "deltas": deltas,
         "parameters": put(global_key(RUN, 0, 0, blob.manifest), blob),
         "settings": asdict(settings), "rules": RULES_VERSION,
+        "store_every_versions": RunConfig(name=RUN).store_every_versions,
     }  # fmt: skip
 
 

@@ -1,7 +1,8 @@
-"""Merges one fragment on request, with the defaults of whichever release is on PYTHONPATH.
+"""Merges one fragment on request, as a syncer does. Each release has its own copy of this file.
 
 Its first input line describes the blobs, and it makes version 1. For each further line, a number of
 threads and of cores, it makes and stores version 2, prints what that took, and deletes it again.
+Storing it whole counts with its share of the time, and is left out if the line has a third item.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from threadpoolctl import threadpool_limits
 
 from decodiloco.fragments.layout import LayoutTensor
 from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings, StoredMerge
-from decodiloco.merge.storing import merge_and_store
+from decodiloco.merge.storing import merge_and_store, store_version
+from decodiloco.merge.versions import VersionReader
 from decodiloco.process import kernel_loading
 from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.keys import manifests_of
 from streams.manifest import Manifest
 
 
@@ -64,7 +67,9 @@ def main() -> None:
     threadpool_limits(1, user_api="blas")  # as a syncer does
     kernel_loading.load_codecs()
     store, first = open_store(given["store"]), first_order(given)
-    made = merge_and_store(first, store)
+    versions = VersionReader(store)
+    made = merge_and_store(first, store, versions=versions)
+    base = versions.cache.get(0)
     assert isinstance(made, StoredMerge), made
     second = replace(
         first, round=1, version=2, parameters=made.parameters, momentum=made.momentum,
@@ -72,14 +77,19 @@ def main() -> None:
     )  # fmt: skip
     print(json.dumps({}), flush=True)
     for line in sys.stdin:
-        threads, cores = json.loads(line)
+        threads, cores, *only_merge = json.loads(line)
         use_cores(cores)
         kept = set(store.keys(f"{first.run}/"))
         cpu_seconds, wall_seconds = time.process_time(), time.perf_counter()
-        made = merge_and_store(second, store, threads)
+        made = merge_and_store(second, store, threads, versions=versions)
         cpu_seconds = time.process_time() - cpu_seconds
         wall_seconds = time.perf_counter() - wall_seconds
         assert isinstance(made, StoredMerge) and len(made.contributions) == second.quorum, made
+        if not only_merge:  # no round waits for it, so it adds no wall time
+            began = time.process_time()
+            store_version(second.base.after(second.round, manifests_of(made)), versions)
+            cpu_seconds += (time.process_time() - began) / given["store_every_versions"]
+        versions.cache.keep(base)
         for key in set(store.keys(f"{first.run}/")) - kept:
             store.delete(key)
         took = {"cpu_seconds": cpu_seconds, "wall_seconds": wall_seconds}

@@ -8,8 +8,10 @@ import pytest
 from decodiloco.errors import BlobMissing
 from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.merge import kernels, patch
-from decodiloco.merge.fragment import WrittenVersions, merge_fragment
+from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.storing import merge_and_store
+from decodiloco.merge.version_cache import VersionCache
+from decodiloco.merge.versions import VersionReader
 from decodiloco.merger.request import MergeDone, decode_answer, encode_answer, result_error
 from decodiloco.store import byte_buffer
 from decodiloco.store.formats.bf16 import to_bf16
@@ -109,16 +111,17 @@ def test_a_mergers_answer_needs_the_patch_that_its_order_asks_for():
 
 
 @pytest.mark.parametrize("bytes_max", [10**6, 100])
-def test_a_syncer_reads_back_only_what_did_not_fit_its_memory(bytes_max):
+def test_a_syncer_of_an_older_run_reads_back_only_what_did_not_fit_its_memory(bytes_max):
     bench = FragmentBench(f"written-{bytes_max}", SMALL)
-    written = WrittenVersions(bench.store, bytes_max)
+    versions = VersionReader(bench.store, VersionCache(bytes_max))
     first = bench.order(deltas(0), fragment_codec="q4")
-    stored = merge_and_store(first, bench.store, written=written)
+    stored = merge_and_store(first, bench.store, versions=versions)
     second = bench.following(first, bench.merge(first), deltas(1))
     expected = bench.merge(second).manifests
 
     bench.store.delete(global_key(RUN, 0, 1, stored.parameters))
 
+    written = versions.held(second.base)
     if bytes_max > 100:
         assert merge_fragment(second, written).manifests == expected
     else:

@@ -9,16 +9,18 @@ import pytest
 
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied
-from decodiloco.protocol.commands import RaiseHorizon, SweepStore
+from decodiloco.protocol.commands import RaiseHorizon
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import Horizon, RetentionState, RunState, SnapshotReference
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import put_small
-from decodiloco.store.keys import blobs_named_by, global_key, key_of_offer, snapshot_key
-from decodiloco.store.run.retention import PositionedBlobEvent
-from decodiloco.syncer.command_runner import execute_retention, raise_horizon, read_needed_events
-from streams.events import HorizonRaised, StoreSwept
-from tests.support.builders import manifest, offered, refused
+from decodiloco.store.keys import global_key, key_of_offer, snapshot_key
+from decodiloco.syncer.retention_jobs import RetentionJobs
+from streams.chain import Chain
+from streams.codec import make_envelope
+from streams.events import HorizonRaised
+from streams.memory import MemoryHeartbeats, MemoryTape
+from tests.support.builders import manifest, offered, opened, refused
 from tests.support.scripted_run import config_of, memory_backends, open_scripted_run
 from tests.support.syncer_driver import SyncerDriver
 
@@ -40,13 +42,30 @@ async def run_with_snapshot(name: str) -> tuple[Backends, RunState]:
     return backends, replace(state, retention=RetentionState(next=SnapshotReference(at, 0, stored)))
 
 
+def raise_horizon(backends, state, command):
+    return asyncio.run(RetentionJobs(backends).raise_horizon(state, command))
+
+
+async def sweep(store, state, below, above=()):
+    """On a tape with these events on either side of its horizon."""
+    at = 1 + len(below)
+    raised = HorizonRaised(position=at, snapshot=manifest("snapshot"), kept=())
+    tape, chain = MemoryTape(state.run), Chain(state.run)
+    for event in (opened(), *below, raised, *above):
+        record = make_envelope(chain.position + 1, chain.tip, 0, "s", None, 0.0, event)
+        await tape.append([record])
+        chain = chain.extend(record)
+    retention = RetentionState(horizon=Horizon(at, at + 1, ()))
+    jobs = RetentionJobs(Backends(tape, {}, MemoryHeartbeats(state.run), store))
+    return await jobs.sweep(replace(state, position=chain.position, retention=retention))
+
+
 def test_a_horizon_names_the_snapshot_that_was_read():
     backends, state = asyncio.run(run_with_snapshot("named"))
     assert state.retention.next is not None
     command = RaiseHorizon(state.position)
-    events = asyncio.run(read_needed_events(backends, state, command))
 
-    draft = raise_horizon(backends.store, state, command, events)
+    draft = raise_horizon(backends, state, command)
 
     after_merge = replace(state, step=1)
     expected = HorizonRaised(
@@ -62,7 +81,7 @@ def test_the_horizon_is_not_raised_if_a_blob_is_missing_or_corrupt():
     key = global_key(state.run, 0, 0, state.parameters[0])
     backends.store.delete(key)
     with pytest.raises(BlobMissing, match=key):
-        raise_horizon(backends.store, state, command, [])
+        raise_horizon(backends, state, command)
 
     snapshot = state.retention.next
     assert snapshot is not None
@@ -70,24 +89,20 @@ def test_the_horizon_is_not_raised_if_a_blob_is_missing_or_corrupt():
     backends.store.delete(key)
     backends.store.put(key, [bytes(snapshot.manifest.bytes)])
     with pytest.raises(BlobCorrupt, match="does not match its digest"):
-        raise_horizon(backends.store, state, command, [])
+        raise_horizon(backends, state, command)
 
 
 def test_a_sweep_deletes_blobs_below_the_horizon_and_counts_them():
-    _, state = asyncio.run(run_with_snapshot("swept"))
-    at = state.position
-    state = replace(state, retention=RetentionState(horizon=Horizon(at, at, ())))
-    events = [PositionedBlobEvent(at, offered("a", manifest=manifest("delta", 5)))]
-    (key, _) = blobs_named_by(state.run, events[0].event)[0]
-    store, command = MemoryStore("swept"), SweepStore(at)
+    state, offer = SyncerDriver().state, offered("a", manifest=manifest("delta", 5))
+    store, key = MemoryStore("swept"), key_of_offer(state.run, offer)
     store.put(key, [b"bytes"])
 
-    draft = execute_retention(store, state, command, events, lambda: None)
+    counted = asyncio.run(sweep(store, state, [offer]))
 
     assert store.size(key) is None
-    assert draft.decide(state) == StoreSwept(position=at, blobs=1, bytes=5)
+    assert counted == (1, 5)
     with pytest.raises(StoreDenied):
-        execute_retention(NoDeleteStore("denied"), state, command, events, lambda: None)
+        asyncio.run(sweep(NoDeleteStore("denied"), state, [offer]))
 
 
 @pytest.mark.parametrize(
@@ -113,15 +128,13 @@ def test_a_sweep_deletes_a_delta_that_no_offer_can_name(below, above, learner, i
     state = replace(
         driver.state,
         learners={"a": replace(driver.state.learners["a"], **{"incarnation": 3, **learner})},
-        retention=RetentionState(horizon=Horizon(20, 25, ())),
     )
-    events = [PositionedBlobEvent(*each) for each in (*enumerate(below, 10), *enumerate(above, 30))]
     store, key = MemoryStore("swept"), key_of_offer(state.run, offered())
     others = key_of_offer(f"{state.run}-fork", offered()), f"{state.run}/delta/a/3/notes"
     for each in (key, *others):
         store.put(each, [b"x"])
 
-    execute_retention(store, state, SweepStore(20), events, lambda: None)
+    asyncio.run(sweep(store, state, below, above))
 
     assert (store.size(key) is None) == is_deleted
     assert all(map(store.size, others))
