@@ -25,7 +25,7 @@ SPIKES_KEPT_MAX = 4
 
 @dataclass(slots=True)
 class LossSpike:
-    """`good_step` is the last evaluated merge before the rise.
+    """`good_step` is the last evaluated merge before the rise, and `risen_step` revealed it.
 
     `turned_step` is the first at which the loss was halfway back from its peak.
     """
@@ -36,6 +36,7 @@ class LossSpike:
     peak_loss: float
     turned_step: int | None = None
     recovered_step: int | None = None
+    risen_step: int = field(default=0, compare=False)
 
     def follow(self, step: int, loss: float) -> None:
         """Takes the next evaluation."""
@@ -92,7 +93,8 @@ class SpikeDetector:
             if self.spikes[-1].recovered_step is None:
                 return
         elif step > self.first_step and (good := self._start_of_spike(step, loss)):
-            self.spikes = [*self.spikes[1 - SPIKES_KEPT_MAX :], LossSpike(*good, step, loss)]
+            spike = LossSpike(*good, step, loss, risen_step=step)
+            self.spikes = [*self.spikes[1 - SPIKES_KEPT_MAX :], spike]
             return
         self.recent = [*self.recent[1 - RECENT_MAX :], (step, loss)]
         self.unsettled = max(0, self.unsettled - 1)
