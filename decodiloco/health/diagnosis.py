@@ -18,6 +18,7 @@ REPLACEMENTS_MIN = 3  # fewer are ordinary restarts after a kill
 _START_SOMETHING = ("no_leader", "too_few_joined", "no_quorum", "quarantined", "quorum_lowered")
 _STALL_NO_ROUND = (
     "loss_spike",
+    "training_loss_spike",
     "quorum_lowered",
     "low_merged_share",
     "disk_filling",

@@ -86,6 +86,11 @@ KINDS = {
         "the validation loss has spiked",
         "`decodiloco status` prints the command that rolls the run back",
     ),
+    "training_loss_spike": ProblemKind(
+        "warning",
+        "a learner's loss has spiked",
+        "`decodiloco status` prints the command that rolls the run back",
+    ),
     "quarantined": ProblemKind(
         "warning",
         "a learner is quarantined",

@@ -18,6 +18,7 @@ from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import empty_view
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
+from decodiloco.store.run.retention import KeptStates
 from streams.envelope import Envelope
 from streams.event_parts import BatchPart
 from streams.events import (
@@ -54,6 +55,7 @@ class RunProgress:
 
     def __init__(self, opening: Opening) -> None:
         self.view = empty_view(opening)
+        self.kept = KeptStates(opening.step)
         self.leader: str | None = None
         self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
@@ -90,6 +92,7 @@ class RunProgress:
             self.training_seconds += envelope.time_seconds - self._event_seconds
         self._event_seconds = envelope.time_seconds
         self.view.apply(envelope)
+        self.kept.add(envelope)
         self._applied_seconds = now_seconds
         description = describe(envelope.event)
         text = None if description.level == "detail" else str(description)

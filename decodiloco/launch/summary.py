@@ -16,10 +16,11 @@ from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
 from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_beside
 from decodiloco.launch.progress import RunProgress
+from decodiloco.monitor.status.rollback import ForkSource, rollback_report
 from decodiloco.protocol.state import RunState
 from streams.json_text import to_json
 
-SHOWN_PROBLEMS = ("low_merged_share", "loss_spike", "clipping", "scripts_differ")
+SHOWN_PROBLEMS = ("low_merged_share", "clipping", "scripts_differ")
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
 
 
@@ -30,6 +31,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     outages = [outage for outage in progress.outages if outage.seconds is not None]
     matches = progress.view.finished_digests().values()
     best = min(progress.view.comparable_evaluations(), key=lambda each: each.loss, default=None)
+    source = ForkSource(quote(folder), progress.kept.ranges())
     return {
         "dir": folder,
         "tape": f"{folder}/run.tape",
@@ -51,6 +53,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
         "learner_shares": {each["learner"]: {k: each[k] for k in SHARE_KEYS} for each in learners},
         "problems": [each for each in report["problems"] if each["kind"] in SHOWN_PROBLEMS],
+        "incidents": rollback_report(progress.view, source)["incidents"],
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
         "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],
         "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
@@ -107,6 +110,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         f"{summary['merges']} merges" + ("" if is_script else f"; {refused} refused"),
         *_share_lines(summary),
         *_loss_lines(summary),
+        *_incident_lines(summary),
         *_time_lines(summary),
         *_kill_lines(summary),
         *_rejoin_lines(summary),
@@ -217,12 +221,24 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
     best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
     if best is None or step == summary["merges"] or last <= best + LOSS_RISE_MIN * abs(best):
         return [line]
+    guess = "  it overfits or diverges: use more data, a shorter run or a lower training.lr"
+    has_cause = bool(_incident_lines(summary))
     return [
         f"validation loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
         f"merge {step}, {last:.3f} at the end",
-        "  it overfits or diverges: use more data, a shorter run or a lower training.lr",
+        *([] if has_cause else [guess]),
         f"  the best model: decodiloco export {quote(summary['dir'])} --best -o best",
     ]
+
+
+def _incident_lines(summary: Mapping[str, Any]) -> list[str]:
+    """A rise of the validation loss alone is often overfitting, which `_loss_lines` reports."""
+    lines = []
+    for incident in summary.get("incidents", ()):  # not in older summaries
+        if incident["learners"]:
+            lines.append(f"WARNING: {incident['text']}")
+            lines.append(f"  to undo it: {incident['command']}")
+    return lines
 
 
 def _end_lines(summary: Mapping[str, Any]) -> list[str]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from decodiloco.monitor.status.report import StatusReport, status_report
+from decodiloco.monitor.status.rollback import ForkSource
 from decodiloco.monitor.status.run_view import empty_view
-from decodiloco.monitor.status.steering import ForkSource
 from decodiloco.store.run.retention import KeptStates
 from replay.page.indexed_run import shell_arguments
 from replay.state.rebuild import read_run

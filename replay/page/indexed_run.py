@@ -51,7 +51,7 @@ PAGE_ARCHIVE_SECONDS = 30.0  # for new segments of a watched archive; then: it i
 BATCH_EVENTS = 2000
 NO_REPORT = "No norms: the store does not have this merge's report; retention deletes old ones."
 
-MAGIC = f"decodiloco index 3 {version('decodiloco')}\n".encode()
+MAGIC = f"decodiloco index 4 {version('decodiloco')}\n".encode()
 INDEX_BYTES_MAX = 4 * KEYFRAMES_BYTES_MAX
 UNSAVED_EVENTS_MAX = 10_000  # fewer are folded in under a second
 

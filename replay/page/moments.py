@@ -9,7 +9,6 @@ from decodiloco.health.merged_share import SHARE_KEYS
 from decodiloco.monitor.rounds import RoundRecord
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import RunView
-from decodiloco.monitor.status.steering import spike_text
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import Learner
 from decodiloco.store.run.opening import Opening
@@ -27,7 +26,7 @@ _STATUS_KEYS = (
     *("end_tokens", "seconds_left", "lr"),
 )
 _SETTINGS_KEYS = ("inner_steps", "delta_codec", "fragment_codec")
-_SPIKE_KEYS = ("good_step", "recovered_step", "skip_data_until")
+_INCIDENT_KEYS = ("clean_step", "problem", "text", "skip_data_until")
 _LEARNER_KEYS = ("learner", "state", "incarnation", "step", "tokens", "loss", "lag_versions")
 
 
@@ -48,10 +47,7 @@ def plain_moment(view: RunView, status: StatusReport) -> Plain:
     return {
         **{key: rounded(status[key]) for key in _STATUS_KEYS},
         "settings": [status["settings"][key] for key in _SETTINGS_KEYS],
-        "spikes": [
-            {key: each[key] for key in _SPIKE_KEYS} | {"text": spike_text(each)}
-            for each in status["spikes"]
-        ],
+        "incidents": [{key: each[key] for key in _INCIDENT_KEYS} for each in status["incidents"]],
         "time": round(view.time_seconds, 1),
         "digest": state_digest(view.state).hex(),
         "problems": [

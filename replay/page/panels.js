@@ -115,9 +115,10 @@ export function showCommands({ step }, timeline, source) {
 
 /** `isStale`: this is the newest moment known, but the run may have gone on without our seeing it. */
 export function showHealth(moment, isStale, timeline, source) {
-  const { problems, learners, leader, phase, quorum, settings, spikes } = moment;
-  const undo = (spike) =>
-    `${forkAt(spike.good_step, timeline, source)[1]} --skip-data-until ${spike.skip_data_until}`;
+  const { problems, learners, leader, phase, quorum, settings, incidents } = moment;
+  const undo = ({ clean_step, skip_data_until }) =>
+    `${forkAt(clean_step, timeline, source)[1]} --skip-data-until ${skip_data_until}`;
+  const incidentOf = ({ kind }) => incidents.find((each) => each.problem === kind);
   const [innerSteps, delta, fragment] = settings;
   const missing = phase === "closed" ? [] : learners.filter(isMissing);
   const live = learners.filter((each) => AT_WORK.includes(each.state)).length;
@@ -142,20 +143,17 @@ export function showHealth(moment, isStale, timeline, source) {
     ...problems.map((each) =>
       paragraph(
         html("b", {}, `${sentence(each.text).replace(`${verdict}: `, "")}.`),
-        each.kind === "loss_spike"
-          ? ["Roll back with ", html("code", {}, undo(spikes.at(-1)))]
+        incidentOf(each)
+          ? ["Roll back with ", html("code", {}, undo(incidentOf(each)))]
           : `${sentence(each.advice)}.`
               .split("`")
               .map((part, at) => (at % 2 ? html("code", {}, part) : part)),
       ),
     ),
-    ...spikes
-      .filter((each) => each.recovered_step)
+    ...incidents
+      .filter((each) => !each.problem)
       .map((each) =>
-        paragraph(
-          `Loss spike: ${each.text}; recovered at merge ${each.recovered_step}. Undo with `,
-          html("code", {}, undo(each)),
-        ),
+        paragraph(`Loss spike: ${each.text}. Undo with `, html("code", {}, undo(each))),
       ),
   ]);
 }

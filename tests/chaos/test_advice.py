@@ -28,7 +28,7 @@ from tests.support.forked import ForkedProcess, run_forked
 from tests.support.hosted_run import free_port, hosted_run
 from tests.support.process_cluster import tiny, until
 from tests.support.progress import Progress
-from tests.support.steered_run import SpikedRun
+from tests.support.steered_run import MislabelledRun, SpikedRun
 from tests.support.tape_queries import select_events
 
 pytestmark = pytest.mark.long
@@ -272,6 +272,16 @@ def test_the_advice_for_a_spike_rolls_the_run_back(tmp_path):
     ]
 
     assert [(fork["step"], fork["data_step"]) for fork in forks] == [(4, 7), (4, 4), (4, 4)]
+
+
+@pytest.mark.advice("decodiloco fork --at-merge --name --skip-data-until")
+def test_the_advice_for_a_learner_with_bad_data_forks_at_the_last_clean_merge(tmp_path):
+    saved_run(tmp_path / "my run", MislabelledRun)
+    [incident] = finished_status("my run")["incidents"]
+
+    fork = run_json(incident["command"])
+
+    assert (fork["step"], fork["data_step"]) == (22, 28)
 
 
 @pytest.mark.advice("replay show --from")

@@ -1,8 +1,8 @@
-"""A sample run whose held-out loss spikes and whose operator moves its end."""
+"""Sample runs whose losses spike. In one, an operator also moves the end."""
 
 from decodiloco.monitor.status.run_view import empty_view
 from streams.event_parts import ChangedSetting
-from streams.events import SettingsChanged
+from streams.events import DeltaOffered, SettingsChanged
 from tests.support.builders import evaluated
 from tests.support.sample_run import SampleRun
 
@@ -31,6 +31,19 @@ class SpikedRun(SampleRun):
                     speaker="ada", life=1, said=1, round=0, values=values, reason=REASON
                 )
             )
+
+
+class MislabelledRun(SampleRun):
+    """Learner b's deltas for merges 23 to 27 have a high loss."""
+
+    def __init__(self, store):
+        super().__init__(store, steps=34)
+
+    def send(self, message):
+        is_of_b = isinstance(message, DeltaOffered) and message.learner == "b"
+        if is_of_b and 22 <= self.state.step < 27:
+            message = message.model_copy(update={"loss": 9.0})
+        super().send(message)
 
 
 def view_of(run, last_step):

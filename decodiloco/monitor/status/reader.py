@@ -44,8 +44,8 @@ from decodiloco.health.activity import RunActivity
 from decodiloco.health.problems import Problem, kind_of_wait
 from decodiloco.monitor.status.probes import DiskProbe, TimedStore
 from decodiloco.monitor.status.report import StatusReport, partial_report, status_report
+from decodiloco.monitor.status.rollback import ForkSource
 from decodiloco.monitor.status.run_view import RunView, empty_view
-from decodiloco.monitor.status.steering import ForkSource
 from decodiloco.monitor.status.usage import ProbeResults
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.retention import KeptStates

@@ -22,8 +22,9 @@ from decodiloco.health.problems import for_guest
 from decodiloco.health.relay import TEXT_BYTES_MAX
 from decodiloco.health.token_rate import seconds_left
 from decodiloco.monitor.status.learner_usage import total, traffic_report
+from decodiloco.monitor.status.rollback import ForkSource, incident_problems, rollback_report
 from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
-from decodiloco.monitor.status.steering import ForkSource, spike_problems, steering_report
+from decodiloco.monitor.status.steering import steering_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.protocol.quorum import decide_window
 from decodiloco.protocol.rounds import offers_for_round
@@ -47,7 +48,7 @@ NEEDS_STATE = (
     ),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
     *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
-    *("parent", "changes", "spikes", "end_tokens"),
+    *("parent", "changes", "incidents", "spikes", "end_tokens"),
 )
 
 
@@ -68,8 +69,8 @@ def status_report(
         | each.as_plain()
         for id_, each in shares.items()
     ]
-    steering = steering_report(view, source)
-    found = [*low_share_problems(shares), *spike_problems(steering["spikes"])]
+    rollback = rollback_report(view, source)
+    found = [*low_share_problems(shares), *incident_problems(rollback["incidents"])]
     probes = replace(probes, problems=[*probes.problems, *found])
     losses = view.comparable_evaluations()
     counted = sum(each.counted for each in shares.values())
@@ -105,7 +106,8 @@ def status_report(
         "loss_last": losses[-1].loss if losses else None,
         "loss_step": losses[-1].step if losses else None,
         "dataset_digest": losses[-1].dataset_digest.hex() if losses else None,
-        **steering,
+        **steering_report(view),
+        **rollback,
     }
 
 

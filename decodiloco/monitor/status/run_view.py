@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from decodiloco.health.activity import RunActivity
+from decodiloco.health.learner_spikes import LearnerSpikeDetector
 from decodiloco.health.loss_spikes import SpikeDetector
 from decodiloco.monitor.status.learner_usage import (
     ActivePeriod,
@@ -25,6 +26,7 @@ from streams.envelope import Envelope
 from streams.events import (
     DeltaOffered,
     EvaluationReported,
+    FragmentMerged,
     LearnerJoined,
     LearnerLeft,
     RoundOpened,
@@ -57,11 +59,13 @@ class RunView:
     last_change: SettingsChanged | None = None
     operator_changes: list[SettingsChanged] = field(default_factory=list)
     loss_spikes: SpikeDetector = field(default_factory=SpikeDetector)
+    learner_spikes: LearnerSpikeDetector = field(default_factory=LearnerSpikeDetector)
 
     def apply(
         self, envelope: Envelope, next_state: Callable[[RunState, Envelope], RunState] = fold
     ) -> None:
         """Apply the next event of the tape."""
+        pending = self.state.offers  # a merge removes its deltas from the state
         self.state = next_state(self.state, envelope)
         self.activity.apply(envelope)
         self.activity.growth.keep_merges = self.state.keep_merges
@@ -74,9 +78,13 @@ class RunView:
                 self._drop_old_rounds()
             case DeltaOffered(learner=learner, round=number, fragment=fragment) as offer:
                 self.last_answers[learner] = (number, fragment)
+                self.learner_spikes.add_delta(offer, self.state.step)
                 if offer.traffic:
                     meter = self.traffic.get(learner)
                     self.traffic[learner] = add_report(meter, offer.traffic, self.time_seconds)
+            case FragmentMerged(step=step, contributions=positions):
+                self.learner_spikes.add_merge(step, [pending[each] for each in positions])
+                self.learner_spikes.end_absent(step, self.state.learners)
             case SettingsChanged(said=0) as change:
                 self.last_change = change
             case SettingsChanged() as change:
@@ -87,7 +95,8 @@ class RunView:
             case EvaluationReported() as evaluation:
                 self.evaluations.insert(self._place_of(evaluation), evaluation)
                 self.loss_spikes.add(evaluation.step, evaluation.loss, evaluation.dataset_digest)
-            case LearnerJoined(learner=learner):
+            case LearnerJoined(learner=learner) as join:
+                self.learner_spikes.add_join(join)
                 self.traffic.pop(learner, None)  # neither its absence nor its join is in the rate
             case LearnerLeft(learner=learner) as departure:
                 self.departures[learner] = departure
@@ -141,6 +150,7 @@ def empty_view(opening: Opening) -> RunView:
     """The view of a run before its first event."""
     activity, spikes = RunActivity(step=opening.step), SpikeDetector.of(opening)
     view = RunView(initial_state(opening), activity=activity, loss_spikes=spikes)
+    view.learner_spikes.related_merges = spikes.sudden_merges
     view.activity.growth.blob_bytes = sum(manifest.bytes for manifest in opening.fragments)
     _size_growth(view)
     return view

@@ -14,7 +14,6 @@ from decodiloco.monitor.status.describe import change_text, format_bytes
 from decodiloco.monitor.status.learner_usage import KINDS
 from decodiloco.monitor.status.reader import open_reader
 from decodiloco.monitor.status.report import StatusReport
-from decodiloco.monitor.status.steering import spike_text
 from streams.json_text import to_json
 
 STATUS_REFRESH_SECONDS = 1.0  # for the next update of `status --watch`; then: a new screen
@@ -100,7 +99,7 @@ def format_report(report: StatusReport) -> list[str]:
         f"goodput {_format_percent(report['goodput'])}",
         f"loss       {_loss_text(report)}",
         *([f"lr         {report['lr']:.3g}"] if report["lr"] else []),
-        *_recovered_spike_lines(report["spikes"]),
+        *_recovered_spike_lines(report["incidents"]),
         f"versions   {_versions_text(report['versions'])}",
         *_settings_lines(report["settings"]),
         *_steering_lines(report),
@@ -179,12 +178,12 @@ def _settings_lines(settings: StatusReport) -> list[str]:
     return _labelled("settings", [explained(line.format(**settings)) for line in lines])
 
 
-def _recovered_spike_lines(spikes: list[StatusReport]) -> list[str]:
+def _recovered_spike_lines(incidents: list[StatusReport]) -> list[str]:
     lines = [
         line
-        for each in spikes
-        if (step := each["recovered_step"]) is not None
-        for line in (f"{spike_text(each)}; recovered at merge {step}", f"undo: {each['command']}")
+        for each in incidents
+        if not each["problem"]
+        for line in (each["text"], f"undo: {each['command']}")
     ]
     return _labelled("spike", lines)
 

@@ -8,7 +8,7 @@ import pytest
 
 from decodiloco.health.loss_spikes import LossSpike, SpikeDetector
 from decodiloco.monitor.status.report import status_report
-from decodiloco.monitor.status.steering import ForkSource
+from decodiloco.monitor.status.rollback import ForkSource
 from decodiloco.monitor.status.watch import format_report, problem_lines
 from decodiloco.store.backends.memory import MemoryStore
 from replay.page.finished_status import finished_status
