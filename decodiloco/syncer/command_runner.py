@@ -15,7 +15,7 @@ from typing import TypeVar
 import numpy as np
 
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable, VersionLost
 from decodiloco.health.waits import DenialLimit, Waits
 from decodiloco.merge.compute_slots import (
     CONCURRENT_MERGES_MAX,
@@ -122,6 +122,11 @@ class CommandRunner:
     async def _run_command(self, state: RunState, command: LongCommand) -> None:
         try:
             draft = await self._retry(state, command)
+        except VersionLost as error:
+            raise BlobMissing(
+                f"{error}; copy it back from a backup, or fork the run from an earlier merge. "
+                "`decodiloco verify` says which merges are lost"
+            ) from None
         except Failure as error:
             if not isinstance(command, RetentionCommand):
                 raise

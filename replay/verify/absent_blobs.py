@@ -1,7 +1,7 @@
-"""Tells a blob that no state depends on from one whose loss is a difference.
+"""The blobs that a copy of a run may leave out.
 
-From rules 6 on, the tape, the initial weights and the deltas are the whole record. Patches,
-reports, snapshots and stored versions can be computed from them, so a copy may leave them out.
+From rules 6 on, the tape, the initial weights and the deltas are the whole record. A run never
+deletes a report, so a store without any is such a copy. In any other, a missing blob is a loss.
 """
 
 from __future__ import annotations

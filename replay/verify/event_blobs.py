@@ -23,7 +23,6 @@ from decodiloco.store.keys import (
     initial_blobs,
     key_of_buffers,
     key_of_offer,
-    prefixes_of,
     snapshot_key,
 )
 from decodiloco.store.run.inventory import Inventory
@@ -100,6 +99,7 @@ class TapeSurvey:
     horizon: BlobHorizon = NO_HORIZON
     deleted: DeletedCheckpoints = field(default_factory=DeletedCheckpoints)
     inventory: Inventory | None = None
+    is_closed: bool = False
     _last_merges: dict[int, int] = field(default_factory=dict)  # positions by fragment
 
     def add(self, envelope: Envelope) -> None:
@@ -107,6 +107,7 @@ class TapeSurvey:
         self.deleted.observe(envelope)
         self.horizon = self.horizon.after(envelope)
         event = envelope.event
+        self.is_closed |= isinstance(event, RunClosed)
         if isinstance(event, RunOpened):
             self.inventory = Inventory(event.run)
         if self.inventory:
@@ -193,7 +194,7 @@ def blob_checks(
         case BuffersStored():
             key = key_of_buffers(before.run, event)
             read = partial(check_tensors, store, key, event.manifest, position)
-            yield BlobCheck(position, partial(_unless_only_record, context, read))
+            yield BlobCheck(position, partial(context.absent.unless_absent, read))
         case DeltaOffered():
             if survey.left_out_reasons.get(position, "").startswith(UNREADABLE_REASONS):
                 return
@@ -211,7 +212,7 @@ def blob_checks(
             yield _abandoned_check(context, before, event, position)
         case CheckpointStored():
             read = partial(_check_checkpoint, context, event, position)
-            yield BlobCheck(position, partial(_unless_only_record, context, read))
+            yield BlobCheck(position, partial(context.absent.unless_absent, read))
         case SnapshotStored():
             read = partial(_check_snapshot, context, snapshots[event.position], event, position)
             yield BlobCheck(position, partial(context.absent.unless_absent, read))
@@ -269,21 +270,10 @@ def _check_stored(
     context: CheckContext, before: RunState, event: VersionStored, position: int
 ) -> int:
     read = partial(_check_version, context.store, before, event, position)
-    if not context.survey.horizon.is_complete_at(position):  # no deltas could replace it
-        return read()
-    # A live run may have replaced it in an event that is not read yet.
-    absent = context.absent if context.survey.inventory else AbsentBlobs(is_allowed=True)
+    # An open run may have replaced it in an event that was not read.
+    may_be_replaced = not context.survey.is_closed and position > context.survey.horizon.position
+    absent = AbsentBlobs(is_allowed=True) if may_be_replaced else context.absent
     return absent.unless_absent(read)
-
-
-def _unless_only_record(context: CheckContext, check: Callable[[], int]) -> int:
-    """A learner's own blobs cannot be recomputed. Only a copy without any report may lack them."""
-    try:
-        return check()
-    except BlobGone:
-        if context.store.keys_after(prefixes_of(context.opening.run.name)["report"], "", 1):
-            raise
-    return context.absent.unless_absent(check)
 
 
 def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: int) -> int:

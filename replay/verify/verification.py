@@ -27,7 +27,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.keys import blobs_named_by, prefixes_of
 from decodiloco.store.run import stored_opening
 from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.opening import Opening
@@ -104,13 +104,19 @@ def verify_run(
             result.store = store.url
             opening = read_opening(store, opened)
             versions = VersionReader(store, recipes=TapeRecipes(opening, source.envelopes))
-            absent = AbsentBlobs(is_allowed=rules_of(opened.rules).rebuilds_versions)
+            absent = AbsentBlobs(is_allowed=_has_only_the_record(store, opened, result))
             context = CheckContext(store, opening, survey, versions, absent)
             checks = _all_checks(source, context, result, report_progress)
             _run_checks(source, checks, threads, context, result)
     except Corrupt as error:
         result.first_difference = difference_from(error)
     return result
+
+
+def _has_only_the_record(store: BlobStore, opened: RunOpened, result: VerificationResult) -> bool:
+    if not result.merges or result.horizon or not rules_of(opened.rules).rebuilds_versions:
+        return False
+    return not store.keys_after(prefixes_of(opened.run)["report"], "", 1)
 
 
 def _run_checks(

@@ -12,12 +12,11 @@ from pathlib import Path
 from blake3 import blake3
 
 from decodiloco.store.keys import (
+    blobs_named_by,
     global_key,
     key_of_checkpoint,
     key_of_offer,
     opening_key,
-    outer_key,
-    report_key,
     snapshot_key,
 )
 from decodiloco.store.run.opening import decode_opening
@@ -32,6 +31,7 @@ from streams.events import (
     MergeAbandoned,
     RunOpened,
     SnapshotStored,
+    VersionStored,
 )
 from streams.framing import LENGTH, SEAL_BYTES, encode_seal
 
@@ -83,11 +83,10 @@ def _named_by(folder: Path, envelope: Envelope) -> Iterator[tuple[str, str]]:
                 yield "global", global_key(run, fragment, 0, manifest)
         case DeltaOffered() as event:
             yield "delta", key_of_offer(run, event)
-        case FragmentMerged() as event:
-            place = (run, event.fragment, event.version)
-            yield "global", global_key(*place, event.parameters)
-            yield "momentum", outer_key(*place, event.momentum)
-            yield "report", report_key(run, event.round, event.report)
+        case FragmentMerged() | VersionStored() as event:
+            for key, _ in blobs_named_by(run, event):
+                if (folder / "store" / key).exists():  # or a later version has replaced it
+                    yield key.split("/")[1].replace("outer", "momentum"), key
         case CheckpointStored() as event:
             yield "checkpoint", key_of_checkpoint(run, event)
         case SnapshotStored() as event:

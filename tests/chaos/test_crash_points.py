@@ -27,10 +27,12 @@ from streams.events import (
     RoundOpened,
     StoreSwept,
     SyncerTookOver,
+    VersionStored,
     WindowClosed,
 )
 from streams.inbox import Inbox, InboxMessage
 from streams.tape import AppendOutcome, AppendUnknown, Tape
+from tests.support.inventories import inventory_of
 from tests.support.scripted_run import ScriptedRun, config_of, memory_backends, open_scripted_run
 
 pytestmark = pytest.mark.long
@@ -96,6 +98,7 @@ NAMES = (
     (RoundOpened, "opening"),
     (HorizonRaised, "horizon"),
     (StoreSwept, "sweep"),
+    (VersionStored, "version"),
 )
 
 
@@ -168,7 +171,7 @@ class RunOutcome:
 
 def short_retention(name: str) -> Config:
     """A config with short retention, so that blobs are deleted during the run."""
-    keeps = {"retention": {"keep_merges": 1}, "snapshot_merges": 1}
+    keeps = {"retention": {"keep_merges": 1}, "snapshot_merges": 1, "store_every_versions": 2}
     return config_of(name, **keeps, end={"steps": 15})
 
 
@@ -195,11 +198,18 @@ async def check_the_store(run: ScriptedRun) -> None:
     swept = [each.event for each in records if isinstance(each.event, StoreSwept)]
     assert len(swept) >= 2 and swept[-1].blobs > 0
     raised = horizon_of(records)
-    done = horizon_of(records[: raised.raised_at - (raised.position > swept[-1].position)])
+    name, events = run.config.run.name, [(each.position, each.event) for each in records]
+    unswept = raised.raised_at if raised.position > swept[-1].position else 0
+    needed = inventory_of(name, events)
+    done = inventory_of(name, [each for each in events if each[0] != unswept])
     opening, store = (await run.state()).opening, run.backends.store
     for envelope in records:
         for key, manifest in blobs_named_by(run.config.run.name, envelope.event, opening):
-            if raised.has_blobs_at(envelope.position):
+            if (
+                envelope.position == 1
+                or "/report/" in key
+                or needed.has_blobs_at(envelope.position)
+            ):
                 assert store.size(key) == manifest.bytes, (envelope.position, key)
             elif not done.has_blobs_at(envelope.position):
                 assert store.size(key) is None, (envelope.position, key)
@@ -243,6 +253,8 @@ POINTS = [
     "horizon sent",
     "horizon stored, answer lost",
     "blob deleted",
+    "version sent",
+    "version stored, answer lost",
     "sweep sent",
     "sweep stored, answer lost",
 ]

@@ -13,7 +13,7 @@ import pytest
 
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.run.retention import KeptStates, superseded_positions
+from decodiloco.store.run.retention import KeptStates
 from replay.state.rebuild import read_opening
 from replay.tape.horizon import horizon_of
 from replay.tape.source import find_source
@@ -34,6 +34,7 @@ from tests.chaos.cluster import (
     watch,
 )
 from tests.support.forked import decodiloco, json_output, replay
+from tests.support.inventories import inventory_of
 from tests.support.process_cluster import tiny, until
 
 pytestmark = pytest.mark.long
@@ -41,6 +42,7 @@ pytestmark = pytest.mark.long
 SETTINGS: dict[str, Any] = {
     "name": "swept",
     "snapshot_merges": 4,
+    "store_every_versions": 2,
     "retention": {"keep_merges": 12, "states_mb": 0},
 }
 
@@ -102,19 +104,18 @@ def tape(swept: Path) -> list[Envelope]:
 
 
 def test_only_blobs_below_the_horizon_and_old_checkpoints_are_deleted(swept, tape):
-    horizon = horizon_of(tape)
     store = open_store((swept / "store").as_uri())
     opened = tape[0].event
     assert isinstance(opened, RunOpened)
     opening = read_opening(store, opened)
-    superseded = superseded_positions(((each.position, each.event) for each in tape), 2)
+    needed = inventory_of("swept", ((each.position, each.event) for each in tape), 2)
     gone = 0
     for each in tape:
-        is_kept = horizon.has_blobs_at(each.position) and each.position not in superseded
+        is_kept = each.position == 1 or needed.has_blobs_at(each.position)
         for key, manifest in blobs_named_by("swept", each.event, opening):
             there = store.size(key)
             assert there in (manifest.bytes, None)
-            assert (there is None) <= (not is_kept), (each.position, key)
+            assert (there is None) <= (not is_kept and "/report/" not in key), (each.position, key)
             gone += there is None
     assert gone > 60
 

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from decodiloco.process.progress import ignore_progress
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.keys import blobs_made_by, blobs_named_by
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.tape.source import find_source
 from replay.verify.verification import VerificationResult, verify_run
 from streams.codec import make_envelope
 from streams.envelope import Envelope
-from streams.events import Event
+from streams.events import Event, FragmentMerged
 from tests.support.sample_run import SampleRun
 
 Forgery = Callable[[Envelope], Event]
@@ -41,7 +41,10 @@ def records_of(run: SampleRun, kind: type[Event]) -> list[Envelope]:
 
 def blob_key(run: SampleRun, position: int, index: int = 0) -> str:
     """The key of a blob that an event names. A merge names parameters, momentum and report."""
-    return blobs_named_by(run.name, run.tape[position - 1].event)[index][0]
+    event = run.tape[position - 1].event
+    if isinstance(event, FragmentMerged):
+        return [*blobs_made_by(run.name, event).values()][index][0]
+    return blobs_named_by(run.name, event)[index][0]
 
 
 def flip_byte(path: Path, offset: int = -1, mask: int = 1) -> None:

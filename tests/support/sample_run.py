@@ -82,6 +82,7 @@ class SampleRun:
     """Plays a run to its end; then `tape` is the record and `store` holds the blobs."""
 
     rows = ROWS
+    rules = RULES_VERSION
     keep_merges: int | None = None  # a subclass that sets it executes the retention commands
 
     def __init__(self, store: BlobStore, steps: int = 8, fragments: int = 3, name: str = "real"):
@@ -114,7 +115,7 @@ class SampleRun:
             SyncerTookOver(
                 syncer=syncer,
                 fence=fence,
-                rules=RULES_VERSION,
+                rules=self.rules,
                 self_test=answer,
                 fingerprint="test",
             )
@@ -224,6 +225,7 @@ class SampleRun:
                 "name": self.name,
                 "fragments": fragments,
                 "inner_steps": 2 * fragments,
+                "store_every_versions": 3,
                 "learners_min": 3,
                 "quorum": 2,
                 "codecs": {"delta": "bf16"},
@@ -268,7 +270,7 @@ class SampleRun:
                 layout_digest=self.opening.layout.digest,
                 store=self.store.url,
                 opening=manifest,
-                rules=RULES_VERSION,
+                rules=self.rules,
             )
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from decodiloco.protocol.state import BandwidthReview
+from decodiloco.protocol.state import BandwidthReview, StoredVersions
 from streams.events import LearnerMessage
 from tests.support.builders import closed, closing, horizon_raised, left, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
@@ -74,6 +74,13 @@ def a_window_is_closed(driver: SyncerDriver) -> None:
 def a_round_is_merged(driver: SyncerDriver) -> None:
     a_window_is_closed(driver)
     driver.merge(1)
+
+
+@register
+def a_version_is_due(driver: SyncerDriver) -> None:
+    a_round_is_merged(driver)
+    stored = StoredVersions(due=driver.state.fragments[0]), StoredVersions()
+    driver.state = replace(driver.state, stored_versions=stored)
 
 
 @register

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -62,6 +62,9 @@ FREE_MEMORY_SHARE = 0.5
 CLONED_BYTES_MAX = 2**20
 MEMORY_BYTES_MAX = 16 * 1024 * 1024
 """Larger checkpoints go to an unnamed file in TMPDIR, so that the state is not in memory twice."""
+# That writes each checkpoint twice, so it stays in memory if it takes at most this fraction of what
+# is free for each learner.
+SPOOL_MEMORY_SHARE = 1 / 16
 
 
 class CapturedState:
@@ -314,11 +317,17 @@ class Spool:
         self._file_bytes = 0
         self._arrays: dict[str, _Spooled] = {}
 
+    @cached_property
+    def _spare_bytes(self) -> float:
+        learners = int(Launch.read().learners or 1)
+        return SPOOL_MEMORY_SHARE * free_memory_bytes(learners) / learners
+
     def add(self, name: str, array: npt.NDArray[Any]) -> None:
         """Copies an array, which the caller may change afterwards."""
         if name in self._arrays:  # by an earlier attempt to store them
             return
-        if self._uses_file and self.size_bytes > MEMORY_BYTES_MAX:
+        is_large = self.size_bytes > MEMORY_BYTES_MAX and self.size_bytes > self._spare_bytes
+        if self._uses_file and is_large:
             try:
                 parts = self._write(_bytes_of(array))
                 self._arrays[name] = _Spooled(raw_dtype(name, array), array.shape, parts)

@@ -172,6 +172,7 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
     """A fragment has a new version. Steps that it contains must not be submitted again."""
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
+    patches = (*fragment.patches, Patch(fragment.manifest, event.patch)) if event.patch else ()
     has_weights = event.stored == "whole" or event.patch is None
     stored_age = 0 if has_weights else fragment.stored_age + 1
     fragment = replace(
@@ -180,7 +181,7 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
         manifest=event.parameters,
         clock=RunClock(event.step, fragment.round.tokens, event.round),
         round=None,
-        patches=_patches_after(fragment, event, stored_age),
+        patches=_useful_patches(patches, stored_age, event.parameters.bytes),
         stored_age=stored_age,
     )
     for offer in state.sent:
@@ -198,16 +199,13 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
     return replace(state, sent=sent)
 
 
-def _patches_after(
-    fragment: FragmentState, event: FragmentMerged, stored_age: int
+def _useful_patches(
+    patches: tuple[Patch, ...], stored_age: int, whole_bytes: int
 ) -> tuple[Patch, ...]:
     """The patches since the stored version, and earlier ones that together are smaller than it."""
-    if event.patch is None:
-        return ()
-    patches = (*fragment.patches, Patch(fragment.manifest, event.patch))
     earlier = patches[: len(patches) - stored_age]
     since = patches[len(earlier) :]
-    while earlier and sum(each.manifest.bytes for each in earlier) >= event.parameters.bytes:
+    while earlier and sum(each.manifest.bytes for each in earlier) >= whole_bytes:
         earlier = earlier[1:]
     return earlier + since
 
@@ -216,7 +214,9 @@ def on_version_stored(state: LearnerState, event: VersionStored) -> LearnerState
     """A whole download can start from this version."""
     fragment = state.fragments[event.fragment]
     stored_age = min(fragment.stored_age, fragment.newest - event.version)
-    return state.with_fragment(event.fragment, replace(fragment, stored_age=stored_age))
+    patches = _useful_patches(fragment.patches, stored_age, fragment.manifest.bytes)
+    fragment = replace(fragment, patches=patches, stored_age=stored_age)
+    return state.with_fragment(event.fragment, fragment)
 
 
 def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerState:

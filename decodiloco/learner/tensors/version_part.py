@@ -216,17 +216,21 @@ class VersionPart:
             work.result(index)
             return self._arrays[name][tile.start : tile.stop].data.cast("B")
 
-        if self._can_hold and not disk.wants_version(folder_of(key)):
-            arrays = [self._arrays[name].view(np.uint8).data for name in layout.shards]
-            disk.hold_only(folder_of(key), key, [header(), *arrays])
-            return
         tiles = [
             (4 * len(tile), partial(load, index, name, tile))
             for index, chunk in enumerate(layout.chunks)
             for name, tile in chunk
         ]
-        if disk.put_or_copy(key, LazyParts([(layout.header_bytes, header), *tiles]), spent):
-            disk.keep_only(folder_of(key), [key])
+        parts, folder = LazyParts([(layout.header_bytes, header), *tiles]), folder_of(key)
+        if self._can_hold:
+            is_written = disk.wants_version(folder) and disk.put(key, parts, spent)
+        else:
+            is_written = disk.put_or_copy(key, parts, spent)
+        if is_written:
+            disk.keep_only(folder, [key])
+        elif self._can_hold:
+            arrays = [self._arrays[name].view(np.uint8).data for name in layout.shards]
+            disk.hold_only(folder, key, [header(), *arrays])
         else:
             # Nothing was stored, but all chunks must still be computed and their digest checked.
             header()

@@ -22,6 +22,7 @@ from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.protocol.steering import admitted_change
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.run.inventory import FILE_BYTES
 from decodiloco.store.run.opening import run_opened_event
 from decodiloco.store.run.stored_opening import find_opening
 from replay.world.case import draw_scenario
@@ -58,10 +59,21 @@ def disk(monkeypatch):
     return usage
 
 
-def test_a_small_model_keeps_the_released_defaults():
+def test_a_small_model_gets_20_gb_nearly_all_of_it_for_history():
     fitted = budget_of(10**6).fitted(RetentionConfig())
 
-    assert fitted == RetentionConfig(budget_mb=fitted.budget_mb)
+    assert fitted == RetentionConfig(budget_mb=20_000, keep_merges=72, history_mb=fitted.history_mb)
+    assert fitted.history_mb > 19_900
+
+
+def test_a_billion_parameters_and_two_learners_need_less_than_32_gb():
+    budget = budget_of(GB, 2)
+
+    least = budget.fitted(RetentionConfig(budget_mb=32_000))
+    usual = budget.fitted(RetentionConfig())
+
+    assert (least.upload_checkpoints, usual.upload_checkpoints) == (False, True)
+    assert 7 < budget.history_cycles(least) < 30 < budget.history_cycles(usual)
 
 
 @pytest.mark.parametrize("learners", [1, 8])
@@ -74,7 +86,8 @@ def test_a_default_takes_the_room_or_the_least_that_the_run_needs(parameters, le
     fitted = budget.fitted(nothing, room)
 
     assert budget.peak_bytes(fitted) <= MB * fitted.budget_mb
-    assert least <= MB * fitted.budget_mb <= max(least, min(room, max(20 * GB, 2 * least)))
+    ample = max(20 * GB, 2 * MB * budget.least_mb(RetentionConfig(upload_checkpoints=True)))
+    assert least <= MB * fitted.budget_mb <= max(least, min(room, ample))
     assert 1 <= fitted.keep_merges <= 500 and fitted.checkpoints_kept in (1, 2)
 
 
@@ -84,7 +97,7 @@ def test_a_given_budget_is_used_up(budget_mb):
 
     fitted = budget.fitted(RetentionConfig(budget_mb=budget_mb), room_bytes=0)
 
-    one_more = fitted.model_copy(update={"keep_merges": fitted.keep_merges + 1})
+    one_more = fitted.model_copy(update={"history_mb": fitted.history_mb + 1})
     assert budget.peak_bytes(fitted) <= MB * budget_mb < budget.peak_bytes(one_more)
 
 
@@ -100,13 +113,14 @@ def test_given_settings_keep_their_meaning():
 
 def test_a_budget_that_is_too_small_is_refused_with_the_least_before_anything_is_stored():
     store = MemoryStore("budget")
-    with pytest.raises(ConfigInvalid, match=r"budget_mb = 9 is too small.* up to 82 "):
+    with pytest.raises(ConfigInvalid, match=r"budget_mb = 9 is too small.* up to 36 "):
         opened(store, budget_mb=9)
     with pytest.raises(ConfigInvalid, match="keeps all"):
         opened(store, budget_mb=10**6, keep_merges=0)
 
     assert store.keys("trial/") == []
-    assert opened(store, budget_mb=82).run.retention.keep_merges in (1, 2)
+    with pytest.warns(RuntimeWarning, match="no room for checkpoints.*budget_mb = 53"):
+        assert opened(store, budget_mb=36).run.retention.keep_merges in (1, 2)
 
 
 def test_an_opening_fits_the_free_space_beside_the_learners_disks(tmp_path, disk):
@@ -151,9 +165,10 @@ def test_a_budget_for_a_run_that_kept_everything_counts_two_checkpoints():
     assert peak_of(replace(state.opening, run=with_values(state.config, values))) <= 100 * MB
 
 
+@pytest.mark.filterwarnings("ignore:.*no room for checkpoints")
 def test_a_disk_that_is_too_small_is_named_at_the_opening(tmp_path, disk):
-    disk.free = 50 * MB
-    with pytest.warns(RuntimeWarning, match=r"50.0 MB free, but the store takes up to 8\d.\d MB"):
+    disk.free = 20 * MB
+    with pytest.warns(RuntimeWarning, match=r"20.0 MB free, but the store takes up to 3\d.\d MB"):
         opened(LocalStore(tmp_path / "least"))
     with pytest.warns(RuntimeWarning, match="keep less with retention.budget_mb"):
         opened(LocalStore(tmp_path / "given"), keep_merges=100)
@@ -161,14 +176,15 @@ def test_a_disk_that_is_too_small_is_named_at_the_opening(tmp_path, disk):
 
 @pytest.mark.parametrize("rules", [3, 4])
 def test_a_live_run_records_what_follows_from_a_budget(rules):
-    state = replace(initial_state(opened(MemoryStore("live"))), rules=rules)
+    state = replace(initial_state(opened(MemoryStore("live"), keep_merges=500)), rules=rules)
 
     message = checked_message(state, {"retention.budget_mb": 200}, "op", "why")
 
     values = {each.key: each.value for each in admitted_change(state, message).values}
     assert values.pop("retention.budget_mb", None) == ("200" if rules == 4 else None)
     assert list(values) == ["retention.keep_merges", "retention.states_mb"]
-    assert 180 * MB < peak_of(replace(state.opening, run=with_values(state.config, values))) <= 2e8
+    run = with_values(state.config, values)
+    assert 180 * MB < StoreBudget(run, state.layout, 1, rules).peak_bytes(run.retention) <= 2e8
     with pytest.raises(UsageError, match="is too small"):
         checked_message(state, {"retention.budget_mb": 9}, "op", "why")
 
@@ -184,7 +200,9 @@ def test_a_fork_lowers_an_inherited_budget_to_its_disk_but_no_given_number(tmp_p
     event = run_opened_event(opening, store.url, RULES_VERSION)
     first = make_envelope(1, genesis_digest("trial"), 0, "opener", None, 0.0, event)
     request = ForkRequest("next", folder=tmp_path / "next")
-    fork_run(ParentRun(opening, [first], store, "trial", here, None), request, lambda *_: None)
+    fork_run(
+        ParentRun(opening, lambda: [first], store, "trial", here, None), request, lambda *_: None
+    )
 
     fork = find_opening(store, "next")
     assert fork.run.retention.states_mb == 0 or "states_mb" not in given
@@ -194,21 +212,24 @@ def test_a_fork_lowers_an_inherited_budget_to_its_disk_but_no_given_number(tmp_p
         assert peak_of(fork) <= MB * fork.run.retention.budget_mb <= 200 * MB < peak_of(opening)
 
 
-def test_a_simulated_run_holds_no_more_merges_than_the_budget_counts():
-    scenario, keep_merges = draw_scenario(3, faults=(), merges=40), 7
-    retention = RetentionConfig(keep_merges=keep_merges, states_mb=0)
-    run = scenario.run.model_copy(update={"retention": retention})
-    world, counts = World(replace(scenario, run=run, fork=None)), []
+@pytest.mark.parametrize("rules", [5, 6])
+def test_a_simulated_run_holds_no_more_than_the_budget_counts(rules):
+    scenario = draw_scenario(3, faults=(), merges=40)
+    retention = RetentionConfig(keep_merges=7, states_mb=0)
+    run = scenario.run.model_copy(update={"retention": retention, "store_every_versions": 2})
+    world, sizes = World(replace(scenario, run=run, fork=None, rules=rules)), []
     blobs, put = world.blobs, world.blobs.put
 
     def counting_put(key, parts):
         put(key, parts)
         if "/report/" in key:
-            counts.append(len(blobs.keys(f"{run.name}/report/")))
+            keys = [x for kind in ("global", "outer") for x in blobs.keys(f"{run.name}/{kind}/")]
+            sizes.append(sum(FILE_BYTES + blobs.size(each) for each in keys))
 
     blobs.put = counting_put
     assert world.play().broken is None
-    assert max(counts) <= StoreBudget(run, world.opening.layout, 1).merges_held(keep_merges) < 40
+    without_learners = StoreBudget(run, world.opening.layout, 0, rules)
+    assert max(sizes) <= without_learners.peak_bytes(retention)
 
 
 def test_learners_beyond_those_that_the_budget_counts_are_named_with_the_least_for_all():

@@ -6,57 +6,34 @@ from dataclasses import replace
 import pytest
 
 import decodiloco
-from decodiloco.connect.archiver import Archiver, archive
+from decodiloco.connect.archive import encode_archive_segment
+from decodiloco.connect.archiver import archive
 from decodiloco.errors import BlobMissing
 from decodiloco.operate.restore import check_archive
-from decodiloco.store.keys import blobs_named_by
 from decodiloco.training.gpt import build_gpt
 from streams.chain import Chain
-from streams.codec import make_envelope
 from streams.errors import StreamMissing
 from streams.memory import MemoryTape
-from tests.support.builders import merged, took_over
-from tests.support.scripted_run import config_of, memory_backends, open_scripted_run
+from tests.support.kept_run import KeptRun
+from tests.support.scripted_run import config_of, memory_backends
 
 
-async def append_and_archive(backends, *events):
-    """Append events to the tape and archive it."""
-    (first,) = await backends.tape.read(0, 1)
-    chain = Chain(first.event.run, 1, first.digest)
-    for event in events:
-        record = make_envelope(chain.position + 1, chain.tip, 1, "s", None, 0.0, event)
-        await backends.tape.append([record])
-        chain = chain.extend(record)
-    # These tapes open no rounds, so `archive` would take them for old copies.
-    archiver = Archiver(backends.tape, backends.store, Chain(chain.run))
-    await archiver.archive_pending(chain.position)
+def test_a_restore_takes_the_whole_archive_or_says_what_the_store_has_lost(tmp_path):
+    run = KeptRun(tmp_path).advance(5)
+    key, payload = encode_archive_segment(Chain("trial"), run.tape)
+    run.store.put(key, [payload])
+    config = config_of("trial").model_copy(update={"run": run.opening.run})
+    assert check_archive(config, run.store).chain.position == len(run.tape)
+    [delta] = run.files("delta/a/*/f1-4-*")
+    delta.unlink()
 
+    restored, lost, *_ = check_archive(config, run.store).describe(0.0)
 
-def store_blobs(backends, event):
-    for key, manifest in blobs_named_by(backends.tape.run, event):
-        backends.store.put(key, [bytes(manifest.bytes)])
-
-
-def check_two_merges(name, *stored):
-    """Check an archive of two merges, where only the `stored` versions have their blobs."""
-    config, backends = config_of(name), memory_backends(name)
-    merges = [merged(round=number, fragment=0, version=number) for number in (1, 2)]
-
-    async def scenario():
-        await open_scripted_run(config, backends)
-        for event in merges:
-            if event.version in stored:
-                store_blobs(backends, event)
-        await append_and_archive(backends, took_over(), *merges)
-        return await asyncio.to_thread(check_archive, config, backends.store)
-
-    return asyncio.run(scenario())
-
-
-def test_an_archive_with_its_newest_versions_is_accepted():
-    found = check_two_merges("there", 2)
-
-    assert (found.chain.position, found.step) == (4, 3)
+    assert ", 3 merges;" in restored
+    assert "merges 4 to 5" in lost and delta.name in lost
+    run.files("global/f0/0-*")[0].unlink()
+    with pytest.raises(BlobMissing, match="global/f0/0-"):
+        check_archive(config, run.store)
 
 
 def test_a_run_with_an_archive_but_no_tape_is_not_reopened():
@@ -71,11 +48,3 @@ def test_a_run_with_an_archive_but_no_tape_is_not_reopened():
         decodiloco.open_run(config, build_gpt(config.run.model), lost)
 
     assert asyncio.run(lost.tape.last()) == 0
-
-
-def test_an_archive_that_ends_below_a_later_horizon_is_refused_before_a_server_is_touched():
-    message = (
-        r"ends at position 4, .* blob behind/global/f0/2-\w+ is not in memory://behind any more"
-    )
-    with pytest.raises(BlobMissing, match=message):
-        check_two_merges("behind", 1)

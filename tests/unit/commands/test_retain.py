@@ -5,7 +5,6 @@ from dataclasses import asdict
 import pytest
 
 from decodiloco.operate.retain import RetentionPlan, StoredRun, pins_after, plan_retention
-from decodiloco.store.run.retention import KeptStates, PositionedBlobEvent, has_deletable_blobs
 from streams.errors import UsageError
 from tests.support.builders import checkpointed, horizon_raised, snapshot_stored
 from tests.support.syncer_driver import SyncerDriver
@@ -30,15 +29,7 @@ def run_after(merges: int, states_mb: int | None = 0) -> SyncerDriver:
 
 
 def stored(driver: SyncerDriver) -> StoredRun:
-    kept = KeptStates()
-    for each in driver.tape:
-        kept.add(each)
-    named = [
-        PositionedBlobEvent(each.position, each.event)
-        for each in driver.tape
-        if has_deletable_blobs(each.event)
-    ]
-    return StoredRun(driver.state, named, kept)
+    return StoredRun.of(driver.opening, driver.tape)
 
 
 def plan_of(driver: SyncerDriver, keep_merges: int | None) -> RetentionPlan:

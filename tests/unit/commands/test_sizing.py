@@ -36,9 +36,12 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
         "merging_cores": 280 / 48,
         "shared_cycle_seconds": 48,
         "up_mbit": 7000 * 0.508 * 8 / 48,
-        "store_write_mbit": 7000 * 10.508 * 8 / 48,
+        "store_write_mbit": 7000 * (0.508 + 10 / 8) * 8 / 48,
         "memory_bytes": 2.2 * 14e9,
-        "further_learner_bytes": 19.57 * 7e9,
+        "further_learner_bytes": 7.5 * 0.508 * 7e9,
+        "written_bytes_per_day": 1800 * 7e9 * (5.4 * 0.508 + 10 / 8),
+        "downloaded_bytes_per_day": 1800 * 7e9 * 8 * 0.508,
+        "read_requests_per_day": 1800 * 24 * 8 * 18,
         "mergers": 0,
     }
     assert {key: found[key] for key in expected} == pytest.approx(expected, rel=0.002)
@@ -49,7 +52,7 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
     [
         ({"ranks": 1}, 1e12, "coding", 70, 70, 0),
         ({"cores": 2}, 1e12, "merging", 140, 336, 3),
-        ({}, 1e9, "storing", 87.8, 91.85, 0),
+        ({}, 3.021e8, "storing", 87.8, 91.85, 0),
     ],
 )
 def test_the_slowest_part_sets_the_cycle(hosts, write_rate, bound, seconds, shared, mergers):

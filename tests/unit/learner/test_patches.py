@@ -103,7 +103,7 @@ def test_each_version_takes_one_request_and_the_end_none(tmp_path, dtype, adopti
 
 
 def test_a_learner_that_is_behind_takes_the_patches_or_the_whole_whichever_is_smaller(tmp_path):
-    run = PatchedRun(tmp_path)
+    run = PatchedRun(tmp_path, store_every_versions=1)
     run.advance()
     merge = run.events_of(FragmentMerged)[0]
     count = (merge.parameters.bytes - 1) // merge.patch.bytes
@@ -118,7 +118,7 @@ def test_a_learner_that_is_behind_takes_the_patches_or_the_whole_whichever_is_sm
 
 @pytest.mark.parametrize("fault", ["deleted", "damaged"])
 def test_an_unusable_patch_is_replaced_by_the_whole_version(tmp_path, fault):
-    run = PatchedRun(tmp_path)
+    run = PatchedRun(tmp_path, store_every_versions=1)
     run.restart("b")
     run.advance()
     (key,) = [key for key in run.store.keys("trial/global/") if "-patch-" in key]
@@ -159,17 +159,19 @@ def test_a_float32_anchor_is_patched_in_place_of_a_damaged_file(tmp_path):
     assert (run.advance(), run.restart("a")) == (["patch"], [])
 
 
-@pytest.mark.parametrize(("memory_bytes", "kind"), [(2**20, "patch"), (0, "whole")])
+@pytest.mark.parametrize(
+    ("alpha", "memory_bytes", "kind"), [(0.5, 2**20, "patch"), (0.5, 0, "whole"), (0.0, 0, "patch")]
+)
 def test_without_a_disk_versions_stay_in_memory_if_they_fit(
-    tmp_path, monkeypatch, memory_bytes, kind
+    tmp_path, monkeypatch, alpha, memory_bytes, kind
 ):
     monkeypatch.setattr(disk, "MEMORY_BYTES_MAX", memory_bytes)
     (tmp_path / "file").touch()
     with capture_logs() as lines:
-        run = PatchedRun(tmp_path / "file")
+        run = PatchedRun(tmp_path / "file", store_every_versions=1, adoption={"alpha": alpha})
         assert set(run.advance(3)) == {kind}
     assert warnings_in(lines) == [UNWRITABLE]
-    assert run.core.digest() == run.digest()
+    assert alpha or run.core.digest() == run.digest()
 
 
 def test_a_blob_that_does_not_fit_is_refused_before_a_part_is_downloaded(tmp_path):
@@ -199,7 +201,7 @@ def test_a_run_without_patches_keeps_no_version_on_the_disk(tmp_path):
 def test_threads_patch_a_version_of_many_chunks_without_tmpdir(tmp_path, monkeypatch, dtype):
     monkeypatch.setattr(version_part, "THREAD_ELEMENTS_MIN", 1)
     with capture_logs() as lines:
-        run = PatchedRun(tmp_path, dtype, width=1601)
+        run = PatchedRun(tmp_path, dtype, width=1601, store_every_versions=3)
         run.core.tensors.threads = 3
         run.advance()
         run.restart("b")

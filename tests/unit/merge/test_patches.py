@@ -35,7 +35,7 @@ def chain(name, codec, count, tensors=SMALL):
     for version in range(1, count + 1):
         made = (merged := bench.merge(order)).manifests
         blobs = version_blobs(RUN, 0, version, order.round, made)
-        versions.append(dict(zip(made._fields, blobs, strict=False)))
+        versions.append(blobs)
         order = bench.following(order, merged, deltas(version, tensors))
     return bench, first, versions
 

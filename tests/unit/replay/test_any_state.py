@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from contextlib import closing
 from copy import copy
@@ -12,7 +11,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 from structlog.testing import capture_logs
-from typer.testing import CliRunner
 
 from decodiloco.connect.archive import encode_archive_segment, read_archive
 from decodiloco.errors import BlobCorrupt, BlobMissing
@@ -27,7 +25,6 @@ from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import key_of_offer
 from replay import state_at
-from replay.cli import app
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.chain import Chain
@@ -174,12 +171,11 @@ def test_a_recipe_with_any_field_missing_or_wrong_is_corrupt(run):
             decode_recipe(version, wrong)
 
 
-def test_the_command_writes_the_outer_state_and_prints_the_rest(run, tmp_path):
+def test_the_command_writes_the_outer_state_and_prints_the_rest(run, replay, tmp_path):
     position = merge_record(run, 12).position - 1  # its window is closed
     files = ["--momentum", tmp_path / "momentum", "--residual", tmp_path / "residual"]
-    arguments = ["state", run.folder, "--position", position, "--json", *files]
 
-    fields = json.loads(CliRunner().invoke(app, list(map(str, arguments))).stdout)
+    fields = replay("state", run.folder, "--at", position, "--json", *files).json()
 
     with closing(state_at(run.folder, step=11)) as state:
         np.testing.assert_equal(load_file(tmp_path / "momentum"), state.momentum())

@@ -155,7 +155,7 @@ def test_blobs_of_a_corrupt_tape_are_compared_as_far_as_it_is_readable(diff, cop
 
 
 def test_a_missing_blob_and_one_of_another_size_are_named(diff, copy, tape):
-    first, second, third = sorted(copy.parent.rglob("store/**/outer/f0/*"))[:3]
+    first, second, third = sorted(copy.parent.rglob("store/**/global/f0/*"))[:3]
     first.unlink()
     second.write_bytes(second.read_bytes()[:-1])
     third.write_bytes(b"\xff" * len(third.read_bytes()))

@@ -74,7 +74,9 @@ def test_a_refusal_names_the_kept_states(run):
 
 def test_a_lost_blob_of_a_kept_state_is_not_blamed_on_retention(tmp_path):
     run = saved_run(tmp_path, PinnedRun, steps=18)
-    run.store.delete(blob_key(run, records_of(run, FragmentMerged)[3].position))
+    merge = records_of(run, FragmentMerged)[3]
+    for position in (merge.position, merge.event.contributions[0]):
+        run.store.delete(blob_key(run, position))
 
     with pytest.raises(BlobMissing):
         state_at(tape_path(run), step=4).parameters()

@@ -83,7 +83,10 @@ def test_a_state_is_printed_as_json_and_written_to_a_file(replay, tape, tmp_path
     done = replay("state", tape, "--step", 2, "-o", tmp_path / "m.safetensors", "--json")
 
     assert done.returncode == 0
-    assert list(done.json()) == ["position", "step", "tokens", "versions", "digest"]
+    assert list(done.json()) == [
+        *("position", "step", "tokens", "versions", "digest", "leader", "fence", "quorum"),
+        *("fragments", "learners", "rounds", "deltas", "vector_clock"),
+    ]
     assert done.json()["step"] == 2
     assert (tmp_path / "m.safetensors").is_file()
 

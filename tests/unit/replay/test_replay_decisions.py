@@ -9,9 +9,16 @@ import pytest
 
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import MergeOrder
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.draft_events import LEFT_OUT_MAX
 from replay.errors import Differs
-from replay.verify.event_blobs import check_abandoned_merge, check_merge, readable_offers
+from replay.verify.absent_blobs import AbsentBlobs
+from replay.verify.merge_checks import (
+    MergeReads,
+    check_abandoned_merge,
+    check_merge,
+    readable_offers,
+)
 from replay.verify.verification import VerificationResult
 from streams.envelope import Envelope
 from streams.event_parts import LeftOut
@@ -58,6 +65,10 @@ def merge_event(bench: FragmentBench, order: MergeOrder) -> FragmentMerged:
     )
 
 
+def check_one(store, order, event, position):
+    return check_merge(VersionReader(store), order, event, position, MergeReads(), AbsentBlobs())
+
+
 def order_to_verify(order: MergeOrder, event: FragmentMerged | MergeAbandoned) -> MergeOrder:
     """The order restricted to the offers that verification reads."""
     members = event.contributions if isinstance(event, FragmentMerged) else ()
@@ -77,11 +88,11 @@ def test_an_invalid_delta_must_be_left_out_for_the_same_reason(fault):
     order = bench.order({**DELTAS, "b": UNFIT[fault][0]}, quorum=2)
     event = merge_event(bench, order)
 
-    assert check_merge(bench.store, order_to_verify(order, event), event, POSITION) > 0
+    assert check_one(bench.store, order_to_verify(order, event), event, POSITION) > 0
 
     forged = with_reason(event, "not finite: another tensor")
     with pytest.raises(Differs, match="leaves out the delta at 12: not finite: another") as caught:
-        check_merge(bench.store, order_to_verify(order, forged), forged, POSITION)
+        check_one(bench.store, order_to_verify(order, forged), forged, POSITION)
     assert caught.value.position == POSITION
 
 
@@ -95,7 +106,7 @@ def test_a_valid_delta_that_the_tape_leaves_out_is_a_difference():
     )
 
     with pytest.raises(Differs, match="at 13: not finite: bias; the recomputed merge accepts"):
-        check_merge(bench.store, order_to_verify(order, event), event, POSITION)
+        check_one(bench.store, order_to_verify(order, event), event, POSITION)
 
 
 @pytest.mark.parametrize("reason", ["missing", "corrupt: chunk 0", "unreachable: no answer"])
@@ -105,7 +116,7 @@ def test_a_delta_left_out_for_a_store_error_is_not_read(reason):
     event = merge_event(bench, replace(order, contributions=order.contributions[:2]))
     event = event.model_copy(update={"left_out": (LeftOut(position=13, reason=reason),)})
 
-    assert check_merge(bench.store, order_to_verify(order, event), event, POSITION) > 0
+    assert check_one(bench.store, order_to_verify(order, event), event, POSITION) > 0
 
 
 def test_the_offers_of_an_abandoned_merge_are_checked():
@@ -116,9 +127,9 @@ def test_the_offers_of_an_abandoned_merge_are_checked():
     event = abandoned(left_out=made.left_out)
     forged = abandoned(left_out=(LeftOut(position=13, reason="lying header: bias"),))
 
-    assert check_abandoned_merge(bench.store, order, event, POSITION) == 0
+    assert check_abandoned_merge(VersionReader(bench.store), order, event, POSITION) == 0
     with pytest.raises(Differs, match="13: lying header: bias; the recomputed merge accepts"):
-        check_abandoned_merge(bench.store, order, forged, POSITION)
+        check_abandoned_merge(VersionReader(bench.store), order, forged, POSITION)
 
 
 def test_a_full_event_must_list_the_first_invalid_offers():
@@ -134,10 +145,10 @@ def test_a_full_event_must_list_the_first_invalid_offers():
 
     judged = tuple(one for one in order.contributions if one is not gone)
     again = replace(order, contributions=judged)
-    assert check_abandoned_merge(bench.store, again, event, POSITION) == 0
+    assert check_abandoned_merge(VersionReader(bench.store), again, event, POSITION) == 0
     hidden = abandoned(left_out=made.left_out[1 : LEFT_OUT_MAX + 1])
     with pytest.raises(Differs, match="the recomputed merge leaves out the delta at 14"):
-        check_abandoned_merge(bench.store, again, hidden, POSITION)
+        check_abandoned_merge(VersionReader(bench.store), again, hidden, POSITION)
 
 
 def evaluation(run: SampleRun, step: int, **fields: object) -> Event:

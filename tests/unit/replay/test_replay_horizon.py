@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
 from decodiloco.config.resolving import with_values
+from decodiloco.connect.backends import Backends
 from decodiloco.process.progress import ignore_progress
-from decodiloco.protocol.commands import pending_commands
-from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
-from decodiloco.syncer.command_runner import RetentionCommand, execute_retention
+from decodiloco.protocol.commands import SweepStore, pending_commands
+from decodiloco.protocol.draft_events import from_sweep
+from decodiloco.syncer.command_runner import RetentionCommand
+from decodiloco.syncer.retention_jobs import RetentionJobs
 from replay.errors import BeyondHorizon
 from replay.invariants.recorded_run import check_recorded_run
 from replay.state.rebuild import state_at
@@ -18,6 +22,7 @@ from replay.tape.horizon import NO_HORIZON, BlobHorizon, horizon_of
 from replay.tape.source import find_source
 from replay.verify.verification import report_lines, result_as_json, verify_run
 from streams.events import FragmentMerged, HorizonRaised
+from streams.memory import MemoryHeartbeats, MemoryTape
 from tests.support.builders import horizon_raised, opened, sealed, tape_of
 from tests.support.forged_tapes import (
     blob_key,
@@ -50,12 +55,17 @@ class SweptRun(SampleRun):
         command = next((each for each in pending if isinstance(each, RetentionCommand)), None)
         if command is None:
             return super()._execute_next(faults)
-        events = [
-            PositionedBlobEvent(each.position, each.event)
-            for each in self.tape
-            if has_deletable_blobs(each.event)
-        ]
-        return self._put(execute_retention(self.store, self.state, command, events, lambda: None))
+        with ThreadPoolExecutor(1) as pool:  # the test may be running an event loop
+            return self._put(pool.submit(asyncio.run, self._retain(command)).result())
+
+    async def _retain(self, command):
+        tape = MemoryTape(self.name)
+        for envelope in self.tape:
+            await tape.append([envelope])
+        jobs = RetentionJobs(Backends(tape, {}, MemoryHeartbeats(self.name), self.store))
+        if isinstance(command, SweepStore):
+            return from_sweep(command, *await jobs.sweep(self.state))
+        return await jobs.raise_horizon(self.state, command)
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,14 @@ from tests.support.forged_tapes import (
     tape_path,
     verified,
 )
+from tests.support.sample_run import SampleRun
+
+
+@pytest.fixture
+def older_run(request, monkeypatch):
+    """Under rules 5, a merge reads the stored result of the last one."""
+    monkeypatch.setattr(SampleRun, "rules", 5)
+    return request.getfixturevalue("own_run")
 
 
 def test_a_corrupt_delta_is_reported_before_a_later_missing_one(own_run):
@@ -47,16 +55,16 @@ def successive_merges(run):
 
 
 @pytest.mark.parametrize("blob", [0, 1], ids=["parameters", "momentum"])
-def test_a_corrupt_version_is_reported_before_a_later_missing_delta(own_run, blob):
+def test_a_corrupt_version_is_reported_before_a_later_missing_delta(older_run, blob):
     """The version's chunks are read only by the next merge, which comes after the delta."""
-    made, reader = successive_merges(own_run)
-    missing, key = max(reader.event.contributions), blob_key(own_run, made.position, blob)
+    made, reader = successive_merges(older_run)
+    missing, key = max(reader.event.contributions), blob_key(older_run, made.position, blob)
     assert made.position < missing < reader.position
 
-    flip_byte(store_path(own_run) / key)
-    assert first_difference(own_run) == (made.position, key)
-    own_run.store.delete(blob_key(own_run, missing))
-    assert first_difference(own_run) == (made.position, key)
+    flip_byte(store_path(older_run) / key)
+    assert first_difference(older_run) == (made.position, key)
+    older_run.store.delete(blob_key(older_run, missing))
+    assert first_difference(older_run) == (made.position, key)
 
 
 def test_a_corrupt_version_is_reported_before_a_later_corrupt_checkpoint(own_run):
@@ -67,7 +75,9 @@ def test_a_corrupt_version_is_reported_before_a_later_corrupt_checkpoint(own_run
     assert first_difference(own_run) == (merge, blob_key(own_run, merge))
 
 
-def test_the_inputs_of_a_merge_are_read_only_once(run, tape, monkeypatch):
+@pytest.mark.parametrize(("fixture", "momentum_reads"), [("older_run", 1), ("own_run", 0)])
+def test_the_inputs_of_a_merge_are_read_only_once(request, fixture, momentum_reads, monkeypatch):
+    run = request.getfixturevalue(fixture)
     reads: Counter[str] = Counter()
     read = LocalStore.read
 
@@ -77,12 +87,13 @@ def test_the_inputs_of_a_merge_are_read_only_once(run, tape, monkeypatch):
 
     monkeypatch.setattr(tensors, "FIRST_READ_BYTES", 8)  # or it reads small blobs whole
     monkeypatch.setattr(LocalStore, "read", counted)
-    assert verified(tape).ok
+    assert verified(tape_path(run)).ok
 
     made, reader = successive_merges(run)
     parameters, momentum = (blob_key(run, made.position, index) for index in (0, 1))
     deltas = [blob_key(run, position) for position in reader.event.contributions]
-    assert [reads[key] for key in (parameters, momentum, *deltas)] == [1] * (2 + len(deltas))
+    assert [reads[key] for key in (parameters, *deltas)] == [1] * (1 + len(deltas))
+    assert reads[momentum] == momentum_reads
 
 
 def test_an_interrupted_verification_leaves_no_thread(tape):

@@ -8,8 +8,8 @@ from safetensors.numpy import load_file, save_file
 
 import replay
 from decodiloco.config import ModelConfig
-from decodiloco.store.formats.tensors import read_tensors
-from decodiloco.store.keys import global_key, outer_key
+from decodiloco.store.formats.tensors import encode_tensors, read_tensors
+from decodiloco.store.keys import global_key
 from replay.errors import NotReached
 from replay.state.rebuild import state_at
 from streams.events import FragmentMerged, RunClosed
@@ -36,9 +36,8 @@ def test_the_state_at_a_step_holds_the_bytes_of_that_merge(run, tape):
         key = global_key(run.name, merge.fragment, merge.version, merge.parameters)
         for name, array in read_tensors(run.store, key, merge.parameters).items():
             assert np.array_equal(parameters[name], array)
-        key = outer_key(run.name, merge.fragment, merge.version, merge.momentum)
-        for name, array in read_tensors(run.store, key, merge.momentum).items():
-            assert np.array_equal(momentum[name], array)
+        own = {x.name: momentum[x.name] for x in run.opening.layout.tensors_of(merge.fragment)}
+        assert encode_tensors(own, "fp32").manifest == merge.momentum
 
 
 def test_the_last_state_is_the_model_that_the_run_closed_with(run, tape):

@@ -40,6 +40,7 @@ def test_a_report_has_the_asked_position_however_small_it_is(report, replay, tmp
     small, _ = report("--at", 17)
 
     state = replay("state", tmp_path, "--at", 17, "--from-start", "--json").json()
+    state = {key: state[key] for key in ("position", "step", "tokens", "versions", "digest")}
     assert state in [{key: each[key] for key in state} for each in small["moments"]]
     assert len(small["moments"]) < len(full["moments"])
 

@@ -161,7 +161,9 @@ def test_a_shifted_adoption_is_detected_and_does_not_propagate(run):
 
     assert result.first_failure is not None and result.first_failure.learner == "a"
     assert 0 < result.deltas.differing < result.deltas.compared / 2
-    assert result.merges.identical == result.merges.compared
+    # The adoption also decides the age of its delta, which the recipe of that one merge records.
+    assert result.merges.identical == result.merges.compared - 1
+    assert result.models.identical == result.models.compared == 1
     assert result.replaced_by_stored >= result.deltas.differing
     assert all(d.cosine > 0.5 for row in result.incarnations.values() for d in row.distances)
     assert not result.ok

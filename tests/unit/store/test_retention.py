@@ -10,7 +10,6 @@ from decodiloco.store.run.policies import DELETABLE_KINDS
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
-    deletable_blobs,
     has_deletable_blobs,
     positions_kept,
 )
@@ -23,12 +22,14 @@ from streams.events import (
     DeltaOffered,
     DeltaRefused,
     FragmentMerged,
+    HorizonRaised,
     SnapshotStored,
 )
 from streams.memory import MemoryTape
 from tests.support.builders import (
     RUN,
     checkpointed,
+    manifest,
     merged,
     offered,
     one_of_each,
@@ -36,6 +37,7 @@ from tests.support.builders import (
     snapshot_stored,
     tape_of,
 )
+from tests.support.inventories import inventory_of
 
 ENTRIES = [
     PositionedBlobEvent(2, offered("a", fragment=0, learner_step=3)),
@@ -49,6 +51,11 @@ ENTRIES = [
     PositionedBlobEvent(10, checkpointed("b", learner_step=6)),
     PositionedBlobEvent(11, checkpointed("a", learner_step=9)),
 ]
+
+
+def released(entries, horizon, kept):
+    raised = HorizonRaised(position=horizon, snapshot=manifest("snapshot"), kept=kept)
+    return inventory_of(RUN, [*sorted(dict(entries).items()), (1000, raised)]).released_keys()
 
 
 def test_only_deltas_versions_checkpoints_snapshots_and_statistics_are_deletable():
@@ -74,11 +81,11 @@ def test_above_the_horizon_nothing_is_counted():
 
 
 def test_kept_events_and_those_above_the_horizon_are_not_deleted():
-    deleted = dict(deletable_blobs(RUN, ENTRIES, 8, (3, 5)))
+    deleted = released(ENTRIES, 8, (3, 5))
     assert list(deleted) == sorted(deleted)
     retained = [entry for entry in ENTRIES if entry.position > 8 or entry.position in (3, 5)]
     expired = [entry for entry in ENTRIES if entry not in retained]
-    assert deleted == dict(blob for entry in expired for blob in blobs_named_by(RUN, entry.event))
+    assert {*deleted} == {key for entry in expired for key, _ in blobs_named_by(RUN, entry.event)}
 
 
 def test_a_blob_shared_with_a_retained_event_stays():
@@ -87,7 +94,7 @@ def test_a_blob_shared_with_a_retained_event_stays():
     for position in (20, 9):
         entries = [*ENTRIES, PositionedBlobEvent(position, again)]
         kept = () if position > 10 else (position,)
-        deleted = dict(deletable_blobs(RUN, entries, 10, kept))
+        deleted = released(entries, 10, kept)
         assert blobs_named_by(RUN, again)[0][0] not in deleted
 
 
@@ -112,10 +119,8 @@ def test_an_event_missing_from_the_tape_stops_the_sweep(monkeypatch):
 
 
 def test_deletable_blobs_match_the_syncer_policy_and_exclude_the_archive():
-    entries = [
-        PositionedBlobEvent(2, event) for event in one_of_each() if has_deletable_blobs(event)
-    ]
-    kinds = {key.split("/")[1] for key, _ in deletable_blobs(RUN, entries, 2, ())}
+    entries = enumerate(filter(has_deletable_blobs, one_of_each()), 2)
+    kinds = {key.split("/")[1] for key in released(entries, 100, ())}
     assert kinds == set(DELETABLE_KINDS) and not kinds & {"archive", "opening"}
 
 

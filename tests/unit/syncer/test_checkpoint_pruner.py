@@ -11,13 +11,14 @@ from decodiloco.protocol.state import RetentionState
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats.tensors import encode_raw
 from decodiloco.store.keys import blobs_named_by
-from decodiloco.store.run.retention import checkpoint_keys, split_superseded, superseded_positions
+from decodiloco.store.run.retention import checkpoint_keys, split_superseded
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from replay.tape.source import find_source
 from replay.verify.live_verifier import ShadowSyncer
 from replay.verify.verification import report_lines, verify_run
 from streams.events import CheckpointStored
 from tests.support.builders import checkpointed
+from tests.support.inventories import inventory_of
 from tests.support.sample_run import SampleRun
 from tests.support.scripted_run import memory_backends
 from tests.unit.syncer.test_retention_jobs import NoDeleteStore
@@ -130,4 +131,6 @@ def test_a_step_that_a_restarted_learner_may_repeat_is_kept(steps, next_step_min
 
 def test_checkpoints_are_counted_per_learner():
     events = list(enumerate(map(checkpointed, "abaab")))
-    assert (superseded_positions(events, 2), superseded_positions(events, 0)) == ({0}, set())
+    for keep, superseded in ((2, [0]), (0, [])):
+        inventory = inventory_of("trial", events, keep)
+        assert [at for at, _ in events if not inventory.has_blobs_at(at)] == superseded

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from decodiloco.monitor.status.report import status_report
@@ -46,12 +48,13 @@ def test_a_run_keeps_everything_by_default():
     snapshot(driver)
     merge(driver, 5)
 
-    assert driver.state.retention == RetentionState()
+    assert replace(driver.state.retention, history_bytes=0) == RetentionState()
     assert retention_commands(driver) == []
 
 
-def test_a_snapshot_omits_the_default_retention():
-    driver = run_after(1, keep_merges=None)
+def test_an_older_snapshot_omits_the_default_retention():
+    driver = SyncerDriver(rules=5, retention={"keep_merges": 0})
+    snapshot(driver)
     assert b"retention" not in encode_state(driver.state)
     assert b"retention" in encode_state(raised(run_after(1))[0].state)
 
@@ -83,14 +86,16 @@ def test_a_raised_horizon_is_swept_before_another_is_raised():
     raised_at = driver.state.position
     later = snapshot(driver)
     merge(driver, 2)
-    assert driver.state.retention.horizon == Horizon(at, raised_at, (at - 1,))
+    assert driver.state.retention.horizon == Horizon(at, raised_at, (at - 1,), first_merge=1)
     assert retention_commands(driver) == [SweepStore(at)]
 
     driver.write(swept(at))
 
     assert retention_commands(driver) == [RaiseHorizon(later)]
     driver.write(horizon_raised(later))
-    again = Horizon(later, driver.state.position, (), after=at, kept_before=(at - 1,))
+    again = Horizon(
+        later, driver.state.position, (), after=at, kept_before=(at - 1,), first_merge=3
+    )
     assert driver.state.retention.horizon == again
     assert horizon_position(driver.state) == later
 
@@ -118,7 +123,8 @@ def test_an_operator_can_change_the_retention():
     assert retention_commands(driver) == [RaiseHorizon(at)]
 
     driver.send(retention(0, said=3))
-    assert driver.state.retention == RetentionState(asked=0) and retention_commands(driver) == []
+    assert replace(driver.state.retention, history_bytes=0) == RetentionState(asked=0)
+    assert retention_commands(driver) == []
     assert driver.state.keep_merges == 0
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 
 from decodiloco.merge.order import StoredMerge
@@ -16,6 +15,8 @@ from decodiloco.merger.request import (
     MergeFailed,
     MergeRequest,
     MergeRunning,
+    VersionDone,
+    decode_order,
     encode_answer,
 )
 from tests.support.merge_orders import FragmentBench, filled
@@ -24,41 +25,34 @@ TAKEOVER_SECONDS = 2.0
 WORKING = encode_answer(MergeRunning())
 
 
-def request_of(name: str, load: Counter[str] | None = None) -> MergeRequest:
+def request_of(name: str) -> MergeRequest:
     order = FragmentBench(name).order({"a": filled(1), "b": filled(2)})
-    return MergeRequest(order, Counter() if load is None else load, TAKEOVER_SECONDS)
+    return MergeRequest(order, TAKEOVER_SECONDS)
 
 
-def test_each_merger_is_tried_once_least_loaded_first():
-    load = Counter({"m1": 2, "m2": 1, "m3": 1})
-    request = request_of("least", load)
+def test_each_merger_is_tried_once():
+    request = request_of("once")
     turns = [request.next_merger({"m3", "m2", "m1"}, 0.0) for _ in range(4)]
-    assert {*turns[:2]} == {"m2", "m3"} and turns[2:] == ["m1", None]
-    assert load == Counter({"m1": 2, "m2": 1, "m3": 1}), "the load is released"
+    assert turns == ["m1", "m2", "m3", None]
 
 
-def test_ties_are_broken_evenly_and_deterministically():
+def test_a_fragment_stays_with_its_merger_which_also_stores_its_versions():
     order = request_of("lots").order
-    orders = [replace(order, round=number) for number in range(200)]
+    merges = [replace(order, round=number, fragment=number % 4) for number in range(8)]
     chosen = [
-        [
-            MergeRequest(each, Counter(), TAKEOVER_SECONDS).next_merger({"m1", "m2", "m3"}, 0.0)
-            for each in orders
-        ]
-        for _ in range(2)
+        MergeRequest(each, TAKEOVER_SECONDS).next_merger({"m1", "m2", "m3"}, 0.0)
+        for each in (*merges, *(each.base for each in merges))
     ]
-    assert chosen[0] == chosen[1]
-    assert all(45 < Counter(chosen[0])[name] < 90 for name in ("m1", "m2", "m3"))
+    assert chosen == ["m1", "m2", "m3", "m1"] * 4
 
 
-def test_releasing_a_merger_is_idempotent():
-    load: Counter[str] = Counter()
-    request = request_of("ends", load)
-    request.next_merger({"m1"}, 0.0)
-    assert load["m1"] == 1
-    request.release_merger()
-    request.release_merger()
-    assert load["m1"] == 0
+def test_only_a_request_to_store_a_version_takes_that_answer():
+    merge, stored = request_of("kinds"), encode_answer(VersionDone())
+    store = MergeRequest(merge.order.base, TAKEOVER_SECONDS)
+
+    assert decode_order(store.payload) == merge.order.base
+    assert store.handle_answer(stored, 0.0) == VersionDone()
+    assert "another kind of request" in merge.handle_answer(stored, 0.0).why
 
 
 def test_the_polling_interval_doubles_and_resets_for_the_next_merger():
@@ -86,7 +80,7 @@ def test_an_answer_to_another_order_is_a_failure():
     bench = FragmentBench("another")
     order = bench.order({"a": filled(1), "b": filled(2)})
     result = merge_and_store(order, bench.store)
-    request = MergeRequest(order, Counter(), TAKEOVER_SECONDS)
+    request = MergeRequest(order, TAKEOVER_SECONDS)
     request.next_merger({"m1"}, 0.0)
     assert request.handle_answer(encode_answer(MergeDone.from_result(result)), 0.0) == result
 

@@ -15,6 +15,7 @@ from decodiloco.config import TimesConfig
 from decodiloco.health.liveness import Liveness
 from decodiloco.merge.order import AbandonedMerge, MergeOrder, StoredMerge
 from decodiloco.merge.storing import merge_and_store
+from decodiloco.merge.versions import VersionReader
 from decodiloco.merger.request import (
     UNANSWERED_MAX,
     MergeDone,
@@ -75,7 +76,7 @@ def order(bench):
 
 @pytest.fixture
 def jobs(bench):
-    with closing(MergeJobs(RUN, bench.store, 1, lambda *_: None)) as jobs:
+    with closing(MergeJobs(RUN, VersionReader(bench.store), lambda *_: None)) as jobs:
         yield jobs
 
 
@@ -156,7 +157,7 @@ async def test_a_paused_leader_retries_before_it_gives_up(driver, order):
 async def test_concurrent_merges_go_to_different_mergers(driver, order):
     for name in ("m1", "m2", "m3"):
         driver.add(name, lambda _: RUNNING)
-    tasks = [asyncio.create_task(driver.merge(replace(order, round=n))) for n in range(3)]
+    tasks = [asyncio.create_task(driver.merge(replace(order, fragment=n))) for n in range(3)]
     await until(lambda: len(driver.called) >= len(tasks), "all requests are sent")
     assert set(driver.called[:3]) == {"m1", "m2", "m3"}
 
@@ -193,7 +194,7 @@ def test_a_failed_job_is_reported_once_and_then_retried(bench, order):
     expected = MergeDone.from_result(merge_and_store(order, bench.store))
     errors = iter([ConnectionError("reset")])
     store = FlakyStore(bench.store, lambda *_: next(errors, None))
-    with closing(MergeJobs(RUN, store, 1, lambda *_: None)) as jobs:
+    with closing(MergeJobs(RUN, VersionReader(store), lambda *_: None)) as jobs:
         assert "ConnectionError" in final_answer(jobs, order).why
         assert final_answer(jobs, order) == expected
 

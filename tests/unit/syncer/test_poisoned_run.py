@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.versions import VersionReader
 from replay.state.checked_fold import fold_checked
 from replay.verify.event_blobs import CheckContext, TapeSurvey, blob_checks
 from replay.verify.event_checks import EventChecker
@@ -43,7 +44,7 @@ def test_only_the_bad_learner_is_quarantined_after_three_strikes(run):
 def test_every_merge_is_recomputed_from_the_stored_deltas(run):
     groups = [getattr(envelope.event, "left_out", ()) for envelope in run.tape]
     left_out = {each.position: each.reason for group in groups for each in group}
-    context = CheckContext(run.store, run.opening, TapeSurvey(left_out))
+    context = CheckContext(run.store, run.opening, TapeSurvey(left_out), VersionReader(run.store))
     checker = EventChecker(self_test())
     merges = 0
     for folded in fold_checked(run.tape, run.opening, checker.check):

@@ -24,6 +24,7 @@ from decodiloco.protocol.commands import (
     OpenRound,
     RaiseHorizon,
     StoreSnapshot,
+    StoreVersion,
     SweepStore,
     pending_commands,
 )
@@ -138,6 +139,7 @@ TABLE = {
     "all have answered": (ACCEPTS_OFFERS, 2, CloseWindow),
     "a window is closed": (REFUSES_OFFERS, 2, MergeFragment),
     "a round is merged": (REFUSES_OFFERS, 2, OpenRound, StoreSnapshot),
+    "a version is due": (REFUSES_OFFERS, 2, OpenRound, StoreVersion, StoreSnapshot),
     "the end is reached": (REFUSES_OFFERS, 2, *AT_THE_END),
     "a snapshot has enough merges behind it": (REFUSES_OFFERS, 2, *AT_THE_END, RaiseHorizon),
     "a horizon is raised": (REFUSES_OFFERS, 2, *AT_THE_END, SweepStore),
@@ -205,6 +207,8 @@ def draft_of(state: RunState, command: Command):
             return draft_events.from_snapshot(state.position, manifest("snapshot", codec="msgpack"))
         case RaiseHorizon():
             return draft_events.from_horizon(command, state.retention.next.manifest, ())
+        case StoreVersion():
+            return draft_events.from_stored_version(command)
         case SweepStore():
             return draft_events.from_sweep(command, 3, 4096)
         case CloseRun():

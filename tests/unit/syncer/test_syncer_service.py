@@ -12,6 +12,7 @@ from decodiloco.config import Config
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing
 from decodiloco.health.liveness import Liveness
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.draft_events import EventDraft, PlannedRecord, TapeWriter, plan_batch
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
@@ -157,10 +158,12 @@ async def frozen_before_a_merge(name: str, is_deposed: bool) -> None:
     await follower.wait_for_position(window.position)
     state = follower.state
     (round_,) = state.rounds.values()
-    base = state.fragments[round_.fragment]
+    base = initial_state(run.opening).fragments[round_.fragment]  # the nearest stored version
     backends.store.delete(global_key(name, round_.fragment, base.version, base.parameters))
     liveness = Liveness("s", times, asyncio.get_running_loop().time)
-    term = LeaderTerm(config, backends, follower, liveness, TapeWriter("s", 1))
+    term = LeaderTerm(
+        config, backends, follower, liveness, TapeWriter("s", 1), VersionReader(backends.store)
+    )
     await term.run(lambda: False)
     following.cancel()
     assert follower.state.leader == "another"
