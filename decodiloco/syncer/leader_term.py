@@ -34,7 +34,7 @@ from decodiloco.protocol.draft_events import (
     plan_batch,
 )
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.stored_versions import is_newest_stored
+from decodiloco.protocol.stored_versions import is_newest_stored, stored_of
 from decodiloco.store.run.sweep import UploadCleaner
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from decodiloco.syncer.command_runner import CommandRunner
@@ -153,6 +153,8 @@ class LeaderTerm:
     async def _step(self, runner: CommandRunner) -> None:
         """Writes one batch, or waits for a change if there is nothing to write."""
         state = self._follower.state
+        if self._asked_for and _is_served(state, self._asked_for):
+            self._asked_for = None
         if self._asked_for is None and self._clock() >= self._next_silence_check:
             self._asked_for = self._version_to_repair(state)
         commands = self._without_recent_checks(pending_commands(state))
@@ -174,8 +176,6 @@ class LeaderTerm:
         await self._write_batch(drafts)
         for key, _ in done:
             runner.forget(key)
-            if self._asked_for and self._asked_for.key == key:
-                self._asked_for = None
         # A batch costs two round trips, a sync and a look at every learner, however small it is.
         # So in a large run, messages gather (group commit); less so if a command is nearly due.
         if len(state.learners) > GATHERING_LEARNERS_MIN and self._messages.qsize() < BATCH_SHARE:
@@ -186,7 +186,10 @@ class LeaderTerm:
         heard = self._liveness.recent_heartbeats(self._times.lost_seconds)
         for _, heartbeat in sorted(heard.items()):
             fragment = lacking_fragment_in(heartbeat)
-            if 0 <= fragment < len(state.fragments) and not is_newest_stored(state, fragment):
+            if not 0 <= fragment < len(state.fragments) or is_newest_stored(state, fragment):
+                continue
+            # A due version comes first: a horizon releases its deltas once a newer one is stored.
+            if stored_of(state, fragment).due is None:
                 return StoreVersion(fragment, state.fragments[fragment])
         return None
 
@@ -295,6 +298,12 @@ class LeaderTerm:
             if self._logged_reasons.get(key) != reason:
                 self._log.debug(key, reason=reason, position=state.position)
         self._logged_reasons = current
+
+
+def _is_served(state: RunState, command: StoreVersion) -> bool:
+    """Whether this version or a newer one is stored. A horizon may then release its deltas."""
+    newest = stored_of(state, command.fragment).newest
+    return newest is not None and newest.version >= command.version.version
 
 
 async def append_and_report(
