@@ -14,6 +14,7 @@ from decodiloco.protocol.commands import (
     DeclareLost,
     MergeFragment,
     OpenRound,
+    StoreVersion,
     pending_commands,
 )
 from decodiloco.protocol.draft_events import (
@@ -26,6 +27,7 @@ from decodiloco.protocol.draft_events import (
     from_invalid_messages,
     from_merge,
     from_message,
+    from_stored_version,
     from_timed_command,
 )
 from decodiloco.protocol.machine import fold, initial_state
@@ -102,6 +104,9 @@ class SyntheticSyncer:
             match command:
                 case MergeFragment():
                     self._merge(command)
+                case StoreVersion():  # takes no time, since rounds go on beside it
+                    self.write(from_stored_version(command))
+                    return
                 case OpenRound() | CloseWindow() | ChangeSettings() | BeginClosing():
                     if self._is_due(command.since, command.after_seconds):
                         self.write(from_timed_command(command, self._waited(command), NAME))

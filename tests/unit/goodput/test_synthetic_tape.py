@@ -76,7 +76,8 @@ def test_the_folder_has_the_tape_and_the_real_initial_parameters(tmp_path, confi
     store = source.open_store(opening_event(envelopes[0], source))
     opening = read_opening(store, opening_event(envelopes[0], source))
     store.close()
-    retention = run.retention.model_copy(update={"budget_mb": opening.run.retention.budget_mb})
+    budgeted = opening.run.retention.model_dump(include={"budget_mb", "history_mb", "keep_merges"})
+    retention = run.retention.model_copy(update=budgeted)
     expected = with_chosen_outer(with_chosen_limits(run))
     assert opening.run == expected.model_copy(update={"retention": retention})
     assert [e.digest for e in envelopes] == [
