@@ -37,6 +37,7 @@ OBSERVED_BRANCHES = (
     "a fork restores a checkpoint of its parent: store",
     "a fork rolls back",
     "a fork skips data",
+    "a horizon follows the bytes of the history",
     "a learner applies a patch",
     "a learner applies several patches",
     "a learner borrows optimizer state",
@@ -53,6 +54,7 @@ OBSERVED_BRANCHES = (
     "a merge is made twice",
     "a merger merges",
     "a merger merges what is merged already",
+    "a merger stores a version",
     "a process ends of LifeEnded",
     "a process ends of Orphaned",
     "a process ends of Quarantined",
@@ -60,7 +62,9 @@ OBSERVED_BRANCHES = (
     "a process ends of TapeLost",
     "a running learner downloads a whole version",
     "a store is swept",
+    "a stored version is replaced",
     "a syncer begins from a snapshot",
+    "a version is stored out of turn",
     "a window does not wait for a learner",
     "an append has no answer",
     "an append is refused",
@@ -139,10 +143,27 @@ RULES_3_POINTS: dict[str, tuple[str, ...]] = {
 }
 """Further points, which older rules never reach. Disks are written and erased."""
 
+_VERSION_POINTS = ("version partly stored", "version stored", "merged delta read")
 
-def points_of(role: str, rules: int = 3) -> tuple[str, ...]:
+RULES_6_POINTS: dict[str, tuple[str, ...]] = {
+    "learner": ("version_stored folded",),
+    "merger": _VERSION_POINTS,
+    "syncer": (
+        *_VERSION_POINTS,
+        "version_stored composed",
+        "version_stored folded",
+        "archive stored",
+        "replaced version partly deleted",
+        "replaced version deleted",
+    ),
+}
+"""Those of storing and replacing a version. A rebuild reads deltas that are merged already."""
+
+
+def points_of(role: str, rules: int = 6) -> tuple[str, ...]:
     """The points of a role in a run of these rules."""
-    return POINTS[role] + (RULES_3_POINTS[role] if rules >= 3 else ())
+    by_first_rules = (1, POINTS), (3, RULES_3_POINTS), (6, RULES_6_POINTS)
+    return tuple(point for first, each in by_first_rules if rules >= first for point in each[role])
 
 
 def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
@@ -175,8 +196,21 @@ def branches_of(event: events.Event, run: RunConfig) -> Iterator[str]:
             yield f"the settings change: {'more' if 'room' in event.reason else 'fewer'} bytes"
         case events.WindowClosed(reason="all awaited answered"):
             yield "a window does not wait for a learner"
+        case _:
+            yield from _retention_branches(event, run)
+
+
+def _retention_branches(event: events.Event, run: RunConfig) -> Iterator[str]:
+    match event:
         case events.StoreSwept():
             yield "a store is swept"
+        case events.HorizonRaised() if run.retention.history_mb:
+            yield "a horizon follows the bytes of the history"
+        case events.VersionStored():
+            if event.replaces:
+                yield "a stored version is replaced"
+            if (event.version + event.fragment) % run.store_every_versions:
+                yield "a version is stored out of turn"
 
 
 def required_branches(seeds: int) -> list[str]:

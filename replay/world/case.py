@@ -24,13 +24,21 @@ from decodiloco.config.training import TrainingConfig
 from decodiloco.protocol.fork_point import NEWEST
 from decodiloco.protocol.pace import quantile
 from replay.world.bad_data import CORRUPTIONS
-from replay.world.branches import points_of
-from replay.world.fault_plan import AT_THE_START, FAULT_KINDS, NEED_MERGERS, NEED_RULES_3, Fault
+from replay.world.branches import RULES_6_POINTS, points_of
+from replay.world.fault_plan import (
+    AT_THE_START,
+    FAULT_KINDS,
+    NEED_MERGERS,
+    NEED_RULES_3,
+    NEED_RULES_6,
+    Fault,
+)
 from replay.world.model import IdlePlan, ToyModel
 from replay.world.steering import possible_values
 
 MERGES = 200
-RULES_3_SHARE = 0.4
+RULES_6_SHARE = 0.4
+RULES_3_SHARE = 0.4  # of the other seeds
 RULES_4_SHARE = 0.6  # of the seeds of rules 3
 SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
 IDLE_SHARE = 0.4  # of the seeds of rules 4
@@ -80,7 +88,7 @@ class WorldScenario:
     """Settings, machines and faults. `seed` gives the model and the jitter of the running world.
 
     The run must reach `merges` merges. Faults are injected during the first `fault_seconds`.
-    `rows` is the size of the model's large tensors, and `cache_mb` the syncers' setting.
+    `rows` is the size of the model's large tensors, and `cache_mb` that of syncers and mergers.
     """
 
     seed: int
@@ -151,16 +159,20 @@ def draw_scenario(
     mergers = Random(f"mergers {seed}").choice((0, 0, 1, 2))
     rules, rows = Random(f"rules {seed}").choice((1, 2, 2, 2)), 0
     cache_mb = 1000  # `auto` would depend on the machine
-    if (newest := Random(f"{seed} few bytes")).random() < RULES_3_SHARE:
+    has_rules_6 = Random(f"rules 6 {seed}").random() < RULES_6_SHARE
+    if (newest := Random(f"{seed} few bytes")).random() < RULES_3_SHARE or has_rules_6:
         rules, run = 3, _draw_rules_3(newest, run)
         rows = newest.choice((ROWS_MIN, ROWS_IN_ALL // run.fragments))
         cache_mb = newest.choice((0, cache_mb))
         if newest.random() < SLOW_LINES_SHARE:
             learners = _with_slow_links(run, learners)
-        if newest.random() < RULES_4_SHARE:
+        if newest.random() < RULES_4_SHARE or has_rules_6:
             outer = OuterConfig(method="isotropic", lr=1.25, momentum=0.5)
             rules = Random(f"rules 5 {seed}").choice((4, 5, 5))
             run = run.model_copy(update={"outer": outer})
+    if has_rules_6:
+        rules = 6
+        run = _draw_rules_6(Random(f"history {seed}"), run, merges)
     scenario = WorldScenario(
         seed=seed,
         merges=merges,
@@ -221,6 +233,20 @@ def _draw_rules_3(random: Random, run: RunConfig) -> RunConfig:
     )
     adoption = random.choice((run.adoption, AdoptionConfig()))
     changes = {"codecs": codecs, "training": training, "adapt": adapt, "adoption": adoption}
+    return run.model_copy(update=changes)
+
+
+def _draw_rules_6(random: Random, run: RunConfig, merges: int) -> RunConfig:
+    """So small that 40 merges replace stored versions, and outgrow a history of 1 MB."""
+    pins = {random.randint(1, merges) for _ in range(random.choice((0, 1, 3)))}
+    retention = RetentionConfig(
+        keep_merges=random.choice((0, 1, 1, 4, 4, 12)),
+        keep_checkpoints=run.retention.keep_checkpoints,
+        history_mb=random.choice((0, 0, 1, 1, 1, 2)),
+        states_mb=random.choice((None, 0, 0, 1)),
+        pins=tuple(sorted(pins)),
+    )
+    changes = {"retention": retention, "store_every_versions": random.choice((1, 2, 2, 3, 3, 8))}
     return run.model_copy(update=changes)
 
 
@@ -324,6 +350,8 @@ def draw_faults(scenario: WorldScenario, names: Sequence[str] | None) -> tuple[F
             continue
         if kind in NEED_RULES_3 and scenario.rules < 3:
             continue
+        if kind in NEED_RULES_6 and scenario.rules < 6:
+            continue
         random = Random(f"{kind} {scenario.seed}")
         is_drawn = scenario.seed and random.random() < share
         for number in range(random.randint(1, FAULT_KINDS[kind].count_max) if is_drawn else 1):
@@ -347,7 +375,10 @@ def _draw_choices(random: Random, scenario: WorldScenario, kind: str) -> tuple[s
     match kind:
         case "kill-learner" | "kill-syncer" | "kill-merger" | "pause-merger":
             # Half of them wait for one certain point, as some are far rarer than others.
-            points = points_of(kind.partition("-")[2], scenario.rules)
+            role = kind.partition("-")[2]
+            points = points_of(role, scenario.rules)
+            if scenario.rules >= 6:  # fewer seeds can reach these
+                points += 3 * RULES_6_POINTS[role]
             return (random.choice(points),) if random.random() < 0.5 else ()
         case "poison-delta":
             return (random.choice(CORRUPTIONS),)

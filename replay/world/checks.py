@@ -28,8 +28,10 @@ from replay.world import invariants
 from replay.world.branches import branches_of
 from replay.world.invariants import StaleVerdictsAreRare
 from replay.world.process import Process
+from replay.world.rebuilds import ArchiveAllowsDeletions
 from replay.world.steering import SettingsFollowTheRound
 from replay.world.store import WorldDisk, blob_kind
+from replay.world.version_points import VersionPoints
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Failure, ServerUnreachable, UsageError
 from streams.events import (
@@ -37,11 +39,13 @@ from streams.events import (
     CheckpointWritten,
     DeltaOffered,
     FragmentMerged,
+    HorizonRaised,
     LearnerJoined,
     LearnerLeft,
     LearnerLost,
     RoundOpened,
     SyncerTookOver,
+    VersionStored,
 )
 
 EXPECTED_EXITS = (ServerUnreachable, errors.StoreUnreachable, errors.Orphaned, errors.LifeEnded)
@@ -51,8 +55,9 @@ MergeInputs = tuple[int, ...]  # the round, and the positions of the merged offe
 
 DELTA_BYTES_PER_CHECKPOINT_BYTE = 10
 
+BAD_PATCH = "a patch is unusable"
 EXCUSES = {
-    "a patch is unusable": set(),  # a damaged base version is noticed as such
+    BAD_PATCH: set(),  # a damaged base version is noticed as such
     "the disk lacks what the tape names": {"lost", "shared"},
     "the disk cannot be written": {"full"},
 }
@@ -76,13 +81,15 @@ class WorldChecks:
         self.damaged_keys: set[str] = set()
         self.records: list[Envelope] = []
         self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
-        self.traffic = TrafficChecks(self.tape, self.records, blobs, branches)
+        self.traffic = TrafficChecks(self.tape, self.records, blobs, branches, self.damaged_keys)
+        self.points = VersionPoints()
         self.stale_verdicts = StaleVerdictsAreRare(self.tape.ledger, branches)
         self.had_fault = False
         self.is_log_lost = False
         self.messages = invariants.MessagesAreRecorded()
         self.model = invariants.ModelStaysBounded()
         self.forks = invariants.ForkContinuesParent()
+        self._archive = ArchiveAllowsDeletions(opening, blobs)
         self._residuals = invariants.ResidualsMergedOnce()
         self._quiet = invariants.QuietWithoutFaults()
         self._exits = invariants.ExitsAreExpected()
@@ -105,7 +112,9 @@ class WorldChecks:
     def counts(self) -> Counter[str]:
         own = self.messages, self.model, self._residuals, self._quiet, self._exits, self._losses
         checked = *own, self._offers, self._settings, self.stale_verdicts, *self.traffic.invariants
-        counts = {each.name: each.checked for each in (*checked, self.forks, self._norms)}
+        counts = {
+            each.name: each.checked for each in (*checked, self.forks, self._norms, self._archive)
+        }
         return Counter({**self.tape.counts(), **counts})
 
     def on_record(self, envelope: Envelope) -> None:
@@ -120,7 +129,10 @@ class WorldChecks:
         if not self.had_fault:
             self._norms.check(self.tape.ledger, envelope)
             self.stale_verdicts.check(self.tape.ledger, envelope)
+        self.points.on_record(self.tape.ledger, envelope)
         self.tape.check(envelope)
+        if isinstance(event, HorizonRaised | VersionStored):  # a version may need older blobs now
+            self.tape.promises.check_store(self.blobs.size, self.damaged_keys.__contains__)
         self.forks.on_record(self.tape.ledger)
         self.traffic.on_record(envelope)
         self._settings.on_record(envelope)
@@ -140,10 +152,12 @@ class WorldChecks:
         self._settings.on_step(self.tape.state.opening.run, step, settings, self.position)
 
     def on_warning(self, name: str, text: str) -> None:
-        """A syncer or a merger has warned. Only slow connections and stale deltas need no fault."""
+        """A syncer or a merger has warned. Without a fault, only a few warnings can be true."""
         state = self.tape.state
         if text.startswith("waiting for learners"):  # the others still load the model
             is_true = len(state.learners) < max(state.config.quorum, state.config.learners_min)
+        elif text.startswith("the store's budget of"):
+            is_true = bool(self._branches["a horizon follows the bytes of the history"])
         else:
             _, is_stalled, awaited = text.partition("and waits for a usable delta of ")
             is_true = bool(is_stalled) and set(awaited.split(", ")) <= self._slower_than_rounds()
@@ -190,6 +204,8 @@ class WorldChecks:
     def on_delete(self, key: str) -> None:
         if blob_kind(key) != "doctor":  # a learner's probe of its latency
             self.tape.deletions.check_delete(self.records, self.tape.state.run, key)
+            self.tape.promises.check_delete(key)
+            self._archive.check_delete(self.records, key)
 
     def on_request(self, process: Process, key: str) -> None:
         if process.machine.role == "learner":
@@ -203,21 +219,31 @@ class WorldChecks:
         """Compares repeated merges.
 
         A thread uploads parameters and momentum, the report that names the inputs, and then patch
-        and residual. A difference is raised with the next record: here the process would catch it.
+        and residual; from rules 6 on, only the report and what learners fetch. A difference is
+        raised with the next record: here the process would catch it.
         """
         thread, kind = getcurrent(), blob_kind(key)
         if kind == "doctor":
             return
         if process.machine.role == "learner":
             self.traffic.on_put(process, key, len(blob))
+        elif ("stored", key) in self.points:  # it has the digest that its merge has recorded
+            if process.machine.role == "merger":
+                self._branches["a merger stores a version"] += 1
         elif kind in ("global", "outer"):
             self._uploads[thread, kind] = key
         elif kind == "report":
             self._inputs[thread] = self._on_report(process, decode_report(blob))
-            for earlier in ("global", "outer"):
+            for earlier in self._kinds_before_report():
                 self._compare(self._inputs[thread], self._uploads[thread, earlier])
         elif kind in ("patch", "residual"):
             self._compare(self._inputs[thread], key)
+
+    def _kinds_before_report(self) -> tuple[str, ...]:
+        ledger = self.tape.ledger
+        if ledger.rules < 6:
+            return "global", "outer"
+        return ("global",) if ledger.opening.run.codecs.fragment == "fp32" else ()
 
     def _on_report(self, process: Process, report: Report) -> MergeInputs:
         inputs = (report.round, *(contributor.position for contributor in report.contributors))
@@ -256,6 +282,7 @@ class _Incarnation:
 
     checkpoint_bytes: int = 0  # its own uploads, and those of the tape before its join
     has_joined: bool = False
+    joined_at: int = 0
     versions: dict[int, int] = field(default_factory=dict)  # on its disk, by fragment
     checkpoint_read: tuple[str, str] | None = None  # place and key
     upload_fault: str | None = None  # "" for an upload within the budget
@@ -270,6 +297,7 @@ class TrafficChecks:
         records: Sequence[Envelope],
         blobs: MemoryStore,
         branches: Counter[str],
+        damaged_keys: Collection[str],
     ) -> None:
         self._disk_use = invariants.DisksSpareDownloads()
         self._budget = invariants.CheckpointsWithinBudget()
@@ -280,6 +308,7 @@ class TrafficChecks:
         self._run = tape.ledger.opening.run.name
         self._records = records
         self._blobs = blobs
+        self._damaged_keys = damaged_keys
         self._branches = branches
         self._learners: dict[str, _Learner] = {}
         self._incarnations: dict[Process, _Incarnation] = defaultdict(_Incarnation)
@@ -325,6 +354,7 @@ class TrafficChecks:
         """`join` has returned; `incarnation` is 0 if the run was closed."""
         name, seen = process.machine.name, self._incarnations[process]
         seen.has_joined = True
+        seen.joined_at = incarnation
         if not (incarnation and self._ledger.uses_disks):
             return
         earlier = (each.event for each in self._records[:incarnation])
@@ -365,6 +395,8 @@ class TrafficChecks:
 
     def on_warning(self, process: Process, text: str) -> None:
         name = process.machine.name
+        if text.startswith(BAD_PATCH) and "patch" in map(blob_kind, self._damaged_keys):
+            return
         for start, excuses in EXCUSES.items():
             if text.startswith(start):
                 self._check_disk_use(name, not excuses & self.disk_of(name).mishaps, text)
@@ -400,7 +432,7 @@ class TrafficChecks:
         if fragment in seen.versions:
             if seen.has_joined:
                 self._branches["a running learner downloads a whole version"] += 1
-            held = seen.versions[fragment]
+            held = max(seen.versions[fragment], self._applied_version(process, fragment))
             is_needless = not self.disk_of(name).mishaps and self._has_patches(key, held)
             self._check_disk_use(name, is_needless, f"downloads {key}, and holds version {held}")
 
@@ -412,6 +444,7 @@ class TrafficChecks:
         # A whole download removes the older versions first.
         present = self.disk_of(process.machine.name).blobs.keys(key.rpartition("/")[0] + "/")
         count = min((version - _version_of(each)[1] for each in present), default=0)
+        count = min(count, version - self._applied_version(process, fragment))
         if count > 0:
             self._branches[
                 f"a learner applies {'several patches' if count > 1 else 'a patch'}"
@@ -427,15 +460,23 @@ class TrafficChecks:
             seen.versions[fragment] = version
             self._branches["a learner restarts from a version on its disk"] += 1
 
+    def _applied_version(self, process: Process, fragment: int) -> int:
+        """As the process has reported it. It may hold that in memory, and not on its disk."""
+        learner = self._ledger.learners.get(process.machine.name)
+        if learner is None or learner.incarnation != self._incarnations[process].joined_at:
+            return 0
+        return learner.adopted[fragment]
+
     def _has_patches(self, key: str, held: int) -> bool:
         """Whether the store has all patches from a version on, in fewer bytes than this blob."""
         fragment, version = _version_of(key)
         patches = [self._merges[fragment, each + 1] for each in range(held, version)]
-        sizes = [
-            self._blobs.size(patch_key(self._run, fragment, each.version, each.patch)) or 0
+        keys = [
+            patch_key(self._run, fragment, each.version, each.patch)
             for each in patches
             if each.patch is not None
         ]
+        sizes = [0 if each in self._damaged_keys else self._blobs.size(each) or 0 for each in keys]
         return all(sizes) and sum(sizes) < (self._blobs.size(key) or 0)
 
     def _check_disk_use(self, name: str, is_needless: bool, what: str) -> None:

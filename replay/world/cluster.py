@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from tempfile import gettempdir
 from typing import Any, cast
 
 import torch
@@ -175,14 +176,17 @@ class WorldCluster:
             tape=WorldTape(connection),
             inboxes={each: WorldInbox(connection, each, on_send) for each in run.regions},
             heartbeats=WorldHeartbeats(connection),
-            store=WorldStoreClient(process, self.store, self.checks),
+            store=WorldStoreClient(process, self.store, self.checks, self.checks.points),
             calls=WorldCalls(connection),
             host=process.host,
             disk=WorldDiskClient(process, disk, self.checks.traffic) if disk else None,
         )
         region = next((each.region for each in self.scenario.learners if each.id == name), "home")
         here = HereConfig(
-            store=self.store.blobs.url, region=region, cache_mb=self.scenario.cache_mb
+            store=self.store.blobs.url,
+            region=region,
+            cache_mb=self.scenario.cache_mb,
+            disk=gettempdir(),  # for the unnamed files of versions beyond `cache_mb`
         )
         config = Config(run=run, here=here)
         match process.machine.role:

@@ -87,6 +87,7 @@ FAULT_KINDS = {
     "disk-wiped": FaultKind("a learner's disk is wiped, while it runs or as it is killed", 4, 1, 8),
     "disk-damaged": FaultKind("files on a learner's disk are truncated or changed", 4, 1, 8),
     "disk-full": FaultKind("a learner's disk is full", 3, 3, 40),
+    "patch-damaged": FaultKind("the newest patch is changed, truncated or lost in the store", 4),
     "set": FaultKind("an operator changes settings", 8),
     "set-at-takeover": FaultKind("settings change as the leader is killed", 2, 2, 10),
     "set-at-closing": FaultKind("settings change around the start of the closing pass", 1),
@@ -102,5 +103,7 @@ NEED_RULES_3 = (
     "set-at-takeover",
     "set-at-closing",
 )
+
+NEED_RULES_6 = ("patch-damaged",)
 
 AT_THE_START = ("early-blow-up", "late-open")

@@ -12,10 +12,11 @@ from typing import TypeVar
 
 import numpy as np
 
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.formats.tensors import Floats, read_tensors
-from decodiloco.store.keys import global_key
+from decodiloco.store.keys import patch_key
 from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from replay.world import bad_data
@@ -150,6 +151,7 @@ class ActiveFault:
                 lambda disk: disk.damage(self._draws["damage"])
             ),
             "disk-full": lambda: self._set(choice(disks), "is_full", True, False),
+            "patch-damaged": self._damage_next_patch,
             "set": self._change_settings,
             "set-at-takeover": self._change_at_takeover,
             "set-at-closing": self._change_at_closing,
@@ -300,6 +302,23 @@ class ActiveFault:
         if self._draws["kill"].random() < 0.5:
             self._kill(each for each in cluster.running() if each.machine is machine)
 
+    def _damage_next_patch(self) -> None:
+        """Once its merge is recorded, and before a learner has it."""
+        cluster = self._cluster
+
+        def damage(process: Process, point: str) -> None:
+            if point != "fragment_merged folded":
+                return
+            cluster.traps.remove(damage)
+            events = (each.event for each in reversed(cluster.checks.records))
+            merge = next(each for each in events if isinstance(each, FragmentMerged))
+            if merge.patch:
+                key = patch_key(cluster.server.run, merge.fragment, merge.version, merge.patch)
+                cluster.write_log("world", f"{key} is damaged")
+                cluster.store.damage(key, self._draws["damage"])
+
+        cluster.traps.append(damage)
+
     def _tear_recording(self) -> None:
         checks = self._cluster.checks
         if not checks.records:
@@ -325,7 +344,7 @@ class ActiveFault:
     def _blow_up(self) -> None:
         """Multiplies the parameters of a learner after a few steps, and watches the merged ones."""
         cluster, checks = self._cluster, self._cluster.checks
-
+        versions = VersionReader(checks.blobs)
         steps = self._draws["at once"].choice((0, self._draws["steps"].randrange(30)))
 
         def blow_up(process: Process, point: str) -> None:
@@ -349,9 +368,9 @@ class ActiveFault:
 
         def largest_in(state: RunState) -> float:
             arrays: list[Floats] = []
-            for index, merged in enumerate(state.fragments):
-                key = global_key(cluster.server.run, index, merged.version, merged.parameters)
-                arrays += read_tensors(checks.blobs, key, merged.parameters).values()
+            for fragment in range(len(state.fragments)):
+                version = state.version_name(fragment)
+                arrays += read_tensors(versions.whole(version), *version.weights_blob).values()
             return float(np.max([np.abs(each).max() for each in arrays]))
 
         cluster.traps.append(blow_up)

@@ -32,6 +32,7 @@ def possible_values(opened: RunConfig, step: int) -> dict[str, Sequence[object]]
         "gates.direction": (0.3, 0.5, "none"),
         "merge.norm_clip": (1.5, 2.0),
         "retention.keep_merges": (0, 1, 4),
+        "retention.history_mb": (0, 1, 100),
         "retention.pins": ((), (step,), (max(0, step - 2), step + 3)),
         "fragments": (2,),
     }

@@ -6,7 +6,7 @@ processes reach it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
@@ -78,16 +78,37 @@ class WorldStore:
         if blob:
             self.blobs.put(key, [blob])
 
+    def damage(self, key: str, random: Random) -> None:
+        """Changes, truncates or loses a blob that is stored, for good."""
+        size_bytes = self.blobs.size(key)
+        if size_bytes is None or key in self._damaged:
+            return
+        self._damaged.add(key)
+        blob = bytes(self.blobs.read(key, 0, size_bytes))
+        self.blobs.delete(key)
+        if blob := damaged_copy(blob, random.choice(("corrupt", "torn", "missing")), random):
+            self.blobs.put(key, [blob])
+
 
 class WorldStoreClient:
-    """A `BlobStore` whose calls block the calling thread in virtual time."""
+    """A `BlobStore` whose calls block the calling thread in virtual time.
 
-    def __init__(self, process: Process, store: WorldStore, observer: StoreObserver) -> None:
+    `points` are further kill points, by operation and key.
+    """
+
+    def __init__(
+        self,
+        process: Process,
+        store: WorldStore,
+        observer: StoreObserver,
+        points: Mapping[tuple[str, str], str] | None = None,
+    ) -> None:
         self.url = store.blobs.url
         self.progress = CallProgress(process.loop.time)
         self._process = process
         self._store = store
         self._observer = observer
+        self._points = points
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         blob = b"".join(JoinedParts(parts))
@@ -95,6 +116,7 @@ class WorldStoreClient:
         self._observer.on_put(self._process, key, blob)
         self._request(PUT, partial(self._store.put, self._process.draws, key, blob))
         self._process.reach(f"{blob_kind(key)} stored")
+        self._reach_point_of("stored", key)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         read = partial(self._store.blobs.read, key, start, stop)
@@ -106,6 +128,7 @@ class WorldStoreClient:
         part, size_bytes = self._request(GET, lambda: (read(), self._store.blobs.size(key)))
         self._observer.on_read(self._process, key, size_bytes or 0)
         self._process.reach(f"{blob_kind(key)} read")
+        self._reach_point_of("read", key)
         return part
 
     def size(self, key: str) -> int | None:
@@ -124,9 +147,14 @@ class WorldStoreClient:
 
         self._request(PUT, delete)
         self._process.reach("blobs deleted")
+        self._reach_point_of("deleted", key)
 
     def close(self) -> None:
         """Nothing is held open."""
+
+    def _reach_point_of(self, operation: str, key: str) -> None:
+        if self._points and (point := self._points.get((operation, key))):
+            self._process.reach(point)
 
     def _transfer(self, key: str) -> None:
         self._process.check_alive()

@@ -49,6 +49,7 @@ from replay.world.draws import Draws
 from replay.world.faults import FaultInjector
 from replay.world.model import seeded_global_generators, split_tensors
 from replay.world.process import START_TIME_SECONDS, Process
+from replay.world.rebuilds import rebuild_promised_states
 from replay.world.store import WorldDisk
 from streams.codec import make_envelope
 from streams.envelope import genesis_digest
@@ -192,6 +193,8 @@ class World:
         checks.tape.finish(cluster.server.attempted, cluster.server.acknowledged)
         is_damaged = checks.damaged_keys.__contains__
         checks.tape.deletions.check_store(checks.records, opening, self.blobs.size, is_damaged)
+        if self.scenario.rules >= 6:
+            rebuild_promised_states(checks.tape, self.blobs)
         self._fork_if_due(math.inf)
 
     def _fork_if_due(self, merges: float) -> None:
@@ -348,7 +351,7 @@ def _store(parent: WorldCluster, plan: ForkPlan, point: ForkPoint) -> MemoryStor
             path = Path(folder) / disk_name(state.run, point.opened_digest, name)
             for key in disk.blobs.keys(prefixes_of(state.run)["checkpoint"]):
                 DiskStore(path, durable_prefix="none").put(key, [disk.read(key)])
-        stores = ForkStores(parent.checks.blobs, blobs, Path(folder))
+        stores = ForkStores(parent.checks.blobs, blobs, Path(folder), lambda: parent.checks.records)
         store_fork(point, run, stores.parent.url, stores, ignore_progress)
     return blobs
 

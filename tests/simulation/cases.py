@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from decodiloco.learner.machine import commands
-from decodiloco.syncer import service
+from decodiloco.syncer import command_runner, service
 from replay.invariants import blobs
 from replay.world.fault_plan import NEED_MERGERS, Fault
 from replay.world.faults import FaultInjector
@@ -91,6 +91,7 @@ for _fault, _branch in (
     ("old-syncer", "a leader stands down"),
     ("nats-hang", "a takeover is lost to another"),
     ("append-unknown", "a deposed leader's batch is refused"),
+    ("patch-damaged", "a version is stored out of turn"),
 ):
     CASES[_branch] = Case(takes(_branch, f"hardship {_fault}"), (_fault,))
 
@@ -382,3 +383,42 @@ def the_run_closes_while_a_learner_loads(world, spy):
     cluster.traps.append(stall)
     cluster.scheduler.call_later(world.scenario.fault_seconds - 5, cluster.start, late)
     return lambda: stalled & cluster.models.keys()
+
+
+@case()
+def a_patch_is_damaged_while_a_due_version_hangs(world, spy):
+    """No horizon may release the deltas of that version, since the next leader must store it."""
+    cluster = world.cluster
+
+    def hang(process, point):
+        if point == "version partly stored":
+            cluster.traps.remove(hang)
+            FaultInjector(cluster, world.clients, [Fault("patch-damaged", 0, 0.0, 1.0, 1)])
+            process.threads.sleep(15.0)
+            cluster.kill(process, 1.0)
+
+    cluster.traps.append(hang)
+    return takes("a version is stored out of turn", "a store is swept")(world, spy)
+
+
+@case()
+def a_due_version_overtakes_one_that_a_learner_has_asked_for(world, spy):
+    """By the time the leader gets to the older one, its deltas are deleted."""
+    cluster = world.cluster
+    every = world.scenario.run.store_every_versions
+
+    def damage_for_the_others(process, point):
+        if point == "patch read":
+            cluster.traps.remove(damage_for_the_others)
+            (key,) = (key for key in world.blobs.keys("world/") if blob_kind(key) == "patch")
+            cluster.store.damage(key, process.draws["damage"])
+
+    def hang(version, _):
+        if (version.version + version.fragment) % every:
+            cluster.running("syncer")[0].threads.sleep(25.0)
+            return True
+        return False
+
+    cluster.traps.append(damage_for_the_others)
+    world.checks.had_fault = True
+    return partial(any, spy(command_runner, "store_version", hang))

@@ -16,6 +16,7 @@ _MODULES = (
     "guards",
     "patches",
     "forks",
+    "versions",
 )
 
 for _module in _MODULES:

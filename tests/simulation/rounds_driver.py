@@ -35,6 +35,7 @@ from decodiloco.protocol.draft_events import (
     compose_batch,
     from_merge,
     from_message,
+    from_stored_version,
     from_timed_command,
 )
 from decodiloco.protocol.machine import fold
@@ -108,6 +109,9 @@ class TimedSyncer:
                 if command.key not in self.merging:
                     self.merging.add(command.key)
                     self.world.later(MERGE_SECONDS, lambda a=command: self.write(self.merged(a)))
+            elif isinstance(command, syncer_commands.StoreVersion):
+                self.write(from_stored_version(command))
+                return
             elif isinstance(command, (syncer_commands.OpenRound, syncer_commands.CloseWindow)):
                 since = self.folded_at.get(command.since, 0.0)
                 left = since + command.after_seconds - self.world.now

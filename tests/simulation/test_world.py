@@ -17,6 +17,7 @@ from decodiloco.config.settings import EndConfig
 from decodiloco.process.progress import ignore_progress
 from decodiloco.store.formats.codecs import tensor_codec
 from replay import cli
+from replay.invariants.recorded_run import check_recorded_run
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from replay.world import branches
@@ -56,7 +57,7 @@ def test_the_hard_runs_have_every_fault():
     scenarios = [stored(name) for name in HARD]
     assert {fault.kind for each in scenarios for fault in each.faults} == set(FAULT_KINDS)
     assert {len(each.mergers) for each in scenarios} == {0, 1, 2}
-    assert {each.rules for each in scenarios} == {1, 2, 3}
+    assert {each.rules for each in scenarios} == {1, 2, 3, 6}
 
 
 def test_each_logged_branch_has_a_case():
@@ -133,6 +134,19 @@ def test_a_fork_continues_under_faults_and_is_saved_beside_its_parent(tmp_path):
     report = verify_run(find_source(save_record(world, tmp_path) / "fork"), 1, ignore_progress)
     merges = outcome.merges - world.checks.tape.state.step
     assert (report.first_difference, report.merges_checked) == (None, merges)
+
+
+def test_a_short_run_of_rules_6_passes_each_of_its_kill_points(tmp_path):
+    world = World(stored("world: rebuilt versions"), ReferenceFold)
+    passed = set()
+    world.cluster.traps.append(lambda process, point: passed.add((process.machine.role, point)))
+
+    outcome = world.play()
+
+    assert outcome.broken is None and outcome.checked["archived before deleted"]
+    points = {(role, at) for role, each in branches.RULES_6_POINTS.items() for at in each}
+    assert points - passed == set()
+    assert check_recorded_run(find_source(save_record(world, tmp_path)), ignore_progress)[1] is None
 
 
 def spin():

@@ -4,6 +4,7 @@ from replay.invariants import blobs, retention, rounds, state, versions
 from replay.invariants.checker import EVENT_INVARIANTS, EventsApply, NoInternalErrors
 from replay.invariants.invariant import Invariant
 from replay.world import invariants as world
+from replay.world.rebuilds import ArchiveAllowsDeletions
 from replay.world.steering import SettingsFollowTheRound
 
 WORLD_INVARIANTS = (
@@ -22,6 +23,7 @@ WORLD_INVARIANTS = (
     world.RestoresWhatItNames,
     SettingsFollowTheRound,
     world.ForkContinuesParent,
+    ArchiveAllowsDeletions,
 )
 
 

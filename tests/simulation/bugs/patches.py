@@ -9,8 +9,8 @@ from decodiloco.learner.machine import checkpoints, rounds, traffic
 from decodiloco.learner.tensors import model
 from decodiloco.learner.tensors.version_part import VersionPart
 from decodiloco.merge import fragment
-from decodiloco.merge.fragment import WrittenVersions
 from decodiloco.merge.patch import PatchedTensor
+from decodiloco.merge.version_cache import HeldBlobs
 from decodiloco.protocol import admission
 from decodiloco.store.formats.blob_builder import BlobBuilder
 from tests.simulation.bugs.merges import WRONG_RESULT
@@ -48,8 +48,7 @@ def residual_lost_in_a_takeover():
     """A leader that keeps versions in memory takes the residual only from there."""
 
     def wrong(open_previous, order, store):
-        has_memory = isinstance(store, WrittenVersions) and store._bytes_max
-        is_lost = has_memory and order.fragment not in store._keys
+        is_lost = not isinstance(store, HeldBlobs)
         return open_previous(replace(order, residual=None) if is_lost else order, store)
 
     yield around(fragment, "_open_previous", wrong)

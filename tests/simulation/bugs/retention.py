@@ -3,9 +3,8 @@
 from dataclasses import replace
 
 from decodiloco.protocol import horizon
-from decodiloco.store.run.retention import deletable_blobs
-from decodiloco.syncer import command_runner as retention_jobs
-from decodiloco.syncer import leader_term
+from decodiloco.store.run.inventory import Inventory
+from decodiloco.syncer import checkpoint_pruner, retention_jobs
 from tests.simulation.bugs.registry import after, around, bug, constant, given
 
 NEEDED, BELOW = "horizon keeps what is needed", "only below the horizon"
@@ -48,25 +47,21 @@ def horizon_too_early():
 @bug(BELOW)
 def swept_above():
     """A sweep goes ten events beyond the horizon."""
-
-    def wrong(deletable, run, events, position):
-        return deletable(run, events, position + 10)
-
-    yield around(retention_jobs, "deletable_blobs", wrong)
+    yield given(Inventory, "_unneeded", "horizon", lambda position: position + 10)
 
 
 @bug(BELOW)
 def swept_before_the_event():
     """Blobs are deleted before the horizon is on the tape."""
 
-    def wrong(raise_horizon, store, state, command, events):
-        draft = raise_horizon(store, state, command, events)
+    def wrong(raise_horizon, store, state, command, events, inventory):
+        draft = raise_horizon(store, state, command, events, inventory)
         kept = draft.decide(state).kept
-        for key, _ in deletable_blobs(state.run, events, command.position, kept):
+        for key, _ in inventory._blobs_at(inventory._unneeded(command.position, kept)):
             store.delete(key)
         return draft
 
-    yield around(retention_jobs, "raise_horizon", wrong)
+    yield around(retention_jobs, "_raise_horizon", wrong)
 
 
 @bug(BELOW)
@@ -78,4 +73,4 @@ def newest_delta_swept():
 @bug(BELOW)
 def one_checkpoint_too_few():
     """Only a learner's newest checkpoint is kept, where two were asked for."""
-    yield after(leader_term, "checkpoints_to_keep", lambda keep: min(keep, 1))
+    yield after(checkpoint_pruner, "checkpoints_to_keep", lambda keep: min(keep, 1))
