@@ -13,15 +13,36 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from decodiloco.protocol.commands import CloseWindow, MergeFragment, OpenRound, pending_commands
-from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
+from decodiloco.merge.order import StoredMerge
+from decodiloco.protocol.commands import (
+    CloseWindow,
+    MergeFragment,
+    OpenRound,
+    StoreVersion,
+    pending_commands,
+)
+from decodiloco.protocol.draft_events import (
+    MeasuredWaits,
+    from_merge,
+    from_stored_version,
+    from_timed_command,
+)
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
 from replay.verify.event_checks import EventChecker
 from streams.codec import decode_envelope, decode_message, encode_envelope, encode_event
 from streams.errors import Unreadable
 from streams.events import LearnerMessage
-from tests.support.builders import adopted, closing, digest, evaluated, joined, left, left_out
+from tests.support.builders import (
+    adopted,
+    closing,
+    digest,
+    evaluated,
+    joined,
+    left,
+    left_out,
+    manifest,
+)
 from tests.support.syncer_driver import with_learners
 
 FRAGMENTS = 3
@@ -122,6 +143,8 @@ class HostileRun:
         for command in pending_commands(driver.state):
             if isinstance(command, (OpenRound, CloseWindow)):
                 self.write_timed(command)
+            elif isinstance(command, StoreVersion):
+                driver.put(from_stored_version(command))
             elif isinstance(command, MergeFragment):
                 offers = driver.state.rounds[command.round].offers
                 hostile = [p for p in offers if driver.state.offers[p].learner == "h"]
@@ -129,7 +152,10 @@ class HostileRun:
                     () if delta_passes else tuple(left_out(p, "not finite: t000") for p in hostile)
                 )
                 if len(out) < len(offers):
-                    driver.merge(command.round, out)
+                    kept = tuple(p for p in offers if delta_passes or p not in hostile)
+                    blob = manifest(f"round {command.round}")
+                    made = StoredMerge(kept, out, blob, blob, blob, 0.0, ())
+                    driver.put(from_merge(command, made, 0.1))
                 else:
                     driver.abandon(command.round, out)
 

@@ -15,10 +15,10 @@ from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
-from decodiloco.protocol.state import BandwidthReview, PendingOffers, RunState
+from decodiloco.protocol.state import BandwidthReview, PendingOffers, RunState, StoredVersions
 from streams.errors import ChainBroken
 from tests.property.test_protocol_laws import random_history
-from tests.support.builders import closed
+from tests.support.builders import closed, version_stored
 from tests.support.random_run import RandomRun
 from tests.support.syncer_driver import with_open_round
 
@@ -109,6 +109,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "earlier_incarnations": (("operator", 2, 1),),
         "timings": replace(state.timings, merge_seconds=9.0),
         "retention": replace(state.retention, asked=7),
+        "stored_versions": (StoredVersions(state.fragments[0], 7, version_stored()),),
         "closing": "asked",
         "closing_rounds": (1, 2, 3, 4),
         "closed": closed(),

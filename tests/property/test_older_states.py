@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from decodiloco.config.settings import RetentionConfig
+from decodiloco.store.run.inventory import Inventory
 from decodiloco.store.run.retention import (
     KeptStates,
     OlderStates,
     PositionedBlobEvent,
-    deletable_blobs,
     thinned,
 )
 from streams.event_parts import KEPT_MAX
@@ -61,11 +61,13 @@ def test_running_statistics_go_with_their_states():
 
     kept = OlderStates(events, horizon, [0]).added_to([horizon], retention, None, 10)
 
+    inventory = Inventory("r")
     for position, event in (*events, (horizon + 1, horizon_raised(horizon, *kept))):
+        inventory.add(sealed(event, position))
         tape.add(sealed(event, position))
     # The opening's; for the pin, those of a fork and of an export; the newest.
     assert [each.step for each in tape.statistics.values()] == [0, 3, 4, 9]
-    assert sum("/buffers/" in key for key, _ in deletable_blobs("r", events, horizon, kept)) == 6
+    assert sum("/buffers/" in key for key in inventory.released_keys()) == 6
 
 
 def test_the_ages_of_a_long_run_stay_roughly_geometric():

@@ -47,6 +47,7 @@ def random_opening(seed: int) -> Opening:
     chosen = kinds[seed % len(kinds)]
     chosen["regions"] = ("home", "away") if seed % 2 else ("home",)
     chosen["training"] = {"checkpoint_steps": 10**6 if seed % 3 else 7}
+    chosen["store_every_versions"] = 2
     return opening_of(chosen.pop("fragments"), **chosen)
 
 

@@ -6,13 +6,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.inventory import Inventory
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,
-    deletable_blobs,
     positions_kept,
 )
-from tests.support.builders import RUN, checkpointed, merged, offered, snapshot_stored
+from tests.support.builders import (
+    RUN,
+    checkpointed,
+    horizon_raised,
+    merged,
+    offered,
+    opened,
+    snapshot_stored,
+    swept,
+    tape_of,
+)
 
 FRAGMENTS = 2
 LEARNERS = st.sampled_from("ab")
@@ -33,21 +43,39 @@ EVENTS = st.one_of(
     ),
     st.builds(snapshot_stored, st.integers(1, 6)),
 )
-HISTORIES = st.lists(EVENTS, max_size=25).map(
-    lambda events: [PositionedBlobEvent(at, event) for at, event in enumerate(events, 2)]
-)
-POSITIONS = st.integers(0, 30)
+
+
+def positioned(events):
+    """Any blob may be named again, but a version is merged once."""
+    once = []
+    for event in events:
+        if event.kind != "fragment_merged" or event not in once:
+            once.append(event)
+    return [PositionedBlobEvent(at, event) for at, event in enumerate(once, 2)]
+
+
+HISTORIES = st.lists(EVENTS, max_size=25).map(positioned)
+POSITIONS = st.integers(1, 30)
+
+
+def released_by(events, *horizons):
+    """The keys that the sweeps delete; a horizon is its position and those that it keeps."""
+    history = [opened(), *(each.event for each in events)]
+    for position, kept in horizons:
+        history += [horizon_raised(position, *sorted(at for at in kept if at <= position)), swept()]
+    inventory = Inventory(RUN)
+    released = set()
+    for envelope in tape_of(history):
+        inventory.add(envelope)
+        released.update(inventory.released_keys())
+    return released
 
 
 @given(HISTORIES, POSITIONS, st.frozensets(POSITIONS))
-def test_no_blob_of_a_retained_event_is_deleted(events, horizon, kept):
-    deleted = dict(deletable_blobs(RUN, events, horizon, kept))
-    for position, event in events:
-        for key, _ in blobs_named_by(RUN, event):
-            if position > horizon or position in kept:
-                assert key not in deleted
-    names = {key for _, event in events for key, _ in blobs_named_by(RUN, event)}
-    assert set(deleted) <= names
+def test_a_horizon_releases_the_blobs_that_no_retained_event_names(events, horizon, kept):
+    named = [(at, key) for at, event in events for key, _ in blobs_named_by(RUN, event)]
+    retained = {key for at, key in named if at > horizon or at in kept}
+    assert released_by(events, (horizon, kept)) == {key for _, key in named} - retained
 
 
 @given(HISTORIES, POSITIONS, POSITIONS, st.frozensets(POSITIONS))
@@ -58,11 +86,8 @@ def test_two_sweeps_delete_the_same_as_one_to_the_later_horizon(events, horizon,
     kept_before = positions_kept(events, first, needs)
     left = [each for each in events if each.position > first or each.position in kept_before]
     kept = positions_kept(left, second, needs)
-    deleted = {
-        *dict(deletable_blobs(RUN, events, first, kept_before)),
-        *dict(deletable_blobs(RUN, left, second, kept)),
-    }
-    assert deleted == set(dict(deletable_blobs(RUN, events, second, kept)))
+    deleted = released_by(events, (first, kept_before), (second, kept))
+    assert deleted == released_by(events, (second, kept))
 
 
 @given(HISTORIES, POSITIONS, st.frozensets(POSITIONS))

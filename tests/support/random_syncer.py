@@ -21,6 +21,7 @@ from decodiloco.protocol.commands import (
     MergeFragment,
     OpenRound,
     StoreSnapshot,
+    StoreVersion,
     pending_commands,
 )
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
@@ -140,10 +141,12 @@ class RandomSyncer:
             self.jobs.setdefault(key, (self.state, command))
 
     def finish_job(self, key: str, has_bad_deltas: bool = False) -> None:
-        """Finishes a merge, a snapshot or the closing digest."""
+        """Finishes a merge, a stored version, a snapshot or the closing digest."""
         state, command = self.jobs.pop(key)
         if isinstance(command, MergeFragment):
             self.write([self._merged(state, command, has_bad_deltas)])
+        elif isinstance(command, StoreVersion):
+            self.write([draft_events.from_stored_version(command)])
         elif isinstance(command, StoreSnapshot):
             stored = manifest(f"snapshot {state.position}", codec="msgpack")
             self.write([draft_events.from_snapshot(state.position, stored)])
