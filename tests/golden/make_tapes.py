@@ -60,8 +60,10 @@ RELEASED = (
     "world-3",
     "live-4",
     "world-4",
+    "live-5",
+    "world-5",
 )
-SEED, MERGES = 158, 15
+SEED, MERGES = 63, 15
 VOCABULARY = (
     "a",
     "learner",
@@ -88,6 +90,7 @@ def make_live(folder: Path) -> None:
         "fragments": 3,
         "inner_steps": 600,
         "learners_min": 2,
+        "store_every_versions": 2,
         "retention": {"keep_merges": 0},
         "model": {"layers": 1, "width": 8, "heads": 2, "context": 16},
         "training": {"data": str(folder / TEXT), "batch_sequences": 2},
