@@ -292,7 +292,7 @@ class Transfers:
             return None
 
     async def _await_stored_version(self, job: FetchJob, error: Corrupt) -> None:
-        """Asks for a stored version that is newer than the job's. Raises `error` if none comes."""
+        """Asks for a stored version that is newer than the job's. Raises Orphaned if none comes."""
         command = job.command
 
         def has_newer() -> bool:
@@ -303,9 +303,14 @@ class Transfers:
             return
         self._core.disk.report_bad_patch(error)
         self.lacking.add(command.fragment)
+        seconds_max = self._core.run.times.orphan_seconds_max
         try:
-            if not await self._changes.wait(has_newer, self._core.run.times.orphan_seconds_max):
-                raise error
+            if not await self._changes.wait(has_newer, seconds_max):
+                raise Orphaned(
+                    f"run {self._core.run.name}: {error}, and no syncer has stored fragment "
+                    f"{command.fragment} whole in {seconds_max:.0f} s; check that one is running, "
+                    "then start this learner again"
+                )
         finally:
             self.lacking.discard(command.fragment)
 
