@@ -14,7 +14,7 @@ from decodiloco.config import HereConfig
 from decodiloco.merge.order import VersionName
 from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.blobs import BlobReader, JoinedParts, Part, check_range
-from decodiloco.store.byte_buffer import ByteBuffer, FileBuffer, MemoryBuffer
+from decodiloco.store.byte_buffer import ByteBuffer, FileBuffer, MemoryBuffer, VersionPool
 from streams.value import Value
 
 STATE_BYTES_PER_ELEMENT = 10  # weights and momentum in float32, and the residual in bf16
@@ -60,6 +60,7 @@ class VersionCache:
             memory_bytes_max = free_memory_bytes() // 4
         self.memory_bytes_max = memory_bytes_max
         self._folder = folder
+        self._pool = VersionPool()
         self._lock = Lock()
         self._held: dict[int, HeldVersion] = {}
         self._memory_bytes: dict[int, int] = {}  # by fragment
@@ -94,5 +95,5 @@ class VersionCache:
     def allocate(self, version: VersionName, nbytes: int) -> ByteBuffer:
         """A buffer for a blob of this version's fragment."""
         if self.reserve_memory(version):
-            return MemoryBuffer(nbytes)
+            return MemoryBuffer(nbytes, self._pool)
         return FileBuffer(nbytes, self._folder)

@@ -71,10 +71,13 @@ class MemoryPool:
 class TensorPool(MemoryPool):
     """For the sizes of a model's tensors, which recur. It keeps the newest blocks, all mapped."""
 
+    WASTE_MAX = 0.0  # the fraction by which a reused block may be too large
+
     def _reuse(self, nbytes: int) -> Bytes:
         for _ in range(len(self._free)):
             with suppress(IndexError):  # another thread has taken it
-                if (block := self._free.pop(0)).nbytes == nbytes:
+                block = self._free.pop(0)
+                if nbytes <= block.nbytes <= (1 + self.WASTE_MAX) * nbytes:
                     return block
                 self._free.append(block)
         return allocate_bytes(nbytes)
@@ -84,6 +87,23 @@ class TensorPool(MemoryPool):
         with suppress(IndexError):
             while self.free_bytes > self._bytes_max:
                 self._free.pop(0)
+
+
+class VersionPool(TensorPool):
+    """Passes the blocks of a replaced version on to the next merge, however large they are.
+
+    Fragments have similar sizes. A block may be held for long, so it must fit closely.
+    """
+
+    BLOCKS_MAX = 4  # weights, momentum, residual and patch
+    WASTE_MAX = 0.125
+
+    def __init__(self) -> None:
+        super().__init__(0)
+
+    def _release(self, block: Bytes) -> None:
+        self._free.append(block)
+        del self._free[: -self.BLOCKS_MAX]
 
 
 def lend(block: Bytes, release: Callable[[Bytes], None]) -> Bytes:
@@ -105,9 +125,9 @@ class MemoryBuffer:
 
     is_in_memory = True
 
-    def __init__(self, nbytes: int) -> None:
+    def __init__(self, nbytes: int, pool: MemoryPool | None = None) -> None:
         self.nbytes = nbytes
-        self._bytes = _pool.allocate(nbytes)
+        self._bytes = (pool or _pool).allocate(nbytes)
 
     def reserve(self, start: int, stop: int) -> Bytes:
         """An array to write this range into. Call `commit` afterwards."""

@@ -125,7 +125,11 @@ def report(folder: Path, samples: list[Sample]) -> Iterator[str]:
         is_swept = part == "store: merges" and retention.keep_merges
         if is_swept or (part == "store: checkpoints" and retention.checkpoints_kept):
             level, note = series.max(axis=0), "measured peak"
-            if is_swept and last.merges < 2 * retention.keep_merges:
+            if is_swept and retention.history_mb:
+                merges_max = min(merges_a_day, retention.history_mb * 1e6 / max(1.0, growth[0]))
+                level = np.maximum(level, growth * merges_max)
+                note = "linear, up to the budget"
+            elif is_swept and last.merges < 2 * retention.keep_merges:
                 level = series[-1] / last.merges * 2 * retention.keep_merges
                 note = f"PEAK NOT REACHED: computed for {2 * retention.keep_merges} merges"
             unnamed = [
