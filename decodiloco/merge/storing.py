@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from decodiloco.errors import BlobMissing
+from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.merge.fragment import (
     MERGE_FETCH_PAUSE_SECONDS,
     MERGE_FETCH_PAUSE_SECONDS_MAX,
@@ -23,7 +23,7 @@ from decodiloco.merge.order import (
     VersionName,
 )
 from decodiloco.merge.version_cache import HeldBlobs, HeldVersion
-from decodiloco.merge.versions import VersionReader
+from decodiloco.merge.versions import VersionReader, read_through
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.local import LocalStore, StagedFile
 from decodiloco.store.blobs import BlobReader, BlobStore, LazyParts, put_all
@@ -101,3 +101,16 @@ def store_version(version: VersionName, versions: VersionReader) -> None:
     for key, _ in version.state_blobs:
         if key in held:  # otherwise it was read from the store
             versions.store.put(key, held[key])
+
+
+def repair_version(version: VersionName, versions: VersionReader) -> None:
+    """Reads a stored version back, and stores again each blob that is missing or damaged."""
+    store = versions.store
+    for key, manifest in version.state_blobs:
+        try:
+            read_through(store, [(key, manifest)])
+        except (BlobMissing, BlobCorrupt):
+            parts = versions.whole(version).parts.get(key)
+            if parts is not None:  # or else the second read has found it intact
+                store.delete(key)  # a put does not replace a blob
+                store.put(key, parts)

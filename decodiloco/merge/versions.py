@@ -96,6 +96,13 @@ class VersionReader:
             if held is None or held.name.version < version.version:
                 self._recompute(version)
 
+    def ancestor(self, version: VersionName, number: int) -> VersionName:
+        """The earlier version of the same fragment that has this number."""
+        earlier = version
+        while earlier.version > number:
+            earlier = self._recipe_of(earlier, version).order.base
+        return earlier
+
     def held(self, version: VersionName, is_whole: bool = True) -> HeldBlobs | None:
         """The version, if this process holds it."""
         held = self.cache.get(version.fragment)
@@ -193,7 +200,7 @@ class VersionReader:
             if is_whole and version.report:
                 self._read_report(version, version.report)
             if is_replaceable and not will_be_read:
-                self._read_through(blobs)
+                read_through(self.store, blobs)
         except BlobMissing:
             return None
         except BlobCorrupt as error:
@@ -229,12 +236,6 @@ class VersionReader:
             if size_bytes < manifest.bytes:
                 raise BlobCorrupt(f"blob {key} has {size_bytes} bytes of {manifest.bytes}")
 
-    def _read_through(self, blobs: Iterable[tuple[str, Manifest]]) -> None:
-        for key, manifest in blobs:
-            blob = open_tensors(self.store, key, manifest, will_read_all=True)
-            for index in range(blob.chunk_count):
-                blob.read_chunk(index)
-
     def _keep_unless_older(self, rebuilt: HeldVersion) -> None:
         """A version that is rebuilt to be stored must not displace the base of the next merge."""
         held = self.cache.get(rebuilt.name.fragment)
@@ -243,6 +244,14 @@ class VersionReader:
 
     def _warn_of_damage(self, error: BlobCorrupt) -> None:
         self._log.warning("a stored blob is damaged; rebuilding from the deltas", error=str(error))
+
+
+def read_through(store: BlobStore, blobs: Iterable[tuple[str, Manifest]]) -> None:
+    """Raises BlobMissing or BlobCorrupt unless all bytes have their digests."""
+    for key, manifest in blobs:
+        blob = open_tensors(store, key, manifest, will_read_all=True)
+        for index in range(blob.chunk_count):
+            blob.read_chunk(index)
 
 
 def rebuilding_threads() -> int:

@@ -35,13 +35,13 @@ def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
     stored = size.learners * delta + size.patch_bytes + size.whole_bytes / size.stores_every
     segments = cycle_seconds / ARCHIVE_AGE_SECONDS
     per_cycle = {
-        "written_bytes": stored + uploaded,
-        "disk_written_bytes": _disk_bytes(size),
-        "downloaded_bytes": size.learners * (delta + size.patch_bytes),
-        "write_requests": fragments * puts + uploaded / BACKGROUND_PART_BYTES + segments,
-        "read_requests": fragments * gets,
+        "written_bytes_per_day": stored + uploaded,
+        "disk_written_bytes_per_day": _disk_bytes(size),
+        "downloaded_bytes_per_day": size.learners * (delta + size.patch_bytes),
+        "write_requests_per_day": fragments * puts + uploaded / BACKGROUND_PART_BYTES + segments,
+        "read_requests_per_day": fragments * gets,
     }
-    return {f"{key}_per_day": round(each * DAY / cycle_seconds) for key, each in per_cycle.items()}
+    return {key: round(each * DAY / cycle_seconds) for key, each in per_cycle.items()}
 
 
 def _uploaded_checkpoint_bytes(size: StoreSize) -> float:

@@ -37,12 +37,14 @@ from decodiloco.connect.tape_check import (
 from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.merge.self_test import self_test
+from decodiloco.merge.storing import repair_version
 from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.keys import operator_endpoint, roster_learners
 from decodiloco.operate.resume_point import find_resume_point
 from decodiloco.process.progress import progress
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.state import RunState
+from decodiloco.protocol.stored_versions import is_newest_stored
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.keys import opening_key, prefixes_of
@@ -414,7 +416,10 @@ def _check_newest_versions(store: BlobStore, state: RunState) -> None:
     versions = VersionReader(store)
     for fragment in range(len(state.fragments)):
         try:
-            versions.whole(state.version_name(fragment))
+            version = state.version_name(fragment)
+            versions.whole(version)
+            if is_newest_stored(state, fragment):  # the lost part of the run may have replaced it
+                repair_version(version, versions)
         except BlobMissing as error:
             raise BlobMissing(
                 f"{error}. It was deleted by retention or lost, so the run cannot continue from "

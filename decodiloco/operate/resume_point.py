@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from decodiloco.errors import BlobCorrupt, VersionLost
 from decodiloco.merge.order import VersionName
+from decodiloco.merge.storing import repair_version
 from decodiloco.merge.versions import VersionReader, rebuilding_threads
 from decodiloco.process.progress import ReportProgress, ignore_progress
 from decodiloco.protocol.machine import fold, initial_state
@@ -19,7 +20,7 @@ from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
-from streams.events import FragmentMerged, RunClosed
+from streams.events import FragmentMerged, RunClosed, VersionStored
 
 
 class ResumePoint(NamedTuple):
@@ -32,6 +33,7 @@ class ResumePoint(NamedTuple):
 class _Version(NamedTuple):
     position: int  # of the event that made it
     name: VersionName
+    is_stored: bool = False  # then learners download it whole
 
 
 def find_resume_point(
@@ -55,6 +57,8 @@ def find_resume_point(
                 with_tape.weights(name)
             else:
                 _make_resumable(name, plain, with_tape)
+                if versions[index].is_stored:
+                    repair_version(name, with_tape)
         except (VersionLost, BlobCorrupt) as error:
             if isinstance(error, VersionLost):
                 index -= name.version - error.version
@@ -99,6 +103,10 @@ def _read_versions(
         if isinstance(event := envelope.event, FragmentMerged):
             name = first.version_name(event.fragment, version_made_by(event))
             by_fragment[event.fragment].append(_Version(last, name))
+        elif isinstance(event, VersionStored):
+            versions = by_fragment[event.fragment]
+            index = event.version - versions[0].name.version
+            versions[index] = _Version(*versions[index][:2], is_stored=True)
         elif isinstance(event, RunClosed):
             closed_at = last
     return by_fragment, last, closed_at

@@ -41,7 +41,7 @@ from decodiloco.syncer.follower import catch_up, read_snapshot
 from decodiloco.syncer.retention_jobs import RetentionJobs
 from decodiloco.syncer.service import fingerprint
 from streams.address import strip_credentials
-from streams.errors import TransientError, UsageError
+from streams.errors import Failure, TransientError, UsageError
 from streams.events import (
     Event,
     FragmentMerged,
@@ -154,7 +154,11 @@ class _LastWriter:
             version = version_made_by(event)
             if added_bytes > sum(each.bytes for each in manifests_of(event) if each):
                 name = self.state.version_name(event.fragment, version)
-                await asyncio.to_thread(store_version, name, versions)
+                try:
+                    await asyncio.to_thread(store_version, name, versions)
+                except Failure as error:  # as on a full disk; it only saves further space
+                    get_logger(WRITER).warning(f"keeping the deltas of {name}", error=str(error))
+                    continue
                 await self._append(version_stored(self.state, event.fragment, version))
 
     async def _kept_below(self, then: RunState) -> tuple[int, ...]:

@@ -7,7 +7,7 @@ small steps, only while they exceed `retention.history_mb`.
 
 from __future__ import annotations
 
-from decodiloco.protocol.state import Horizon, RetentionState, RunState, SnapshotReference
+from decodiloco.protocol.state import Horizon, RunState, SnapshotReference
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.inventory import FILE_BYTES, HistoryEvent, history_bytes_of
 from streams.events import (
@@ -29,7 +29,8 @@ def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
     """Records a snapshot. The first one after the horizon becomes the next horizon later."""
     state = replace(state, snapshot_step=state.step)
     found = state.retention
-    if not state.keep_merges or event.position <= horizon_position(state):
+    has_queue = rules_of(state.rules).rebuilds_versions
+    if not (state.keep_merges or has_queue) or event.position <= horizon_position(state):
         return state
     snapshot = SnapshotReference(event.position, state.step, event.manifest)
     # A candidate is not replaced by a newer snapshot: if snapshots come more often than
@@ -37,7 +38,7 @@ def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
     if found.next is None:
         return replace(state, retention=replace(found, next=snapshot))
     queue = [found.next, *found.later]
-    if not rules_of(state.rules).rebuilds_versions or event.position <= queue[-1].position:
+    if not has_queue or event.position <= queue[-1].position:
         return state
     queue.append(snapshot)
     if len(found.later) == LATER_HORIZONS_MAX:
@@ -54,6 +55,7 @@ def count_blobs(state: RunState, event: HistoryEvent) -> RunState:
 
 
 def with_history_bytes(state: RunState, added_bytes: int) -> RunState:
+    """Older rules count nothing, so that their snapshots keep their bytes."""
     if not rules_of(state.rules).rebuilds_versions:
         return state
     size_bytes = max(0, min(HISTORY_BYTES_MAX, state.retention.history_bytes + added_bytes))
@@ -97,13 +99,15 @@ def on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
     if state.config.retention.history_mb:  # the number replaces what a budget has chosen
         steered = dict(state.steered) | {HISTORY_MB: "0"}
         state = replace(state, steered=tuple(sorted(steered.items())))
-    return replace(state, retention=with_keep_merges(state.retention, event.keep_merges))
+    return with_keep_merges(state, event.keep_merges)
 
 
-def with_keep_merges(found: RetentionState, keep_merges: int) -> RetentionState:
-    """0 keeps everything, so the candidates for the next horizons are dropped."""
-    found = replace(found, asked=keep_merges)
-    return found if keep_merges else replace(found, next=None, later=())
+def with_keep_merges(state: RunState, keep_merges: int) -> RunState:
+    """0 keeps everything. From rules 6 on the next horizons stay, in case a budget follows."""
+    found = replace(state.retention, asked=keep_merges)
+    if not keep_merges and not rules_of(state.rules).rebuilds_versions:
+        found = replace(found, next=None)
+    return replace(state, retention=found)
 
 
 def on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:

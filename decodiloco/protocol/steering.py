@@ -165,7 +165,7 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
     # Stored as `retain --apply` stores it, so that the default of keep_checkpoints stays.
     if values.pop(KEEP_MERGES, None) is not None:
         keep = state.settings_of(event.round).retention.keep_merges
-        state = replace(state, retention=with_keep_merges(state.retention, keep))
+        state = with_keep_merges(state, keep)
     return replace(
         on_message(state, event),
         steered=tuple(sorted((dict(state.steered) | values).items())),

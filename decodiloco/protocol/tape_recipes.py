@@ -39,5 +39,6 @@ class TapeRecipes:
 
 
 def recipe_of(before: RunState, merge: FragmentMerged) -> Recipe:
+    """The recipe of a recorded merge, from the state before its event."""
     order = merge_order(before, merge.round, merge.contributions)
     return Recipe(replace(order, settled=True), merge.patch)

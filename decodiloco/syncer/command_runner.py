@@ -122,16 +122,17 @@ class CommandRunner:
     async def _run_command(self, state: RunState, command: LongCommand) -> None:
         try:
             draft = await self._retry(state, command)
-        except VersionLost as error:
-            raise BlobMissing(
-                f"{error}; copy it back from a backup, or fork the run from an earlier merge. "
-                "`decodiloco verify` says which merges are lost"
-            ) from None
         except Failure as error:
-            if not isinstance(command, RetentionCommand):
+            if isinstance(command, RetentionCommand):
+                # Extra blobs do no harm: the run continues, and the next leader retries.
+                self._log_retention_failure(command, error)
+            elif isinstance(error, VersionLost):
+                raise BlobMissing(
+                    f"{error}; copy it back from a backup, or fork the run from an earlier merge. "
+                    "`decodiloco verify` says which merges are lost"
+                ) from None
+            else:
                 raise
-            # Extra blobs do no harm: the run continues, and the next leader retries.
-            self._log_retention_failure(command, error)
         else:
             self._waits.end(command.key)
             self._on_done(command.key, draft)

@@ -13,16 +13,21 @@ from typing import Any
 
 from decodiloco.connect.archiver import ArchiveGuard
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import BlobCorrupt, BlobMissing
+from decodiloco.connect.run_connection import read_events
+from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
+from decodiloco.merge.order import VersionName
+from decodiloco.merge.storing import repair_version
+from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import RaiseHorizon
 from decodiloco.protocol.draft_events import EventDraft
-from decodiloco.protocol.machine import initial_state
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import stored_of
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import blobs_named_by, prefixes_of
+from decodiloco.store.blobs import BlobStore, put_small
+from decodiloco.store.keys import blobs_named_by, prefixes_of, report_key, snapshot_key
 from decodiloco.store.run.inventory import Inventory
 from decodiloco.store.run.retention import (
     OlderStates,
@@ -53,6 +58,10 @@ class RetentionJobs:
         self._archive = ArchiveGuard(backends.tape, backends.store)
         self._in_thread = in_thread
         self._check = check
+        self._host = backends.host
+        self._read_back: dict[
+            int, int
+        ] = {}  # by fragment, the stored version that was last checked
         self._inventory: Inventory | None = None
 
     async def raise_horizon(self, state: RunState, command: RaiseHorizon) -> EventDraft:
@@ -62,7 +71,9 @@ class RetentionJobs:
         """
         events = await self.events_up_to(state, command.position)
         inventory = await self.inventory_at(state)
-        work = partial(_raise_horizon, self._store, state, command, events, inventory)
+        at_horizon = await self._state_of_next_horizon(state)
+        await self._in_thread(partial(self._check_bases, state, at_horizon, inventory))
+        work = partial(_raise_horizon, at_horizon, state, command, events, inventory)
         draft: EventDraft = await self._in_thread(work)
         return draft
 
@@ -107,12 +118,53 @@ class RetentionJobs:
                 inventory.add(envelope)
         return inventory
 
+    async def _state_of_next_horizon(self, state: RunState) -> RunState:
+        """A run that was restored to an earlier position may have lost that snapshot."""
+        snapshot = state.retention.next
+        assert snapshot is not None
+        at = snapshot.position
+        try:
+            read = partial(read_snapshot, self._store, state.opening, at, snapshot.manifest)
+            found: RunState = await self._in_thread(read)
+        except BlobMissing:
+            found = initial_state(state.opening)
+            async for envelope in read_events(self._tape, at):
+                found = fold(found, envelope)
+            key_of = partial(snapshot_key, state.run, at)
+            await self._in_thread(partial(put_small, self._store, key_of, encode_state(found)))
+        return found
+
+    def _check_bases(self, state: RunState, at_horizon: RunState, inventory: Inventory) -> None:
+        """Reads back each stored version that replaces older deltas, while these can repair it."""
+        first = initial_state(state.opening)
+        for fragment, number in enumerate(at_horizon.versions):
+            version = at_horizon.version_name(fragment)
+            base = inventory.base_version(fragment, number)
+            if base == first.versions[fragment]:
+                _check_sizes(self._store, first.version_name(fragment))
+            elif not rules_of(state.rules).rebuilds_versions:
+                _check_sizes(self._store, version)
+            elif self._read_back.get(fragment) != base:
+                self._repair(state, version, base)
+                self._read_back[fragment] = base
+
+    def _repair(self, state: RunState, version: VersionName, base: int) -> None:
+        """States that are lost already do not stop retention, if the run can do without them."""
+        versions = VersionReader(self._store, host=self._host)
+        try:
+            repair_version(versions.ancestor(version, base), versions)
+        except VersionLost as error:
+            newest = stored_of(state, version.fragment).newest
+            if newest is None or newest.version <= base:
+                raise
+            self._host.logger("syncer").warning("the oldest kept states are lost", error=str(error))
+
     async def _delete(self, keys: list[str]) -> None:
         await self._in_thread(partial(delete_blobs, self._store, keys, self._check))
 
 
 def _raise_horizon(
-    store: BlobStore,
+    at_horizon: RunState,
     state: RunState,
     command: RaiseHorizon,
     events: Collection[PositionedBlobEvent],
@@ -120,8 +172,6 @@ def _raise_horizon(
 ) -> EventDraft:
     snapshot = state.retention.next
     assert snapshot is not None and snapshot.position == command.position
-    at_horizon = read_snapshot(store, state.opening, snapshot.position, snapshot.manifest)
-    _check_bases(store, at_horizon, inventory)
     retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
     kept = positions_kept(events, command.position, retained)
     older = OlderStates(events, command.position, state.opening.versions, inventory.bytes_to_keep)
@@ -135,16 +185,13 @@ def _raise_horizon(
     return draft_events.from_horizon(command, snapshot.manifest, kept)
 
 
-def _check_bases(store: BlobStore, state: RunState, inventory: Inventory) -> None:
-    """The store has the versions from which this state is rebuilt."""
-    first = initial_state(state.opening)
-    for fragment, version in enumerate(state.versions):
-        initial = [(key, each.bytes) for key, each in first.version_name(fragment).state_blobs]
-        for key, size_bytes in inventory.base_blobs(fragment, version) or initial:
-            if store.size(key) != size_bytes:
-                raise BlobMissing(
-                    f"blob {key}, which the new horizon needs, is missing or incomplete"
-                )
+def _check_sizes(store: BlobStore, version: VersionName) -> None:
+    blobs = dict(version.state_blobs)
+    if version.report:
+        blobs[report_key(version.run, version.round, version.report)] = version.report
+    for key, manifest in blobs.items():
+        if store.size(key) != manifest.bytes:
+            raise BlobMissing(f"blob {key}, which the new horizon needs, is missing or incomplete")
 
 
 def with_older_states(

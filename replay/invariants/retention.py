@@ -98,7 +98,7 @@ class HorizonKeepsNeededBlobs(Invariant):
                 self._swept = event.position
             case _:
                 pass
-        self._prune()
+        self._prune(ledger.rules)
 
     def _record_ended_offers(self, ledger: Ledger) -> None:
         """Notes the offers that the previous event settled."""
@@ -148,9 +148,10 @@ class HorizonKeepsNeededBlobs(Invariant):
             if each <= horizon < self._ended_offers[each]:
                 yield "a delta that was waiting at the horizon", each
 
-    def _prune(self) -> None:
+    def _prune(self, rules: int) -> None:
         """Forgets positions that no later horizon needs; without retention, all but the last."""
-        is_on, horizon = bool(self._keep_merges), self._horizon.position
+        # From rules 6 on, a horizon may be a snapshot from before retention was turned on.
+        is_on, horizon = bool(self._keep_merges) or rules >= 6, self._horizon.position
         if not is_on:
             self._snapshots.clear()
             self._ended_offers.clear()

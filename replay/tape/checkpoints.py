@@ -1,15 +1,16 @@
-"""Distinguishes a checkpoint that retention deleted from one that was lost."""
+"""Distinguishes a checkpoint or stored version that retention deleted from one that was lost."""
 
 from __future__ import annotations
 
 import threading
 
 from decodiloco.config import RunConfig
+from decodiloco.protocol.stored_versions import LASTING_EVERY
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import blobs_named_by, prefixes_of
 from replay.errors import BeyondHorizon
 from streams.envelope import Envelope
-from streams.events import CheckpointStored, Event, RunClosed
+from streams.events import CheckpointStored, Event, RunClosed, VersionStored
 
 
 class DeletedCheckpoints:
@@ -52,6 +53,15 @@ def is_superseded_in(store: BlobStore, run: RunConfig, event: Event) -> bool:
     prefix = f"{prefixes_of(run.name)['checkpoint']}{event.learner}/"
     steps = (key.removeprefix(prefix).partition("-")[0] for key in store.keys(prefix))
     return any(step.isdecimal() and int(step) > event.learner_step for step in steps)
+
+
+def may_be_replaced(store: BlobStore, run: RunConfig, event: VersionStored) -> bool:
+    """Whether it is no lasting version, and the store has a later one of its fragment."""
+    if (event.version + event.fragment) % (LASTING_EVERY * run.store_every_versions) == 0:
+        return False
+    prefix = f"{prefixes_of(run.name)['outer']}f{event.fragment}/"
+    versions = (key.removeprefix(prefix).partition("-")[0] for key in store.keys(prefix))
+    return any(version.isdecimal() and int(version) > event.version for version in versions)
 
 
 def is_deleted_from(store: BlobStore, run: RunConfig, event: Event) -> bool:

@@ -37,7 +37,7 @@ from replay.state.blob_checks import (
     read_small_blob,
 )
 from replay.state.checked_fold import FoldedEvent
-from replay.tape.checkpoints import DeletedCheckpoints
+from replay.tape.checkpoints import DeletedCheckpoints, may_be_replaced
 from replay.tape.horizon import NO_HORIZON, BlobHorizon
 from replay.tape.synthetic_marker import SyntheticMarker
 from replay.verify.absent_blobs import AbsentBlobs
@@ -270,10 +270,13 @@ def _check_stored(
     context: CheckContext, before: RunState, event: VersionStored, position: int
 ) -> int:
     read = partial(_check_version, context.store, before, event, position)
-    # An open run may have replaced it in an event that was not read.
-    may_be_replaced = not context.survey.is_closed and position > context.survey.horizon.position
-    absent = AbsentBlobs(is_allowed=True) if may_be_replaced else context.absent
-    return absent.unless_absent(read)
+    try:
+        return context.absent.unless_absent(read)
+    except BlobGone:
+        # An open run may have replaced it in an event that was not read.
+        if context.survey.is_closed or not may_be_replaced(context.store, before.config, event):
+            raise
+        return 0
 
 
 def _check_checkpoint(context: CheckContext, event: CheckpointStored, position: int) -> int:

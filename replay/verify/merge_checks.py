@@ -113,7 +113,9 @@ def _check_digests(
         try:
             difference = describe_blob_difference(store, key, recorded, blob.parts)
         except (BlobCorrupt, BlobMissing, Differs) as error:
-            difference = str(error) if name in order.stored_names else "it has not stored them"
+            count = sum(getattr(merged, each).manifest != named[each][1] for each in named)
+            unstored = f"{count} of the merge's {len(named)} blobs differ"
+            difference = str(error) if name in order.stored_names else unstored
         raise Differs(
             f"recomputed {name}: digest {blob.manifest.digest.hex()[:16]}; the tape has "
             f"{recorded.digest.hex()[:16]}. The same deltas give other bytes here than on the "

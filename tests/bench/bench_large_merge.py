@@ -24,10 +24,10 @@ from math import prod
 from pathlib import Path
 from statistics import median
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 from blake3 import blake3
+from pytest import MonkeyPatch
 
 from decodiloco.config import RunConfig
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
@@ -91,7 +91,9 @@ def _s3_figures(title: str, shapes: Shapes) -> Iterator[Figure]:
         server = stack.enter_context(S3Server.start(Path(name, "s3")))
         endpoint, writes = stack.enter_context(counting_proxy(server.endpoint))
         own = {"AWS_ENDPOINT_URL": endpoint, "AWS_EC2_METADATA_DISABLED": "true"}
-        stack.enter_context(patch.dict(os.environ, server.environment() | own))
+        environment = stack.enter_context(MonkeyPatch.context())
+        for variable, value in (server.environment() | own).items():
+            environment.setenv(variable, value)
         given = store_inputs(stack.enter_context(closing(open_store(server.url, endpoint))), shapes)
 
         def measure(merger, *request):

@@ -77,12 +77,12 @@ class BitFlippingBuffer:
 
 
 def wrong_store() -> None:
-    """Flips a bit of each merged fragment as it is written to disk."""
+    """Flips a bit of each patch as it is written to disk."""
     honest = LocalStore.put
     is_corrupt = corruption_schedule()
 
     def put(self: Any, key: str, parts: Sequence[Part]) -> Any:
-        if "/global/" in key and "patch" not in key and is_corrupt():
+        if "-patch-" in key and is_corrupt():
             last = bytearray(parts[-1])
             last[-1] ^= 1
             parts = [*parts[:-1], bytes(last)]

@@ -6,6 +6,7 @@ import asyncio
 import json
 import random
 from contextlib import aclosing, asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
@@ -22,6 +23,7 @@ from streams.nats.server import NatsServer
 from streams.tape import Appended, Tape, append_confirmed
 from tests.contract.secured_run import ACCOUNTS_CONFIG, secured_run
 from tests.support.builders import joined, opened, round_opened, tape_of
+from tests.support.scripted_run import memory_backends, open_scripted_run
 
 pytestmark = pytest.mark.long
 
@@ -202,7 +204,9 @@ async def test_restore_recreates_the_consumers_of_learners(secured, tmp_path):
     await secured.open()
     run = secured.run
     async with secured.connect("syncer-s1", "learner-a", "operator") as (syncer, a, operator):
-        first = opened(run, config_digest=secured.config.run.digest)
+        elsewhere = replace(memory_backends(run), store=store)
+        await open_scripted_run(secured.config, elsewhere)
+        first = (await elsewhere.tape.read(0))[0].event
         tape = tape_of([first, joined("a"), joined("b"), round_opened()], run)
         await syncer.tape(run).append(tape)
         await archive(syncer.tape(run), store, asyncio.Event(), 0.0, once=True)

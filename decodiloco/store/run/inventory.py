@@ -38,6 +38,8 @@ HistoryEvent = (
 
 
 class StoredBlob(NamedTuple):
+    """Without its digest, since a long history has millions of them."""
+
     key: str
     bytes: int
 
@@ -45,7 +47,6 @@ class StoredBlob(NamedTuple):
 class _Merge(NamedTuple):
     position: int
     deltas: tuple[int, ...]  # the positions of those that it merged
-    has_patch: bool
     stored_at: int  # the position of the event that stores its version whole, or 0
 
 
@@ -123,23 +124,16 @@ class Inventory:
         """What these events take, with all that rebuilds their versions."""
         return sum(each.bytes for each in self._blobs_at(self._needed_for(kept)))
 
-    def base_blobs(self, fragment: int, version: int) -> list[StoredBlob]:
-        """The stored version from which this one is rebuilt; none if that is the initial one."""
-        chain = self._chain(fragment, version)
-        if not chain or not chain[-1].stored_at:
-            return []
-        base = chain[-1]
-        # Without patches, the merge has stored the weights.
-        return self._blobs_at(
-            {base.stored_at} if base.has_patch else {base.position, base.stored_at}
-        )
+    def base_version(self, fragment: int, version: int) -> int:
+        """The stored or initial version from which this one is rebuilt."""
+        return version - sum(not merge.stored_at for merge in self._chain(fragment, version))
 
     def _add_blobs(self, event: Event) -> None:
         blobs = [StoredBlob(key, each.bytes) for key, each in blobs_named_by(self._run, event)]
         if type(event) is FragmentMerged:
             stored_at = self.position if event.stored == "whole" else 0
             self._versions[self.position] = event.fragment, event.version
-            merge = _Merge(self.position, event.contributions, event.patch is not None, stored_at)
+            merge = _Merge(self.position, event.contributions, stored_at)
             self._merges[event.fragment, event.version] = merge
             if not stored_at:
                 blobs = [each for each in blobs if not each.key.startswith(self._report_prefix)]

@@ -54,14 +54,13 @@ def swept_above():
 def swept_before_the_event():
     """Blobs are deleted before the horizon is on the tape."""
 
-    def wrong(raise_horizon, store, state, command, events, inventory):
-        draft = raise_horizon(store, state, command, events, inventory)
-        kept = draft.decide(state).kept
-        for key, _ in inventory._blobs_at(inventory._unneeded(command.position, kept)):
-            store.delete(key)
+    async def wrong(raise_horizon, jobs, state, command):
+        draft, inventory = await raise_horizon(jobs, state, command), jobs._inventory
+        unneeded = inventory._unneeded(command.position, draft.decide(state).kept)
+        await jobs._delete([key for key, _ in inventory._blobs_at(unneeded)])
         return draft
 
-    yield around(retention_jobs, "_raise_horizon", wrong)
+    yield around(retention_jobs.RetentionJobs, "raise_horizon", wrong)
 
 
 @bug(BELOW)

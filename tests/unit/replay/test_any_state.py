@@ -209,3 +209,13 @@ def test_a_restore_stores_what_a_syncer_could_not_rebuild_without_reports(run):
 
     assert point == (len(run.tape), "")
     assert VersionReader(run.store).whole(run.state.version_name(0)).parts == {}
+
+
+def test_a_lost_version_that_learners_download_is_a_difference_until_a_restore_stores_it(run):
+    [path] = run.files("global/f1/11-[!p]*")
+    remove(path)
+    assert not verify_run(find_source(run.folder), 2, ignore_progress).ok
+
+    find_resume_point(run.store, run.opening, lambda: run.tape)
+
+    assert verify_run(find_source(run.folder), 2, ignore_progress).ok

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from decodiloco.monitor.status.report import status_report
@@ -13,7 +11,7 @@ from decodiloco.protocol.commands import Command, RaiseHorizon, SweepStore
 from decodiloco.protocol.draft_events import from_horizon, from_sweep
 from decodiloco.protocol.horizon import horizon_position
 from decodiloco.protocol.snapshot import decode_state, encode_state
-from decodiloco.protocol.state import Horizon, RetentionState, SnapshotReference
+from decodiloco.protocol.state import Horizon, SnapshotReference
 from tests.support.builders import closing, horizon_raised, retention, snapshot_stored, swept
 from tests.support.syncer_driver import SyncerDriver
 
@@ -48,7 +46,7 @@ def test_a_run_keeps_everything_by_default():
     snapshot(driver)
     merge(driver, 5)
 
-    assert replace(driver.state.retention, history_bytes=0) == RetentionState()
+    assert driver.state.retention.horizon is None
     assert retention_commands(driver) == []
 
 
@@ -123,7 +121,7 @@ def test_an_operator_can_change_the_retention():
     assert retention_commands(driver) == [RaiseHorizon(at)]
 
     driver.send(retention(0, said=3))
-    assert replace(driver.state.retention, history_bytes=0) == RetentionState(asked=0)
+    assert driver.state.retention.asked == 0
     assert retention_commands(driver) == []
     assert driver.state.keep_merges == 0
 

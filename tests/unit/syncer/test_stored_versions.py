@@ -168,3 +168,25 @@ def test_a_syncer_warms_what_is_not_stored_if_that_takes_longer_than_a_takeover(
 
     assert reader.held(slow.version_name(1))
     assert next_to_warm(slow, reader.cache, {}) is None
+
+
+def test_a_damaged_version_is_stored_again_before_its_deltas_go(tmp_path):
+    run = KeptRun(tmp_path, store_every_versions=4, retention={"keep_merges": 4, "states_mb": 0})
+    [path] = run.advance(8).files("outer/f0/4-residual-*")
+    intact = path.read_bytes()
+    path.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
+    for snapshot in run.files("snapshot/*"):  # as after a restore to an earlier position
+        snapshot.unlink()
+
+    run.advance(5)
+
+    assert run.files("delta/a/*/f0-7-*") == []
+    assert path.read_bytes() == intact
+
+
+def test_a_run_that_kept_everything_can_later_keep_a_part_of_its_past(tmp_path):
+    run = KeptRun(tmp_path, retention={"keep_merges": 0}).advance(10)
+
+    run.admit(RetentionAsked(speaker="operator", life=1, said=1, keep_merges=7))
+
+    assert run.advance(1).state.retention.horizon.first_merge == 4
