@@ -23,7 +23,7 @@ from streams.nats.server import NatsServer
 from streams.tape import Appended, Tape, append_confirmed
 from tests.contract.secured_run import ACCOUNTS_CONFIG, secured_run
 from tests.support.builders import joined, opened, round_opened, tape_of
-from tests.support.scripted_run import memory_backends, open_scripted_run
+from tests.support.scripted_run import config_of, memory_backends, open_scripted_run
 
 pytestmark = pytest.mark.long
 
@@ -205,7 +205,7 @@ async def test_restore_recreates_the_consumers_of_learners(secured, tmp_path):
     run = secured.run
     async with secured.connect("syncer-s1", "learner-a", "operator") as (syncer, a, operator):
         elsewhere = replace(memory_backends(run), store=store)
-        await open_scripted_run(secured.config, elsewhere)
+        await open_scripted_run(config_of(run), elsewhere)
         first = (await elsewhere.tape.read(0))[0].event
         tape = tape_of([first, joined("a"), joined("b"), round_opened()], run)
         await syncer.tape(run).append(tape)

@@ -15,6 +15,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from decodiloco.store.keys import manifests_of
 from replay import open_tape
 from streams.access.invitation import read_invitation
 from streams.events import EvaluationReported, FragmentMerged, RunClosed
@@ -133,8 +134,10 @@ def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
 
     assert shrunk["folder_bytes"] < shrunk["folder_bytes_before"]
     fragments, store = len(events_of(RunClosed)[0].versions), Path("runs/script/store/script")
-    kinds = Counter(x.relative_to(store).parts[0] for x in store.rglob("*") if x.is_file())
-    assert kinds["report"] <= 3 * fragments and not kinds["delta"]  # the best, and the last two
+    tensors = [x for kind in ("delta", "global", "outer") for x in (store / kind).rglob("[!0]*-*")]
+    last = {each.fragment: manifests_of(each) for each in events_of(FragmentMerged)}
+    state_bytes = sum(blob.bytes for index in range(fragments) for blob in last[index])
+    assert sum(x.stat().st_size for x in tensors) <= 3 * state_bytes  # the best, and the last two
     assert "verified" in succeeded(decodiloco("verify", "runs/script", "--invariants"))
     succeeded(decodiloco("export", "runs/script", "-o", "final"))
     succeeded(decodiloco("export", "runs/script", "--best", "-o", "best-again"))

@@ -1,5 +1,7 @@
 """A few generated scripts in each run; `python -m tests.scripts.generated` compares any number."""
 
+from dataclasses import replace
+
 import pytest
 
 from decodiloco.learner.checkpoint.registered import RegisteredState
@@ -14,9 +16,14 @@ from tests.scripts.generated.parts import MISTAKES, Recipe
 pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 346])
+@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206])
 def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
     assert compare(Recipe.drawn(seed)) == ([], [])
+
+
+@pytest.mark.parametrize(("kill", "named"), [(0.5, []), (0.47, ["rate"])])
+def test_a_plateau_schedule_agrees_or_the_verdict_that_a_kill_has_cost_is_named(kill, named):
+    assert compare(replace(Recipe.drawn(346), kill=kill)) == (named, [])
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
