@@ -211,19 +211,20 @@ class VersionReader:
         return HeldBlobs(self.store)
 
     def _recipe_of(self, version: VersionName, wanted: VersionName) -> Recipe:
+        causes = []
         if version.report and rules_of(version.rules).rebuilds_versions:
             try:
                 report = decode_report(self._read_report(version, version.report))
                 return decode_recipe(version, report.recipe)
             except (BlobMissing, BlobCorrupt) as error:
-                if self._other_recipes is None:
-                    raise _lost(wanted, version, str(error)) from None
+                causes.append(str(error))
         if version.report and self._other_recipes:
             with self._lock:  # its first call may read the whole tape
                 return self._other_recipes(version)
         missing = [key for key, _ in version.state_blobs if self.store.size(key) is None]
-        what = f"blob {missing[0]}" if missing else "its report"
-        raise _lost(wanted, version, f"{what} is not in {self.store.url}")
+        if missing:
+            causes.append(f"blob {missing[0]} is not in {self.store.url}")
+        raise _lost(wanted, version, ", and ".join(causes) or "its report is missing")
 
     def _read_report(self, version: VersionName, report: Manifest) -> bytes:
         return read_small(self.store, report_key(version.run, version.round, report), report)

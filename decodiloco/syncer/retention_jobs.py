@@ -39,6 +39,7 @@ from decodiloco.store.run.retention import (
 from decodiloco.store.run.sweep import delete_blobs, read_blob_events
 from decodiloco.syncer.follower import read_snapshot
 from streams.event_parts import KEPT_MAX
+from streams.manifest import manifest_of
 from streams.tape import BATCH_MAX, read_existing
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
@@ -130,8 +131,11 @@ class RetentionJobs:
             found = initial_state(state.opening)
             async for envelope in read_events(self._tape, at):
                 found = fold(found, envelope)
+            payload = encode_state(found)
+            if manifest_of(payload) != snapshot.manifest:
+                raise
             key_of = partial(snapshot_key, state.run, at)
-            await self._in_thread(partial(put_small, self._store, key_of, encode_state(found)))
+            await self._in_thread(partial(put_small, self._store, key_of, payload))
         return found
 
     def _check_bases(self, state: RunState, at_horizon: RunState, inventory: Inventory) -> None:

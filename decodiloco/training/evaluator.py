@@ -28,7 +28,7 @@ from decodiloco.merge.versions import VersionReader
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
 from decodiloco.process.threads import ChangeNotifier
-from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.machine import initial_state
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import manifests_of
 from decodiloco.training.evaluation import load_parameters, mean_loss
@@ -99,7 +99,7 @@ class Evaluator:
         opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
         self._position = envelope.position
         self._layout = opening.layout
-        first = fold(initial_state(opening), envelope)
+        first = replace(initial_state(opening), rules=opened.rules)
         fragments = tuple(map(first.version_name, range(opening.layout.fragments)))
         model = MergedModel(opening.step, opening.tokens, fragments)
         return EvaluationSchedule(run.evaluate_every_merges, self._task.digest, model, model)

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from decodiloco.config import HereConfig
-from decodiloco.merge import compute_slots, fragment
+from decodiloco.merge import compute_slots, version_cache
 from decodiloco.process.resources import usable_cores
 
 V1 = "5:cpu,cpuacct:/job\n4:memory:/\n"
@@ -35,11 +35,12 @@ def test_cores_are_limited_by_affinity_and_quota(tmp_path, monkeypatch, groups, 
 
 def test_threads_and_cache_of_merges_follow_the_machine_unless_they_are_stated(monkeypatch):
     monkeypatch.setattr(compute_slots, "usable_cores", lambda: 6)
-    monkeypatch.setattr(fragment, "free_memory_bytes", lambda: 4000)
+    monkeypatch.setattr(version_cache, "free_memory_bytes", lambda: 4000)
 
     def limits(**stated):
         here = HereConfig(store="memory://any", **stated)
-        return compute_slots.merge_threads(here), fragment.cache_bytes(here)
+        cache = version_cache.VersionCache.of(here, None)
+        return compute_slots.merge_threads(here), cache.memory_bytes_max
 
     assert limits() == (6, 1000)
     assert limits(threads=1, cache_mb=0) == (1, 0)

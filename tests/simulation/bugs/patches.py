@@ -40,7 +40,7 @@ def patch_skipped():
 @newest_bug(SPARED, faults=("pause-learner",))
 def patches_forgotten():
     """A learner that is behind downloads the whole version."""
-    yield after(rounds, "_patches_after", lambda patches: patches[-1:])
+    yield after(rounds, "_useful_patches", lambda patches: patches[-1:])
 
 
 @newest_bug(WRONG_RESULT)

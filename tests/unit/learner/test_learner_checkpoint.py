@@ -53,6 +53,21 @@ def test_one_adamw_has_the_bytes_that_releases_wrote(dtype, digest):
     assert manifest.digest.hex()[:16] == digest
 
 
+@pytest.fixture
+def short_of_memory(monkeypatch):
+    monkeypatch.setattr("decodiloco.learner.checkpoint.capture.free_memory_bytes", lambda _: 10**8)
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_a_checkpoint_needs_no_temporary_file_where_memory_is_plentiful(monkeypatch, tmp_path):
+    monkeypatch.setattr("decodiloco.learner.checkpoint.capture.free_memory_bytes", lambda _: 10**9)
+    state = with_moments(1100, 2000)[0]
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+
+    assert state.capture().store(MemoryStore("checkpoints"), lambda _: "a", {}).bytes > 2**24
+
+
+@pytest.mark.usefixtures("short_of_memory")
 def test_a_large_checkpoint_is_stored_without_a_copy_in_memory_and_again_after_an_error(tmp_path):
     state, live, weight = with_moments(2100, 2001)
     expected, store = deepcopy(live[weight]), LocalStore(tmp_path)
@@ -75,6 +90,7 @@ def test_a_large_checkpoint_is_stored_without_a_copy_in_memory_and_again_after_a
     assert all(torch.equal(live[weight][key], value) for key, value in expected.items())
 
 
+@pytest.mark.usefixtures("short_of_memory")
 def test_a_checkpoint_stays_in_memory_if_the_temporary_file_cannot_grow():
     state, store = with_moments(1100, 2000)[0], MemoryStore("checkpoints")
     expected = state.capture().store(store, lambda _: "a", {})

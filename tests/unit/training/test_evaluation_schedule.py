@@ -1,5 +1,6 @@
 """Which step of a run an evaluator evaluates, and when."""
 
+from decodiloco.merge.order import VersionName
 from decodiloco.training.evaluator import EvaluationSchedule, MergedModel
 from streams.events import Event
 from tests.support.builders import closed, digest, evaluated, manifest, merged, round_opened, sealed
@@ -9,7 +10,8 @@ FIRST = (manifest("first of 0"), manifest("first of 1"))
 
 def schedule_after(*events: Event) -> EvaluationSchedule:
     """A run of two fragments, evaluated every two merges, after these events."""
-    opening = MergedModel(0, (0, 0), 0, FIRST)
+    versions = tuple(VersionName("trial", index, 0, (), each) for index, each in enumerate(FIRST))
+    opening = MergedModel(0, 0, versions)
     schedule = EvaluationSchedule(2, digest("text"), opening=opening, newest=opening)
     for position, event in enumerate(events, start=2):
         schedule.fold(sealed(event, position))
@@ -25,13 +27,18 @@ def parameters(fragment: int, version: int):
     return merged(0, fragment, version).parameters
 
 
+def due_model(schedule: EvaluationSchedule):
+    model = schedule.next_to_evaluate(is_caught_up=True)
+    return model.step, model.versions, model.tokens, tuple(x.parameters for x in model.fragments)
+
+
 def due_step(schedule: EvaluationSchedule) -> int | None:
     model = schedule.next_to_evaluate(is_caught_up=True)
     return None if model is None else model.step
 
 
 def test_the_opening_is_evaluated_at_once():
-    assert schedule_after().next_to_evaluate(is_caught_up=True) == MergedModel(0, (0, 0), 0, FIRST)
+    assert due_model(schedule_after()) == (0, (0, 0), 0, FIRST)
 
 
 def test_the_newest_step_is_evaluated_when_enough_merges_have_passed():
@@ -40,9 +47,7 @@ def test_the_newest_step_is_evaluated_when_enough_merges_have_passed():
 
     schedule.fold(sealed(merges(2)[1]))
 
-    assert schedule.next_to_evaluate(True) == MergedModel(
-        2, (1, 1), 700, (parameters(0, 1), parameters(1, 1))
-    )
+    assert due_model(schedule) == (2, (1, 1), 700, (parameters(0, 1), parameters(1, 1)))
 
 
 def test_an_evaluator_that_fell_behind_skips_steps():
@@ -68,9 +73,7 @@ def test_a_report_on_other_text_does_not_count():
 def test_the_last_step_is_evaluated_however_few_merges_have_passed():
     schedule = schedule_after(evaluated(step=0), *merges(1), closed(step=1, tokens=900))
 
-    assert schedule.next_to_evaluate(True) == MergedModel(
-        1, (1, 0), 900, (parameters(0, 1), FIRST[1])
-    )
+    assert due_model(schedule) == (1, (1, 0), 900, (parameters(0, 1), FIRST[1]))
     assert not schedule.is_all_evaluated and not schedule.is_finished
 
 
