@@ -58,9 +58,10 @@ ROWS = {
         "merges write, read": lambda x: (
             f"{x['store_write_mbit'] / 1e3:.1f}, {x['store_read_mbit'] / 1e3:.1f} Gbit/s"
         ),
+        "written to the store in a day": lambda x: format_size(x["written_bytes_per_day"]),
         "the store's smallest budget": lambda x: format_size(x["least_budget_bytes"]),
         "its default in a bucket": lambda x: (
-            f"{format_size(x['store_bytes'])}, {x['keep_merges']} merges"
+            f"{format_size(x['store_bytes'])}, {60 * x['history_hours']:.0f} minutes of history"
         ),
     },
 }
