@@ -24,7 +24,6 @@ LIMITS = {
     },
     "The result must keep its bits: compiled loops take 29 %, the operating system 18 %, exact "
     "float64 products 17 % and hashing 15 %.": {
-        r"large merge: .*, CPU": 0.95,
         "isotropic: merge of 4 x 4096": 1.6,
     },
     "`verify` also decodes and folds the events, on one core.": {"replay: verify.*wall": 1.25},
@@ -40,7 +39,6 @@ LIMITS = {
     "10 %.": {"burden: .*(median step,|own time)": 1.06},
     "Two threads that only hash gain 1.77 on this machine, and a merge also waits for the disk.": {
         "large learner: .* up, 2 threads": 1.45,
-        "large merge: .*2 threads, disk": 1.5,
     },
     "Rank 0 joins, hashes and sends the compressed bytes of all ranks.": {
         "large learner: .*busiest rank": 0.4

@@ -25,11 +25,16 @@ MAIN_FIGURES = re.compile(
     r"stream: 4 deltas of 128|memory:|bytes: deltas in bf16|burden: 1 rank: (median|longest)"
     r"|pauses:|load: (512|1024) learners.*admitted|replay: state|watch: step rate, 50 readers fol"
     r"|record: decode and fold a tape of 8|torchft:|hivemind:|goodput: 2.4|isotropic: .*4096"
-    r"|core: (decode|a round)|large learner: .*(up|down), CPU|large merge: .*(CPU|peak memory)"
+    r"|core: (decode|a round)|large learner: .*(up|down), CPU|large merge: .*(CPU$|memory|S3 w)"
     r"|host memory: DDP|launcher: (last|exit|CPU of (other|the)|whole|run folder)"
     r"|start: (decodiloco --help|learner)"
 )
-RELEASES = {"19f52c6": "release 0.2", "6a5e653": "release 0.3", "a7ac471": "release 0.4"}
+RELEASES = {
+    "19f52c6": "release 0.2",
+    "6a5e653": "release 0.3",
+    "a7ac471": "release 0.4",
+    "350e636": "release 0.5",
+}
 SHOWN_IN = {"memory": "stream"}  # measured by another suite
 
 Json = Mapping[str, Any]
