@@ -37,7 +37,7 @@ LIMITS = {
     "Reading, hashing and merging share two cores.": {"stream: .*file": 0.45},
     "Compression, syncer and server share two cores with training. A run's blocks differ by over "
     "10 %.": {"burden: .*(median step,|own time)": 1.06},
-    "Two threads that only hash gain 1.77 on this machine, and a merge also waits for the disk.": {
+    "Two threads that only hash gain 1.77 on this machine.": {
         "large learner: .* up, 2 threads": 1.45,
     },
     "Rank 0 joins, hashes and sends the compressed bytes of all ranks.": {
