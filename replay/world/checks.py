@@ -393,9 +393,11 @@ class TrafficChecks:
             self._budget.require(not fault, fault, len(self._records))
             self._branches["a checkpoint is stored within the budget"] += 1
 
-    def on_warning(self, process: Process, text: str) -> None:
+    def on_warning(self, process: Process, text: str, reason: str) -> None:
+        """A learner may call a patch unusable only if it names one that a fault has damaged."""
         name = process.machine.name
-        if text.startswith(BAD_PATCH) and "patch" in map(blob_kind, self._damaged_keys):
+        damaged_patches = (key for key in self._damaged_keys if blob_kind(key) == "patch")
+        if text.startswith(BAD_PATCH) and any(key in reason for key in damaged_patches):
             return
         for start, excuses in EXCUSES.items():
             if text.startswith(start):

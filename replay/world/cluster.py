@@ -144,7 +144,7 @@ class WorldCluster:
         if event == "leaves because the run is silent":  # within `step`, unseen by the loop
             self.checks.on_leaving(cast(int, fields["incarnation"]))
         if level != "info" and role == "learner":
-            self.checks.traffic.on_warning(process, event)
+            self.checks.traffic.on_warning(process, event, str(fields.get("reason")))
         if level != "info" and role != "learner" and not event.startswith(ABOUT_SLOW_LEARNERS):
             self.scheduler.call_later(0.0, self.checks.on_warning, name, event)
 

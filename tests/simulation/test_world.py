@@ -149,6 +149,21 @@ def test_a_short_run_of_rules_6_passes_each_of_its_kill_points(tmp_path):
     assert check_recorded_run(find_source(save_record(world, tmp_path)), ignore_progress)[1] is None
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "role, point", [(role, at) for role, each in branches.RULES_6_POINTS.items() for at in each]
+)
+def test_a_run_survives_a_kill_at_each_point_of_rules_6(role, point):
+    """Random seeds reach some of these only once in hundreds."""
+    scenario = stored("world: rebuilt versions")
+    kill = Fault(f"kill-{role}", 9, at_seconds=0.0, seconds=1.0, draw=0, choices=(point,))
+
+    outcome = World(replace(scenario, faults=(*scenario.faults, kill))).play()
+
+    assert outcome.broken is None
+    assert outcome.branches[f"a {role} is killed: {point}"]
+
+
 def spin():
     while True:
         pass
