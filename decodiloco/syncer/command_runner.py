@@ -43,9 +43,7 @@ from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import is_newest_stored
 from decodiloco.store.blobs import put_small
 from decodiloco.store.formats.tensors import open_tensors
-from decodiloco.store.keys import (
-    snapshot_key,
-)
+from decodiloco.store.keys import snapshot_key
 from decodiloco.syncer.merger_client import MergerClient
 from decodiloco.syncer.retention_jobs import RetentionJobs
 from streams.errors import Failure, ServerUnreachable

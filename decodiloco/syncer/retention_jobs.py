@@ -60,9 +60,7 @@ class RetentionJobs:
         self._in_thread = in_thread
         self._check = check
         self._host = backends.host
-        self._read_back: dict[
-            int, int
-        ] = {}  # by fragment, the stored version that was last checked
+        self._read_back: dict[int, int] = {}  # by fragment, the last checked stored version
         self._inventory: Inventory | None = None
 
     async def raise_horizon(self, state: RunState, command: RaiseHorizon) -> EventDraft:
