@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import asdict
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
@@ -21,7 +22,7 @@ from decodiloco.cli.options import (
 )
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS, OPEN_WAIT_SECONDS
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, default_run
-from streams.errors import UsageError
+from streams.errors import ServerUnreachable, UsageError
 from streams.json_text import to_json
 
 
@@ -91,17 +92,22 @@ def restore(
         raise UsageError("give either --replace or --give-up-lost-events, not both")
     path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
-    from decodiloco.launch.folder import embedded_server
+    from decodiloco.launch.folder import embedded_server, was_locked_by_up
     from decodiloco.operate.restore import restore_run
 
-    with embedded_server(path.parent, loaded.here.nats, local):
-        for line in restore_run(
-            loaded,
-            path.parent,
-            keys,
-            "continue" if give_up else "replace" if replace else "refuse",
-        ):
-            typer.echo(line)
+    try:
+        with embedded_server(path.parent, loaded.here.nats, local):
+            for line in restore_run(
+                loaded,
+                path.parent,
+                keys,
+                "continue" if give_up else "replace" if replace else "refuse",
+            ):
+                typer.echo(line)
+    except ServerUnreachable as error:
+        if local or not was_locked_by_up(path.parent):
+            raise
+        raise ServerUnreachable(f"{error}. If `up` started that server, add --local") from None
 
 
 def close(run: RunArgument = DEFAULT_RUN, store_endpoint: StoreEndpoint = None) -> None:
@@ -151,8 +157,8 @@ def retain(
     import asyncio
 
     from decodiloco.connect.run_connection import resolve_run
-    from decodiloco.operate.retain import StoredRun, retain_stopped
     from decodiloco.operate.retain import retain as retain_run
+    from decodiloco.operate.retain import retain_stopped
 
     is_unchanged = keep_merges is None and budget_mb is None
     if shrink:
@@ -165,15 +171,12 @@ def retain(
         return
     if apply and is_unchanged and not (pin or unpin):
         raise UsageError("--apply needs --keep-merges or --budget-mb")
-    address = resolve_run(run, store_endpoint)
     request = keep_merges, apply, pin or (), unpin or (), budget_mb
-    if address.recorded_folder and address.is_stopped():
-        # Only replay reads tape files.
-        source = import_module("replay.tape.source").find_source(run, None, store_endpoint)
-        with import_module("replay.state.rebuild").read_run(source) as (opening, _, envelopes):
-            plan = retain_stopped(StoredRun.of(opening, envelopes), *request)
+    recordings = import_module("replay.state.stopped_run")  # only replay reads tape files
+    if stopped := recordings.read_stopped_run(run, store_endpoint, partial(typer.echo, err=True)):
+        plan = retain_stopped(stopped, *request)
     else:
-        plan = asyncio.run(retain_run(address, *request))
+        plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), *request))
     lines = plan.summary() if is_unchanged else plan.lines()
     typer.echo(to_json(asdict(plan)) if as_json else "\n".join(lines))
 

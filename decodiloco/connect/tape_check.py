@@ -127,17 +127,20 @@ def _behind_error(store: BlobStore, run: str, end: TapeEnd, evidence: Evidence) 
 
 def _lost_error(store: BlobStore, run: str, key: str, may_read: bool) -> TapeLost:
     evidence = find_evidence(store, run, TapeEnd(0, 0), may_read)
-    proof = f"it reached {evidence}" if str(evidence) else f"blob {key}"
+    proof = f"the run reached {evidence}" if str(evidence) else f"blob {key}"
     if evidence.archived:
-        found = f"has an archive in {store.url} ({proof}): recover it with `decodiloco restore`"
+        found = (
+            f"has an archive in {store.url} ({proof}): recover it with `decodiloco restore`, for a "
+            "run of `up` as `decodiloco restore FOLDER --local`"
+        )
     else:
         found = (
             f"{store.url} holds a run of that name ({proof}), with no archive for `decodiloco "
             "restore`: check here.nats, or start NATS on the run's data"
         )
     return TapeLost(
-        f"run {run} has no tape, but {found}. If `up` ran it, the tape is in its run folder: name "
-        "that with --dir. To start over, choose another run.name"
+        f"run {run} has no tape, but {found}. If `up` ran it in another folder, name that with "
+        "--dir. To start over, choose another run.name"
     )
 
 

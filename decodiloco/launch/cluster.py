@@ -16,7 +16,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
-from decodiloco.connect.tape_check import last_position
+from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.budget import ThinningNotice
 from decodiloco.launch.display import Display
@@ -174,6 +174,8 @@ class Cluster:
         """
         try:
             if not (earlier_end := await last_position(backends.tape)):
+                if not self._is_new_folder:  # a script would report a lost tape with a traceback
+                    await check_tape(backends, may_read_archive=True)
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(backends.tape)
         except TransientError:

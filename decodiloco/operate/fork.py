@@ -38,6 +38,7 @@ from decodiloco.launch.folder import (
     COMMAND_FILE,
     OPTIONS_FILE,
     TEXT_ID_FILE,
+    command_suffix,
     holds_tape,
     is_run_folder,
     lock_folder,
@@ -82,6 +83,7 @@ from decodiloco.store.run.opening import (
     ParentLearner,
     encode_opening,
 )
+from decodiloco.store.run.retention import KeptStates
 from decodiloco.training.text.corpus import check_data_exists
 from streams.envelope import Envelope
 from streams.errors import UsageError
@@ -274,7 +276,10 @@ def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
         options = f" --learners {learners}" if learners or access.address else ""
         if access.address:
             options += f" --listen {quote(access.address)}"
-        return (f"decodiloco up {place}{options}{repeated_options(folder)}",)
+        up = f"decodiloco up {place}{options}{repeated_options(folder)}"
+        if opening.run.is_scripted and not command_suffix(folder):  # as in a copy of the tape
+            return up, "end that line with `--` and the command that starts your script"
+        return (up,)
     start = f"start syncers and learners, under their old ids, with {place}/run.toml"
     if here.nats_key is not None:
         ids = "".join(f" --learner {name}" for name in opening.inherited)
@@ -384,14 +389,20 @@ def store_fork(
 
 
 def _explained(error: BlobMissing, state: RunState, stores: ForkStores) -> BlobMissing:
+    """A live parent may have deleted the state since the fork began."""
+    kept = KeptStates(state.opening.step)
+    for envelope in stores.read_tape():
+        kept.add(envelope)
+    if not kept.has(state.step):
+        return BlobMissing(
+            f"{error}; retention has just deleted merge {state.step}. Fork a later one, and keep "
+            "it first with `decodiloco retain RUN --pin MERGE`"
+        )
     text = str(error)
     if isinstance(error, VersionLost):
         lost = error.fragment, error.version
         text += f". {describe_lost_states(stores.parent, state.run, stores.read_tape(), *lost)}"
-    return BlobMissing(
-        f"{text}; if retention has just deleted merge {state.step}, fork a later one, or keep it "
-        f"first with `decodiloco retain --pin {state.step}`"
-    )
+    return BlobMissing(f"{text}; copy the blob back, or fork another merge")
 
 
 def _fitted(parent: Parent, state: RunState, new: RunConfig) -> Parent:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
+from shlex import quote
 from typing import Literal
 
 from decodiloco.config import Config, RunConfig
@@ -73,6 +74,7 @@ from streams.subjects import tape_stream
 from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed, read_existing
 
 WRITER = "restore"
+HOW_TO_START = "repeat your `decodiloco up` command, or start the syncers and then the learners"
 
 
 @dataclass(slots=True)
@@ -139,7 +141,7 @@ class ArchiveSummary:
                 f"learner {learner}: resumes at step {self.learner_steps[learner]}, its last "
                 "archived step; later steps are not counted and will be trained again"
             )
-        yield "start the syncers, then the learners; each joins as a new incarnation"
+        yield HOW_TO_START
 
 
 def restore_run(
@@ -179,7 +181,10 @@ def _rename_recording(recording: Path) -> Iterator[str]:
             f"the run is restored, but {recording} cannot be renamed ({error.strerror}); "
             "rename it yourself, since it may contain the lost events"
         ) from None
-    yield f"renamed {recording} to {renamed.name}; it may contain the lost events"
+    yield (
+        f"renamed {recording} to {renamed.name}; it may contain the lost events. To continue from "
+        f"its end instead: decodiloco fork {quote(str(renamed))} --name NAME"
+    )
 
 
 async def restore(
@@ -357,7 +362,7 @@ async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity
         f"run {run.name} continues from position {event.position}, after {state.step} merges",
         "given up, and recorded on the tape: every later event, at least up to "
         f"{Evidence(event.lost_position, event.lost_round, 0)}",
-        "start the syncers, then the learners; each joins as a new incarnation",
+        HOW_TO_START,
     ]
 
 

@@ -88,6 +88,7 @@ class RetentionPlan:
             f"{_format_size(self.bytes)}"
         )
         yield f"states to fork or export, by merge: {describe_ranges(self.states)}"
+        yield "that list is from the tape; `decodiloco verify` checks the stored files"
         yield f"pins: {_format_pins(self.pins)}"
         if best := self.best:
             fate = "kept" if best["kept"] else "deleted"

@@ -85,7 +85,7 @@ def export(
     moment = parse_moment(position, either_spelling({"--merge": merge, "--step": step}), None, None)
     if best and not moment.is_end:
         raise UsageError("--best chooses the merge; leave out --merge and --at")
-    source = find_tape(place, store, store_endpoint)
+    source = find_tape(place, store, store_endpoint).as_far_as_recorded(print_note)
     lowest = best_evaluation(source, print_note) if best else None
     moment = Moment(step=lowest.step) if lowest else moment
     with progress("folding") as report_progress:
@@ -175,7 +175,7 @@ def fork(
     step = NEWEST if at_merge is None else at_merge
     data_step = None if until is None else int(until)
     request = ForkRequest(check_name(name, "--name"), step, data_step, settings or (), folder)
-    source = find_source(run, store, store_endpoint)
+    source = find_source(run, store, store_endpoint).as_far_as_recorded(print_note)
     first = next(source.envelopes(), None)
     if first is None or not isinstance(first.event, RunOpened):
         raise UsageError(f"{source.description} contains no run")

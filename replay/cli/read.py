@@ -151,7 +151,7 @@ def state(
     files = {what: path for what, path in named.items() if path is not None}
     if len({path.resolve() for path in files.values()}) < len(files):
         raise UsageError("-o, --momentum and --residual each need a file of their own")
-    source = find_tape(place, store, store_endpoint)
+    source = find_tape(place, store, store_endpoint).as_far_as_recorded(print_note)
     moment = parse_moment(
         position, either_spelling({"--merge": merge, "--step": step}), fragment, version
     )

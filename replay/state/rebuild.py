@@ -354,7 +354,10 @@ def state_at(
     Raises NotReached when the moment is not on the tape, and the errors of `open_tape`.
     """
     moment = parse_moment(position, step, fragment, version)
-    return rebuild_state(find_source(place, store), moment, from_start=from_start)
+    source = find_source(place, store)
+    if not moment.is_end:  # only the last state depends on the file being complete
+        source = source.as_far_as_recorded(ignore_note)
+    return rebuild_state(source, moment, from_start=from_start)
 
 
 def rebuild_state(

@@ -33,7 +33,7 @@ UNHASHED_PIECES_MAX = 512  # lengths and records; hashed one by one they take se
 
 UNSEALED = (
     "the file ends without a seal: it is still being recorded, or the recorder was killed; "
-    "`replay record RUN -o FILE` continues and seals it"
+    "`replay record RUN -o FILE` continues and seals it, and so does continuing the run with `up`"
 )
 
 

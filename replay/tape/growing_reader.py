@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +14,7 @@ from replay.tape.file import TapeFileScan
 from replay.tape.file_index import PIECE_BYTES
 from replay.tape.file_reader import TapeFileReader
 from streams.codec import ENVELOPE_BYTES_MAX
+from streams.envelope import Envelope
 from streams.framing import LENGTH, SEAL_BYTES, encode_seal
 
 
@@ -38,9 +41,12 @@ class GrowingFileReader(TapeFileReader):
         if self.is_sealed:
             tip = next(self.read(self.last - 1)).digest if self.last else self._genesis
             if rest != encode_seal(self.last, tip, self._hasher):
-                for _ in self.read_all():  # raises an error with the exact position
+                for _ in super().read_all():  # raises an error with the exact position
                     pass
                 raise PlaceSilent(f"{self._path} was overwritten")
+
+    def read_all(self) -> Iterator[Envelope]:
+        return islice(super().read_all(), self.last)
 
     def _add_records(self, piece: bytes) -> bool:
         """Whether the piece begins with a complete record."""

@@ -57,6 +57,7 @@ class TapeSource:
     """Where a run's tape is read: a live server (`url`), a file (`path`) or an `archive` URL.
 
     `note` explains to the user why a preferred source was skipped. `address` is the live run's.
+    Unless it `needs_seal`, a file ends with its last complete record.
     """
 
     run: str
@@ -66,6 +67,7 @@ class TapeSource:
     archive: str | None = None
     note: str = ""
     address: RunAddress | None = None
+    needs_seal: bool = True
 
     @property
     def description(self) -> str:
@@ -88,7 +90,25 @@ class TapeSource:
         if self.archive is not None:
             return ArchiveReader(self.open_archive(), self.run)
         assert self.path is not None
-        return TapeFileReader(self.path)
+        if self.needs_seal:
+            return TapeFileReader(self.path)
+        from replay.tape.growing_reader import GrowingFileReader  # loads numpy
+
+        reader = GrowingFileReader(self.path)
+        reader.refresh()
+        return reader
+
+    def as_far_as_recorded(self, notify: Notify) -> TapeSource:
+        """Also accepts the file of a killed run, with a note. Raises for any other damage."""
+        if self.path is None:
+            return self
+        try:
+            with closing(TapeFileReader(self.path)) as reader:
+                _ = reader.last  # checks the seal, or else the whole chain
+        except TapeUnsealed as error:
+            notify(_unsealed_note(self, error.position - 1))
+            return replace(self, needs_seal=False)
+        return self
 
     def open_archive(self) -> BlobStore:
         """The store whose archive is read."""
@@ -350,7 +370,11 @@ class SinglePass:
                     yield envelope
             except TapeUnsealed:
                 self.unsealed = True
-                self.notify(
-                    f"{self.source.description} has no seal, so the run may have more than these "
-                    f"{self.position} events; `replay record RUN -o FILE` completes the file"
-                )
+                self.notify(_unsealed_note(self.source, self.position))
+
+
+def _unsealed_note(source: TapeSource, events: int) -> str:
+    return (
+        f"{source.description} has no seal, so the run may have more than these {events} events; "
+        "while its server runs, `replay record RUN -o FILE` completes the file"
+    )

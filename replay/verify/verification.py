@@ -232,7 +232,7 @@ def report_lines(
         )
     if result.checkpoints_deleted:
         yield describe_deleted(result.checkpoints_deleted)
-    if result.absent:
+    if result.absent and result.first_difference is None:
         yield (
             f"the store lacks {len(result.absent):,} blob(s), such as {result.absent[0]}; every "
             "state can be rebuilt without them, but to train on, use `decodiloco fork`"

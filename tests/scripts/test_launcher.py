@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -19,6 +20,7 @@ from decodiloco.store.keys import manifests_of
 from replay import open_tape
 from streams.access.invitation import read_invitation
 from streams.events import EvaluationReported, FragmentMerged, RunClosed
+from streams.framing import SEAL_BYTES
 from tests.chaos.cluster import supervised_pids
 from tests.scripts import tiny
 from tests.support.forked import ForkedProcess, decodiloco, json_output
@@ -145,6 +147,36 @@ def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
         exported = load_file(f"{folder}/model.safetensors")
         torch.testing.assert_close(exported, load_file(file), rtol=0, atol=0)
     run_printed("fork", output)
+
+
+@pytest.mark.advice("decodiloco restore --local")
+def test_the_messages_lead_from_lost_server_data_to_a_finished_run(tmp_path):
+    words = "up", "--learners", 2, *QUICK, "--", *SCRIPT, "loop"
+    host = ForkedProcess("decodiloco.cli", *words, stdout=tmp_path / "log")
+    progress = Progress("some merges")
+    try:
+        while len(list(Path("runs/script/store/script").glob("report/*"))) < 3:
+            progress.check(None, Path("log").read_text())
+            progress.pause()
+    finally:
+        host.terminate()
+        host.wait()
+    shutil.rmtree("runs/script/nats")
+    tape = Path("runs/script/run.tape")
+    tape.write_bytes(tape.read_bytes()[:-SEAL_BYTES])  # as a kill leaves it
+    succeeded(decodiloco("export", "--merge", 1, "-o", "early"))
+
+    refusal = up("loop")
+
+    assert refusal.returncode == 3 and "Traceback" not in refusal.stdout + refusal.stderr
+    assert "`decodiloco restore FOLDER --local`" in refusal.stderr
+    assert "add --local" in decodiloco("restore", "runs/script").stderr
+    restored = succeeded(decodiloco("restore", "runs/script", "--local"))
+    succeeded(up("loop"))
+    assert_all_saved_the_final_model()
+    Path("runs/script/command.txt").unlink()
+    forked = run_printed("fork", restored.replace("NAME", "rescued"))
+    assert "the command that starts your script" in forked
 
 
 @pytest.mark.advice("decodiloco set quorum=")

@@ -215,7 +215,7 @@ def _retention_lines(report: StatusReport) -> list[str]:
     if not (report["horizon"] or report["keep_merges"]):
         return []
     horizon = report["horizon"]
-    exact = f"complete from position {horizon} on" if horizon else "complete"
+    exact = f"kept from position {horizon} on" if horizon else "kept from the start"
     keeps = f"at least {report['keep_merges']} merges" if report["keep_merges"] else "everything"
     if report["keep_merges"] and report["history_bytes_max"]:
         keeps = f"all merges that fit into {format_bytes(report['history_bytes_max'])}"

@@ -32,5 +32,6 @@ def describe_lost_states(
     if not lost:
         return "This costs no state, since the result of its merge is stored"
     merges = f"merge {lost[0]}" if len(lost) == 1 else f"merges {lost[0]} to {lost[-1]}"
-    what = "outer momentum" if has_weights else "state"
-    return f"This costs the {what} at {merges}"
+    if has_weights:
+        return f"This costs the outer momentum and residual at {merges}, but not the weights"
+    return f"This costs the state at {merges}"

@@ -75,7 +75,7 @@ def test_a_store_without_its_tape_is_not_offered_for_deletion(monkeypatch):
     store = MemoryStore("lost")
     store.put("trial/report/1-0011223344556677", [b"x"])
 
-    with pytest.raises(TapeLost, match="in its run folder") as caught:
+    with pytest.raises(TapeLost, match="in another folder, name that with --dir") as caught:
         asyncio.run(compare_with_store(MemoryTape("trial"), store, False))
     assert "delete" not in str(caught.value)
 

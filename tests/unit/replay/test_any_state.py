@@ -25,10 +25,13 @@ from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import key_of_offer
 from replay import state_at
+from replay.errors import TapeUnsealed
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.chain import Chain
 from streams.events import FragmentMerged
+from streams.framing import SEAL_BYTES
+from tests.support.forked import decodiloco
 from tests.support.kept_run import KeptRun
 from tests.support.merge_orders import FlakyStore
 
@@ -134,7 +137,7 @@ def test_without_memory_a_version_is_held_in_files_that_leave_no_trace(run, tmp_
 @pytest.mark.parametrize("damage", [remove, flip, truncate])
 def test_a_lost_delta_is_named_with_the_states_that_it_costs(run, damage):
     damage(delta := delta_of(run, 11))  # version 6 of fragment 0; merge 15 makes version 8
-    cost = "costs the outer momentum at merges 11 to 14"
+    cost = "costs the outer momentum and residual at merges 11 to 14, but not the weights"
 
     difference = verify_run(find_source(run.folder), 2, ignore_progress).first_difference
 
@@ -185,6 +188,47 @@ def test_the_command_writes_the_outer_state_and_prints_the_rest(run, replay, tmp
     assert fields["rounds"] == [merging | {"deltas": [delta["position"]]}]
     assert fields["vector_clock"] == {"a": [11, 10]}
     assert [each["merged"] for each in learner["token_accounts"]] == [88, 80]
+
+
+@pytest.mark.parametrize("torn_bytes", [0, 5])
+def test_the_recording_of_a_killed_run_gives_its_states(run, replay, tmp_path, torn_bytes):
+    tape = run.folder / "run.tape"
+    tape.write_bytes(tape.read_bytes()[: -SEAL_BYTES - torn_bytes])
+    events = len(run.tape) - bool(torn_bytes)
+
+    results = [
+        replay("state", run.folder, "--from-start", "-o", tmp_path / "weights"),
+        decodiloco("fork", run.folder, "--name", "next", "--at-merge", 20),
+        decodiloco("retain", tape),
+    ]
+
+    for result in results:
+        assert result.returncode == 0, result.stderr
+        assert f"may have more than these {events} events" in result.stderr
+    check_state(run, 20)
+    with pytest.raises(TapeUnsealed):  # a program would not see the note
+        state_at(run.folder)
+
+
+def test_a_changed_record_is_found_without_the_seal(run, replay):
+    tape = run.folder / "run.tape"
+    digest = merge_record(run, 2).event.parameters.digest
+    tape.write_bytes(tape.read_bytes()[:-SEAL_BYTES].replace(digest, digest[::-1]))
+
+    result = replay("state", run.folder, "--merge", 20)
+
+    assert result.returncode == 1 and "the tape breaks" in result.stderr
+
+
+def test_a_lost_delta_is_neither_blamed_on_retention_nor_called_harmless(run, replay):
+    keep_only_the_record(run)
+    remove(delta_of(run, 11))
+
+    forked = decodiloco("fork", run.folder, "--name", "next", "--at-merge", 12)
+    verified = replay("verify", run.folder)
+
+    assert "merges 11 to 22; copy the blob back, or fork another merge" in forked.stderr
+    assert "merges 11 to 22" in verified.stdout and "every state" not in verified.stdout
 
 
 def test_a_restore_falls_back_to_the_newest_state_that_can_be_rebuilt(run):

@@ -172,9 +172,11 @@ def test_status_shows_retention_and_horizon():
         return [line for line in format_report(report) if line.startswith("blobs")]
 
     assert line_of(run_after(1, keep_merges=None)) == []
-    assert line_of(run_after(1)) == ["blobs      complete; retention keeps at least 2 merges"]
+    assert line_of(run_after(1)) == [
+        "blobs      kept from the start; retention keeps at least 2 merges"
+    ]
     driver, at = raised(run_after(1))
-    prefix = f"blobs      complete from position {at} on; retention keeps "
+    prefix = f"blobs      kept from position {at} on; retention keeps "
     assert line_of(driver) == [f"{prefix}at least 2 merges"]
     driver.send(retention(0))
     assert line_of(driver) == [f"{prefix}everything"]
