@@ -45,6 +45,14 @@ def lacking_fragment_in(heartbeat: Heartbeat) -> int:
     return (heartbeat.count("lacks") or 0) - 1
 
 
+def needs_syncer(heartbeat: Heartbeat) -> bool:
+    """Whether the sender waits for a syncer even if the run is closed and all learners have left.
+
+    An evaluator has a result to record. A late learner may meet a damaged patch of the final model.
+    """
+    return heartbeat.role == "evaluator" or lacking_fragment_in(heartbeat) >= 0
+
+
 def disk_error_in(heartbeat: Heartbeat) -> str:
     """Why the sender cannot write to its disk; empty if it can."""
     return heartbeat.text("disk_error", TEXT_BYTES_MAX)

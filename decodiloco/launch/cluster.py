@@ -19,6 +19,7 @@ from decodiloco.connect.run_connection import read_events
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.budget import ThinningNotice
+from decodiloco.health.relay import needs_syncer
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
 from decodiloco.launch.folder import existing_config
@@ -97,7 +98,7 @@ class Cluster:
         self._learners_joined = asyncio.Event()
         self._round_opened = asyncio.Event()
         self._standby_needed = asyncio.Event()
-        self._evaluator_heard = asyncio.Event()
+        self._syncer_needed = asyncio.Event()
 
     async def run(self, kills: Sequence[Kill]) -> None:
         """Start or continue the run and follow it to its end; always stop all processes."""
@@ -222,14 +223,14 @@ class Cluster:
             )
 
     async def _keep_syncer(self, syncer: ProcessSpec) -> None:
-        """A syncer exits with its run; a late evaluator restarts it."""
+        """A syncer exits with its run; a late evaluator or learner that needs it restarts it."""
         await self._learners_joined.wait()
         if syncer != self._syncers[0]:
             await self._standby_needed.wait()
         while True:
             await self._machine.supervisor.keep_running(syncer)
-            await self._evaluator_heard.wait()
-            self._evaluator_heard.clear()
+            await self._syncer_needed.wait()
+            self._syncer_needed.clear()
 
     async def _keep_merger(self, merger: ProcessSpec) -> None:
         await self._round_opened.wait()  # the first round does not need it: learners first
@@ -283,8 +284,8 @@ class Cluster:
         async with aclosing(backends.heartbeats.listen()) as heartbeats:
             async for heartbeat in heartbeats:
                 progress.apply_heartbeat(heartbeat, loop.time())
-                if heartbeat.role == "evaluator":
-                    self._evaluator_heard.set()
+                if needs_syncer(heartbeat):
+                    self._syncer_needed.set()
 
     async def _wait_until_finished(self, progress: RunProgress, may_lag: bool) -> None:
         """Update the display until the run is over. Raises TransientError when it cannot go on."""

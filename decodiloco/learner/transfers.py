@@ -308,8 +308,8 @@ class Transfers:
             if not await self._changes.wait(has_newer, seconds_max):
                 raise Orphaned(
                     f"run {self._core.run.name}: {error}, and no syncer has stored fragment "
-                    f"{command.fragment} whole in {seconds_max:.0f} s; check that one is running, "
-                    "then start this learner again"
+                    f"{command.fragment} whole in {seconds_max:.0f} s; start this learner again, "
+                    "and a syncer while it waits"
                 )
         finally:
             self.lacking.discard(command.fragment)

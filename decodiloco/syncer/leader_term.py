@@ -189,7 +189,8 @@ class LeaderTerm:
             if not 0 <= fragment < len(state.fragments) or is_newest_stored(state, fragment):
                 continue
             # A due version comes first: a horizon releases its deltas once a newer one is stored.
-            if stored_of(state, fragment).due is None:
+            # A closed run no longer stores it.
+            if stored_of(state, fragment).due is None or state.closed is not None:
                 return StoreVersion(fragment, state.fragments[fragment])
         return None
 

@@ -27,7 +27,7 @@ from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
-from decodiloco.health.relay import FINAL_EVALUATION, is_leading, problem_values
+from decodiloco.health.relay import FINAL_EVALUATION, is_leading, needs_syncer, problem_values
 from decodiloco.health.waits import ProblemLog, Waits, retry_denied, retry_unreachable
 from decodiloco.merge.compute_slots import merge_threads
 from decodiloco.merge.outer_steps.registry import outer_step_named
@@ -160,15 +160,19 @@ class Syncer:
         )
 
     def _is_over(self) -> bool:
-        """Whether the run is closed, all learners are gone and no evaluator is active."""
+        """Whether the run is closed, all learners are gone and nobody waits for a syncer."""
         state, times = self._follower.state, self._config.run.times
         if state.closed is None:
             return False
         if state.live_learners and self._awaits_learners():
             return False
         if self._liveness.listened_seconds() < times.takeover_seconds:
-            return False  # too early to know whether an evaluator is waiting
-        return not self._liveness.heard_ids("evaluator", times.takeover_seconds)
+            return False  # too early to know whether anyone is waiting
+        return not self._is_needed()
+
+    def _is_needed(self) -> bool:
+        heard = self._liveness.recent_heartbeats(self._config.run.times.takeover_seconds)
+        return any(needs_syncer(heartbeat) for heartbeat in heard.values())
 
     def _awaits_learners(self) -> bool:
         """Waits `orphan_seconds_max` after the last record, and after the last slow transfer.
@@ -190,10 +194,9 @@ class Syncer:
         state = self._follower.state
         if state.position == 0 or self._tape_watch.delays_takeover():
             return False
-        if state.closed is not None and not state.live_learners:
-            waiting = self._liveness.heard_ids("evaluator", self._config.run.times.takeover_seconds)
-            if not waiting:
-                return False  # nothing is left to be written
+        is_finished = state.closed is not None and not state.live_learners
+        if is_finished and not self._is_needed():
+            return False  # nothing is left to be written
         wait_seconds = self._backoff.wait_seconds(state)
         silent = min(self._liveness.leader_silent_seconds(state), self._follower.idle_seconds())
         return wait_seconds == 0.0 or silent >= wait_seconds

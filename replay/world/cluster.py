@@ -16,6 +16,7 @@ import torch
 from decodiloco.config import Config, HereConfig
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import Orphaned
+from decodiloco.health.relay import needs_syncer
 from decodiloco.merger.service import run_merger
 from decodiloco.open_run import append_opening
 from decodiloco.session.join import join
@@ -162,6 +163,15 @@ class WorldCluster:
         else:
             self.scheduler.call_later(RESTART_SECONDS, self.ensure_running, machine)
 
+    def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """As `up` does, restarts the syncers that have exited with the run if they are needed."""
+        if not needs_syncer(heartbeat):
+            return
+        for machine in self.machines:
+            if machine.role == "syncer" and machine.name not in self.unfinished:
+                self.unfinished.append(machine.name)
+                self.scheduler.call_later(RESTART_SECONDS, self.ensure_running, machine)
+
     def _has_missed_the_end(self, machine: Machine, error: Exception) -> bool:
         """A merger learns of the run's end from syncers only, and these may all have exited."""
         has_syncer = any(name in self.unfinished for name in self.scenario.syncers)
@@ -175,7 +185,7 @@ class WorldCluster:
         backends = Backends(
             tape=WorldTape(connection),
             inboxes={each: WorldInbox(connection, each, on_send) for each in run.regions},
-            heartbeats=WorldHeartbeats(connection),
+            heartbeats=WorldHeartbeats(connection, self._on_heartbeat),
             store=WorldStoreClient(process, self.store, self.checks, self.checks.points),
             calls=WorldCalls(connection),
             host=process.host,

@@ -189,7 +189,13 @@ class WorldInbox(_WorldPort):
 
 
 class WorldHeartbeats(_WorldPort):
-    """`Heartbeats`, which are lost while a link is cut."""
+    """`Heartbeats`, which are lost while a link is cut. `on_send` sees the others."""
+
+    def __init__(
+        self, connection: WorldConnection, on_send: Callable[[Heartbeat], None] = lambda _: None
+    ) -> None:
+        super().__init__(connection)
+        self._on_send = on_send
 
     async def send(self, heartbeat: Heartbeat) -> None:
         self._process.check_alive()
@@ -198,6 +204,7 @@ class WorldHeartbeats(_WorldPort):
         if network.is_open(self._process, "nats", "to"):
             seconds = network.delay(self._process, "nats", "heartbeat")
             network.scheduler.call_later(seconds, self._server.publish, heartbeat)
+            self._on_send(heartbeat)
 
     async def listen(self) -> AsyncGenerator[Heartbeat, None]:
         process = self._process

@@ -8,11 +8,13 @@ A race is staged at a point of a process, since no stored time would hit it for 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from random import Random
 
 import numpy as np
 import pytest
 
 from decodiloco.learner.machine import commands
+from decodiloco.store.keys import patch_key
 from decodiloco.syncer import command_runner, service
 from replay.invariants import blobs
 from replay.world.fault_plan import NEED_MERGERS, Fault
@@ -422,3 +424,40 @@ def a_due_version_overtakes_one_that_a_learner_has_asked_for(world, spy):
     cluster.traps.append(damage_for_the_others)
     world.checks.had_fault = True
     return partial(any, spy(command_runner, "store_version", hang))
+
+
+@case()
+def a_patch_of_the_final_model_is_damaged_after_the_syncers_have_exited(world, spy):
+    cluster = world.cluster
+    late = cluster.machines[-1]
+
+    def lose_last_patch():
+        assert not cluster.running("syncer")
+        merge = records(world, "fragment_merged")[-1].event
+        key = patch_key("world", merge.fragment, merge.version, merge.patch)
+        cluster.store.damage(key, Random(0))
+
+    def kill_at_closing(envelope):
+        if envelope.event.kind == "run_closing":
+            world.checks.had_fault = True
+            [process] = (each for each in cluster.running() if each.machine is late)
+            cluster.kill(process, 45.0)
+            cluster.scheduler.call_later(44.0, lose_last_patch)
+
+    spy(world.checks.tape, "check", kill_at_closing)
+    return lambda: has_logged(world, "a patch is unusable") and not has_logged(world, "Orphaned")
+
+
+@case()
+def a_patch_is_damaged_in_a_run_that_has_closed_with_a_version_due(world, spy):
+    tape = world.checks.tape
+
+    def hang_until_closed(process, point):
+        if point == "version partly stored" and all(x.due for x in tape.state.stored_versions):
+            world.clients.request_close()
+        while point == "version partly stored" and not tape.state.closed:
+            process.threads.sleep(1.0)
+
+    world.cluster.traps.append(hang_until_closed)
+    is_repaired = a_patch_of_the_final_model_is_damaged_after_the_syncers_have_exited(world, spy)
+    return lambda: is_repaired() and all(each.due for each in tape.state.stored_versions)
