@@ -3,13 +3,12 @@
 import asyncio
 from dataclasses import replace
 
-from decodiloco.health.liveness import Liveness
 from decodiloco.learner import transport
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import FetchJob
 from decodiloco.merge.compute_slots import ComputeSlots
 from decodiloco.merger.service import Merger
-from decodiloco.syncer import leader_term
+from decodiloco.syncer import leader_term, service
 from decodiloco.syncer.follower import TapeFollower
 from decodiloco.syncer.service import Syncer
 from streams.tape import Appended, AppendUnknown
@@ -60,10 +59,10 @@ def slot_never_freed():
 def evaluator_not_awaited():
     """Leadership: syncers exit while the evaluator still works on the final model."""
 
-    def wrong(heard_ids, liveness, role, seconds):
-        return set() if role == "evaluator" else heard_ids(liveness, role, seconds)
+    def wrong(needs_syncer, heartbeat):
+        return heartbeat.role != "evaluator" and needs_syncer(heartbeat)
 
-    yield around(Liveness, "heard_ids", wrong)
+    yield around(service, "needs_syncer", wrong)
 
 
 @bug(QUIET, faults=())
