@@ -21,5 +21,7 @@ def read_stopped_run(place: str, store_endpoint: str | None, notify: Notify) -> 
     source = find_source(place, None, store_endpoint)
     if source.path is None:
         return None
+    if source.note:  # the file may be behind a server that does not answer
+        notify(source.note)
     with read_run(source.as_far_as_recorded(notify)) as (opening, _, envelopes):
         return StoredRun.of(opening, envelopes)

@@ -210,6 +210,16 @@ def test_the_recording_of_a_killed_run_gives_its_states(run, replay, tmp_path, t
         state_at(run.folder)
 
 
+def test_retain_says_that_it_reads_the_file_of_a_silent_server(run, dead_url):
+    here = f'[here]\nnats = "{dead_url}"\nstore = "{run.store.url}"\n'
+    (run.folder / "run.toml").write_text(f'[run]\nname = "trial"\n{here}')
+
+    result = decodiloco("retain", run.folder)
+
+    assert result.returncode == 0, result.stderr
+    assert f"no server answers at {dead_url}; reading" in result.stderr
+
+
 def test_a_changed_record_is_found_without_the_seal(run, replay):
     tape = run.folder / "run.tape"
     digest = merge_record(run, 2).event.parameters.digest
