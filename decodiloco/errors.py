@@ -9,6 +9,7 @@ Failure
 │   ├── TapeBehind                the store proves events that the tape does not have
 │   └── Disagreement              two things that must be equal are not
 ├── UsageError                 2
+│   ├── ScriptedRun               a role of the built-in trainer, in the run of a script
 │   ├── ConfigInvalid             a setting that is unknown, missing or out of bounds
 │   ├── ConfigDiffers             this config is not the one that the run was created with
 │   ├── LayoutDiffers             this model is not the one that the run was created with
@@ -62,6 +63,10 @@ class TapeBehind(Corrupt):
 
 class Disagreement(Corrupt):
     """Two things that must be equal are not."""
+
+
+class ScriptedRun(UsageError):
+    """A role of the built-in trainer was started for a run of a user's script."""
 
 
 class ConfigInvalid(UsageError):

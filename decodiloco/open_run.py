@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 from torch import nn
@@ -18,7 +19,7 @@ from decodiloco.config.changes import with_chosen_limits
 from decodiloco.config.recipe import with_preset
 from decodiloco.config.resolving import resolve_config
 from decodiloco.config.times import OPEN_WAIT_SECONDS, RANK_LOAD_SECONDS_MAX, RANK_POLL_SECONDS
-from decodiloco.connect.backends import Backends, disk_folder, opened_store
+from decodiloco.connect.backends import Backends, disk_folder, open_backends, opened_store
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, compare_with_store, last_position
 from decodiloco.errors import warn
@@ -35,7 +36,7 @@ from decodiloco.fragments.untrained import (
     untrained_shards,
 )
 from decodiloco.health.budget import StoreBudget
-from decodiloco.learner.joining import as_config, read_opening
+from decodiloco.learner.joining import as_config, read_opening, read_run_opened
 from decodiloco.learner.ranks.sharding import open_on_root
 from decodiloco.learner.ranks.wire import Wire, find_group, prefixed
 from decodiloco.merge.outer_steps.registry import check_outer, with_chosen_outer
@@ -47,6 +48,7 @@ from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.codecs import LOSSLESS, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import global_key, opening_key
+from decodiloco.store.run.billing import warn_of_billing
 from decodiloco.store.run.opening import Opening, encode_opening, run_opened_event
 from decodiloco.store.run.stored_opening import find_opening
 from streams.codec import make_envelope
@@ -56,6 +58,10 @@ from streams.events import RunOpened
 from streams.manifest import Manifest
 from streams.tape import AppendRefused, Tape, append_confirmed, read_existing
 
+if TYPE_CHECKING:
+    from streams.nats.connection import Connection
+
+HUB = "hub"
 KEEP_ZEROS = ('outer.method = "nesterov"', 'codecs.delta = "int4"', 'codecs.fragment = "fp32"')
 
 
@@ -82,7 +88,27 @@ def open_run(
     For a sharded model, call it on every rank, or on those of `group`: rank 0 gathers the model.
     Otherwise any ranks may call it, and only the first of them uploads the model.
     """
-    config = as_config(config)
+    _open_on_ranks(as_config(config), model, places, group, exist_ok, is_learner=False)
+
+
+def ensure_run(
+    config: Config, model: nn.Module, places: Backends | None, group: dist.ProcessGroup | None
+) -> None:
+    """For a script that joins: at the hub it creates a missing run, and elsewhere it waits for it.
+
+    It changes nothing about a run that exists.
+    """
+    _open_on_ranks(config, model, places, group, exist_ok=True, is_learner=True)
+
+
+def _open_on_ranks(
+    config: Config,
+    model: nn.Module,
+    places: Backends | None,
+    group: dist.ProcessGroup | None,
+    exist_ok: bool,
+    is_learner: bool,
+) -> None:
     trained = trained_tensors(model)
     check_outer(config.run)
     if "fragments" in config.run.model_fields_set:  # otherwise it is fitted to the model
@@ -90,7 +116,7 @@ def open_run(
 
     def open_with(whole: TrainedTensors) -> None:
         try:
-            run_blocking(_open(config, whole, places))
+            run_blocking(_open(config, whole, places, is_learner))
         except StreamExists:
             if not exist_ok:
                 raise
@@ -138,7 +164,49 @@ def open_fork(config: Config) -> bool:
     return run_blocking(_open(config, None, None))
 
 
-async def _open(config: Config, trained: TrainedTensors | None, places: Backends | None) -> bool:
+def describe_model(config: Config) -> str:
+    """What the run of this config was created for, in words."""
+
+    async def read() -> Opening:
+        async with await open_backends(config, "opener") as backends:
+            opened, _ = await read_run_opened(backends)
+            return await asyncio.to_thread(read_opening, backends.store, config.run, opened)
+
+    opening = run_blocking(read())
+    parameters = sum(math.prod(each.shape) for each in opening.layout.tensors)
+    model = f"{opening.model_name or 'a model'} with {parameters:,} parameters"
+    if opening.run.is_scripted:
+        return f"a script's model: {model}"
+    return f"the built-in trainer's model: {model}; a script needs a run of `open -- COMMAND`"
+
+
+async def _may_create(connection: Connection, run: RunConfig, is_learner: bool) -> bool:
+    """False if the run must come from another machine. Raises UsageError for `open` in a region.
+
+    A server does not tell whether it is a leaf node. So the hub is the region of that name, or
+    else the first one. `open` may choose any other, unless a region has that name.
+    """
+    if connection.identity is not None and connection.identity.role == "learner":
+        return False
+    domain = (await connection.link.live_link()).client.domain
+    hub = HUB if HUB in run.regions else run.regions[0]
+    is_in_region = domain in run.regions and domain != hub
+    if is_learner:
+        return not is_in_region
+    if is_in_region and hub == HUB:
+        raise UsageError(
+            f"{connection.address} is the server of region {domain}, but a run is created at the "
+            "hub; set here.nats to the hub's server"
+        )
+    return True
+
+
+async def _open(
+    config: Config,
+    trained: TrainedTensors | None,
+    places: Backends | None,
+    is_learner: bool = False,
+) -> bool:
     if places is not None and trained is not None:
         await append_opening(config, trained, places.tape, places.store, places.host)
         return True
@@ -150,14 +218,14 @@ async def _open(config: Config, trained: TrainedTensors | None, places: Backends
     storing = opened_store(config.here.store, config.here.store_endpoint)
     async with storing as store, await connect(url, "opener") as connection:
         tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
-        if connection.identity is not None and connection.identity.role == "learner":
+        if not await _may_create(connection, run, is_learner):
             await wait_until_open(RunAddress(url, run.name), "learner", OPEN_WAIT_SECONDS)
-            raise _exists_error(config)  # its key cannot create a run, so another machine has
+            raise _exists_error(config)
         backends = Backends(tape, {}, heartbeats, store, connections=(connection,))
         await check_tape(backends, may_read_archive=True)
         if opened := await _opened_config(config, tape, store):
-            # Recreates an inbox or a mirror that was deleted.
-            await provision(connection, run.name, opened.regions, opened.tape_replicas)
+            if not is_learner:  # recreates an inbox or a mirror that was deleted
+                await provision(connection, run.name, opened.regions, opened.tape_replicas)
             raise _exists_error(config)
         opening = await asyncio.to_thread(_stored_fork, config, store)
         if opening is None:
@@ -247,6 +315,7 @@ def store_opening(
     run = run.model_copy(update={"retention": budget.fitted(given, room_bytes)})
     budget.warn_of_shortage(run, store.url, disks)
     budget.warn_of_no_uploads(run)
+    warn_of_billing(store, run.name)
     manifests: list[Manifest] = []
     has_warned = False
     read_split = lru_cache(maxsize=2)(trained.read)  # consecutive fragments have its pieces

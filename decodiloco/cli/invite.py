@@ -15,11 +15,9 @@ from decodiloco.cli.options import (
     WaitForOpen,
     find_config,
     find_folder,
-    given_command,
-    prepare_process,
 )
 from decodiloco.config.times import HOST_WAIT_SECONDS
-from decodiloco.process.command_line import DEFAULT_RUN, INTERRUPTED, default_run
+from decodiloco.process.command_line import DEFAULT_RUN, default_run
 from streams.errors import UsageError
 from streams.sanitize import sanitize_lines
 
@@ -79,7 +77,6 @@ def join(
     from streams.access.invitation import MARK, read_invitation
     from streams.access.key_file import OTHER_USERS_MODE
 
-    command = given_command(context)
     if MARK.decode() in str(path):
         raise UsageError("pass the invitation as a file, since other users can see arguments")
     invitation = read_invitation(path)
@@ -90,14 +87,7 @@ def join(
     if path.stat().st_mode & OTHER_USERS_MODE:
         typer.echo(sanitize_lines(f"other users can read {path}: chmod 600 {path}"), err=True)
     typer.echo(f"joining as {invitation.identity} at {invitation.address} ...", err=True)
-    if not command:
-        roles.learner(path, settings=settings, wait_seconds=wait_seconds)
-        return
-    from decodiloco.launch.user_script import run_guest
-
-    config, _ = prepare_process(path, settings, "learner", None)
-    if not run_guest(config, path, settings or (), command, wait_seconds):
-        raise typer.Exit(INTERRUPTED)
+    roles.learner(context, path, settings=settings, wait_seconds=wait_seconds)
 
 
 def _run_folder(run: Path | None, given: Path | None) -> Path:

@@ -63,9 +63,9 @@ def _is_only_the_run(words: list[str]) -> bool:
 
 def given_command(context: typer.Context) -> tuple[str, ...]:
     """The user's command, checked; empty if there is none."""
-    from decodiloco.launch.scripts import check_command
-
     if command := tuple(context.meta.get("command", ())):
+        from decodiloco.launch.scripts import check_command
+
         check_command(command)
     return command
 

@@ -41,7 +41,7 @@ def _add(section: str, name: str, function: Callable[..., None], summary: str, *
     if function is observe.run_replay:  # it gets all arguments, --help too
         passed_on = {"allow_extra_args": True, "ignore_unknown_options": True}
         options |= {"help": summary, "add_help_option": False, "context_settings": passed_on}
-    if function in (start.up, invite.join):
+    if function in (start.up, start.open_, invite.join, roles.learner):
         options["cls"] = TakesCommand
     app.command(name, short_help=summary, **options)(function)
     _SECTIONS.setdefault(section, []).append(name)
@@ -78,8 +78,8 @@ _add(
     "up --listen rented.example --learners 1",
 )  # fmt: skip
 _add(
-    "Start", "open", start.open_, "Create a run with the model of its config.",
-    "open",
+    "Start", "open", start.open_, "Create a run for your script or config.",
+    "open run.toml -- python train.py",
     "open run.toml --set name=second",
 )  # fmt: skip
 
@@ -106,8 +106,8 @@ _add(
     "syncer run.toml --id syncer-2 --set here.nats=nats://10.0.0.5:4222",
 )  # fmt: skip
 _add(
-    "Roles", "learner", roles.learner, "Train with the built-in trainer.",
-    "learner --id a",
+    "Roles", "learner", roles.learner, "Train your script or config as one learner.",
+    "learner --id a -- python train.py",
     "learner run.toml --id b --set here.threads=2",
 )  # fmt: skip
 _add(

@@ -14,26 +14,37 @@ from decodiloco.cli.options import (
     Settings,
     WaitForOpen,
     find_config,
+    given_command,
     prepare_process,
 )
 from decodiloco.config.times import OPEN_WAIT_SECONDS
+from decodiloco.errors import ScriptedRun
 
 
 def learner(
+    context: typer.Context,
     run: ConfigArgument = None,
     config: ConfigOption = None,
     id_: ProcessId = None,
     settings: Settings = None,
     wait_seconds: WaitForOpen = OPEN_WAIT_SECONDS,
 ) -> None:
-    """Train with the built-in trainer until the run is closed. SIGTERM stops it gracefully.
+    """Train as one learner until the run is closed. SIGTERM stops it gracefully.
 
-    Under `torchrun -m decodiloco learner`, all ranks together are one learner.
+    With `-- COMMAND`, your script trains, and is restarted if it dies. Otherwise the built-in
+    trainer does; under `torchrun -m decodiloco learner`, all its ranks together are one learner.
     """
-    loaded, process_id = prepare_process(find_config(run, config), settings, "learner", id_)
-    from decodiloco.training.trainer import run_learner
+    command = given_command(context)
+    path = find_config(run, config)
+    loaded, process_id = prepare_process(path, settings, "learner", id_)
+    if command:
+        from decodiloco.launch.single_script import SingleScript
 
-    run_learner(loaded, process_id, wait_seconds)
+        SingleScript(loaded, process_id, path, settings or (), command).train(wait_seconds)
+    else:
+        from decodiloco.training.trainer import run_learner
+
+        run_learner(loaded, process_id, wait_seconds)
 
 
 def evaluator(
@@ -47,7 +58,10 @@ def evaluator(
     loaded, process_id = prepare_process(find_config(run, config), settings, "evaluator", id_)
     from decodiloco.training.evaluator import run_evaluator
 
-    run_evaluator(loaded, process_id, wait_seconds)
+    try:
+        run_evaluator(loaded, process_id, wait_seconds)
+    except ScriptedRun:
+        typer.echo(f"run {loaded.run.name} needs no evaluator: its script evaluates the model")
 
 
 def tokenize(
@@ -72,7 +86,11 @@ def tokenize(
     from decodiloco.training.text.ahead import follow_learners
     from decodiloco.training.text.blocks import fill_cache
 
-    opened = asyncio.run(opened_config(loaded, "tokenize", wait_seconds))
+    try:
+        opened = asyncio.run(opened_config(loaded, "tokenize", wait_seconds))
+    except ScriptedRun:
+        typer.echo(f"run {loaded.run.name} has no text to tokenize: its script reads the data")
+        return
     is_followed = follow and opened.run.model.source  # the built-in GPT's learners hold all text
     counts = asyncio.run(follow_learners(opened)) if is_followed else fill_cache(opened)
     typer.echo(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -21,8 +22,9 @@ from decodiloco.cli.options import (
 )
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint, either_spelling
-from streams.errors import Failure, UsageError
+from streams.errors import Failure, StreamExists, UsageError
 from streams.json_text import to_json
+from streams.sanitize import sanitize_lines
 
 if TYPE_CHECKING:
     from decodiloco.config import Config, RunConfig
@@ -208,7 +210,6 @@ def show_config(
 def _find_opening(config: Config) -> tuple[RunConfig | None, str]:
     from decodiloco.config.origins import redacted_text
     from decodiloco.launch.earlier_run import stored_settings
-    from streams.sanitize import sanitize_lines
 
     try:
         opened = stored_settings(config, CONFIG_STORE_SECONDS_MAX)
@@ -241,6 +242,7 @@ def _text(value: object) -> str:
 
 
 def open_(
+    context: typer.Context,
     run: ConfigArgument = None,
     config: ConfigOption = None,
     settings: Settings = None,
@@ -248,9 +250,26 @@ def open_(
         bool, typer.Option("--exist-ok", help="Succeed if the run exists with the same config.")
     ] = False,
 ) -> None:
-    """Create a run: store the config's model as version 0 and write the first event."""
-    loaded, _ = prepare_process(find_config(run, config), settings, "open", "opener")
-    from decodiloco.training.opening import open_built_in_run
+    """Create a run: store a model as version 0 and write the first event.
 
-    open_built_in_run(loaded, exist_ok)
+    With `-- COMMAND` it is your script's model, and the script ends at its join. Otherwise it is
+    the config's, for the built-in trainer.
+    """
+    command = given_command(context)
+    path = find_config(run, config)
+    loaded, process_id = prepare_process(path, settings, "open", "opener")
+    from decodiloco.open_run import describe_model, open_fork
+
+    if command:
+        from decodiloco.launch.single_script import SingleScript
+
+        script = SingleScript(loaded, process_id, path, settings or (), command)
+        with suppress(StreamExists) if exist_ok else nullcontext():
+            if not open_fork(loaded):
+                script.create_run()
+    else:
+        from decodiloco.training.opening import open_built_in_run
+
+        open_built_in_run(loaded, exist_ok)
+    typer.echo(sanitize_lines(f"run {loaded.run.name} trains {describe_model(loaded)}"))
     typer.echo(f"run {loaded.run.name} is ready; learners may join")

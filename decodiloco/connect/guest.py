@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from structlog.contextvars import bind_contextvars
 
@@ -31,6 +32,8 @@ HOST_LOG_SECONDS = 300.0  # for an invitation's host; then: another line in the 
 REJOINS_RESET_SECONDS = 3600.0  # for a guest that keeps training; then: its rejoin count is reset
 OUTAGES = (Orphaned, ServerUnreachable, StoreUnreachable, RunForked, TextLate)
 REJOINS_MAX = 3  # in a row, after an outage of a host that answers again with the same run
+
+Result = TypeVar("Result")
 
 
 def invitation_of(config: Config) -> Invitation | None:
@@ -61,9 +64,9 @@ def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config
 def stay(
     config: Config,
     seconds_max: float,
-    train: Callable[[Config], None],
+    train: Callable[[Config], Result],
     on_rejoin: Callable[[], None] = lambda: None,
-) -> None:
+) -> Result:
     """Calls `train`, and for a guest again after each failure that its host explains."""
     rejoins = 0
     while True:

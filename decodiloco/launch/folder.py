@@ -82,12 +82,14 @@ def folder_of_config(path: Path) -> Path | None:
 
 
 @contextmanager
-def lock_folder(folder: Path, refusal: str = "") -> Iterator[None]:
+def lock_folder(
+    folder: Path, refusal: str = "", advice: str = "choose another one with --dir"
+) -> Iterator[None]:
     """Create the run folder if needed, and lock it.
 
     Raises TransientError if it is not writable, UsageError if another process has the lock.
     """
-    with os_errors_as(TransientError, f"folder {folder}", "choose another one with --dir"):
+    with os_errors_as(TransientError, f"folder {folder}", advice):
         (folder / "logs").mkdir(parents=True, exist_ok=True)
         lock = (folder / "lock").open("a")
     with lock:

@@ -25,6 +25,7 @@ from typing import Literal
 
 import psutil
 
+from decodiloco.config import Config
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
 from decodiloco.launch.display import Display
 from decodiloco.launch.logs import ScriptOutput
@@ -79,6 +80,15 @@ def check_command(command: Sequence[str]) -> None:
         elif "=" in program and " " not in program:
             advice = f"write `-- env {shlex.join(command)}`"
         raise UsageError(f"{program!r} is not a program that can be started; {advice}")
+
+
+def check_own_model(config: Config) -> None:
+    """Raises UsageError if the config names a model too."""
+    if config.run.model.source:
+        raise UsageError(
+            "run.model.from is for the built-in trainer, and a script builds its own model; remove "
+            "that setting, or the command after `--`"
+        )
 
 
 def check_port(command: Sequence[str], learners: int) -> None:
@@ -217,7 +227,7 @@ class ScriptLearners:
         self.given_up[spec.id] = failure
         count = f" after {failures} failures in a row" if failures > 1 else ""
         reason = str(failure).removeprefix(f"learner {spec.id}: ")
-        if spec is self._learners[0]:
+        if spec is self._learners[0] and len(self._learners) > 1:
             reason += "; no other learner here has `session.is_main`, so use `decodiloco export`"
         self._display.note(f"WARNING: learner {spec.id} will not be restarted{count}: {reason}")
         if self.on_failure is not None:

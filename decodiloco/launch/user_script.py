@@ -1,4 +1,4 @@
-"""A user's command as the workload of `decodiloco up`, and as a guest of `decodiloco join`."""
+"""A user's command as the workload of `decodiloco up`."""
 
 from __future__ import annotations
 
@@ -6,25 +6,17 @@ import asyncio
 import math
 import secrets
 import shlex
-import sys
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from blake3 import blake3
-
 from decodiloco.config import Config
 from decodiloco.config.resolving import continued_config
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
-from decodiloco.connect.backends import disk_folder
 from decodiloco.connect.close import SENDER, random_incarnation
-from decodiloco.connect.guest import check_invitation, stay
 from decodiloco.connect.tape_check import last_position
-from decodiloco.connect.wait_for_open import wait_for_open
 from decodiloco.launch.cluster import LocalMachine
-from decodiloco.launch.display import Display
 from decodiloco.launch.earlier_run import (
     command_text,
     is_continued,
@@ -37,20 +29,15 @@ from decodiloco.launch.folder import (
     check_same_run,
     command_suffix,
     existing_config,
-    lock_folder,
     write_file,
 )
-from decodiloco.launch.logs import entry_text, keep_rotating
 from decodiloco.launch.narration import STAND_IN
 from decodiloco.launch.placement import script_variables
 from decodiloco.launch.plan import ProcessSpec, learner_ids
 from decodiloco.launch.progress import RunProgress
-from decodiloco.launch.scripts import ScriptLearners, check_port, script_process
-from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
+from decodiloco.launch.scripts import ScriptLearners, check_own_model, check_port, script_process
 from decodiloco.process.launch import Launch
-from decodiloco.process.logs import diverted_logging
-from decodiloco.process.signals import run_until_stopped
-from streams.errors import TransientError, UsageError
+from streams.errors import TransientError
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerLeft, RunClosing
 from streams.inbox import Inbox
@@ -171,51 +158,11 @@ class UserScript:
             await inbox.send(LearnerLeft.model_validate(start | left))
 
 
-def run_guest(
-    config: Config, path: Path, settings: Sequence[str], command: Sequence[str], wait_seconds: float
-) -> bool:
-    """Runs the command as the learner of an invitation. Returns False if it was interrupted.
-
-    It first waits for the host. Its log is below `here.disk`.
-    """
-    here, display = config.here, Display(sys.stdout, time.monotonic, is_for_script=True)
-    host = blake3(here.nats.encode()).hexdigest(4)
-    folder = disk_folder(config) / "scripts" / f"{config.run.name}-{here.id}-{host}"
-    launch = Launch(str(path.absolute()), here.id or "", shlex.join(settings))
-    [variables] = script_variables(here, 1, display.note)
-    spec = script_process(command, launch, folder, variables)
-    supervisor = Supervisor(folder, display.note)
-
-    async def run() -> None:
-        scripts = ScriptLearners([spec], supervisor, display, shows_info=True)
-        scripts.on_failure = partial(check_invitation, config)
-        rotating = asyncio.ensure_future(keep_rotating(folder, display.note))
-        try:
-            await scripts.run()
-        finally:
-            rotating.cancel()
-            await asyncio.shield(scripts.stop())
-            supervisor.delete_pid_file()
-        if scripts.given_up:
-            raise scripts.given_up[spec.id]
-
-    with diverted_logging(lambda entry: display.note(entry_text(entry))):
-        stay(config, wait_seconds, lambda served: wait_for_open(served, "learner", wait_seconds))
-        with lock_folder(folder, f"{path} is in use on this machine; each learner needs its own"):
-            for name in stop_leftover_processes(folder):
-                display.note(f"stopped {name}, left over from an earlier start")
-            return run_until_stopped(run(), lambda: display.note("stopping the script ..."))
-
-
 def _prepare_folder(
     folder: Path, requested: Config, command: Sequence[str], note: Callable[[str], None]
 ) -> Config:
     """The config to run with. A run that has merged nothing gives way: the script may be fixed."""
-    if requested.run.model.source:
-        raise UsageError(
-            "run.model.from is for the built-in trainer, and a script builds its own model; remove "
-            "that setting, or the command after `--`"
-        )
+    check_own_model(requested)
     config, existing = requested, existing_config(folder)
     if existing and is_replaceable(folder, existing):
         set_aside(folder, existing, note)

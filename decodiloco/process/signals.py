@@ -46,6 +46,23 @@ def handle_sigterm(handler: Callable[[], None]) -> bool:
 
 
 @contextmanager
+def interrupting_signals() -> Iterator[None]:
+    """Makes every stop signal act like Ctrl-C."""
+
+    def interrupt(*_: object) -> None:
+        signal.raise_signal(signal.SIGINT)  # `asyncio.run` then cancels its task
+
+    earlier = {number: signal.getsignal(number) for number in handled_signals()}
+    for number in earlier:
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else interrupt)
+    try:
+        yield
+    finally:
+        for number, handler in earlier.items():
+            signal.signal(number, handler)
+
+
+@contextmanager
 def watching_signals() -> Iterator[list[int]]:
     """Lists the signals that the program's own handlers get meanwhile; only on the main thread."""
     received: list[int] = []

@@ -49,13 +49,14 @@ from decodiloco.learner.tensors.user_model import (
     as_optimizers,
     mark_kept,
 )
-from decodiloco.open_run import open_run
+from decodiloco.open_run import ensure_run, open_run
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.process.threads import run_blocking
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
 from decodiloco.session.data_order import DataSource, loader_of
+from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.length import (
     SAME_LENGTH_SHARE,
     ScriptLength,
@@ -283,6 +284,8 @@ def join_script(
     `defaults` are further settings with which the script creates the run.
     """
     launch, is_first_rank, rank_tokens = Launch.read(), True, length.batch_tokens
+    if launch.stage_file:
+        shorten_own_errors()
     is_launched, parameter = config is None, next(trained.module.parameters(), None)
     if is_launched and any(x.view.is_finished or own is not parameter for x, own in _launched):
         raise UsageError(
@@ -298,7 +301,8 @@ def join_script(
     run = with_defaults(run, defaults) if defaults else run
     with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
         fitted = config.model_copy(update={"run": run})
-        open_run(fitted, trained.module, places, exist_ok=True, group=group)
+        create = partial(open_run, exist_ok=True) if launch.role == "opener" else ensure_run
+        create(fitted, trained.module, places, group=group)
     if launch.role == "opener":
         launch.mark("finished")
         raise SystemExit(0)

@@ -22,6 +22,7 @@ from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.backends import open_backends
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
+from decodiloco.errors import ScriptedRun
 from decodiloco.health.waits import retry_denied
 from decodiloco.learner.joining import read_opening, read_run_opened
 from decodiloco.process.logs import get_logger
@@ -36,7 +37,6 @@ from decodiloco.training.text.corpus import Corpus, check_data_exists, read_corp
 from decodiloco.training.text.hf_source import check_installed
 from decodiloco.training.text.plan import PLAN_FILE, parse_plan
 from decodiloco.training.text.sample import HELD_OUT_FILE
-from streams.errors import UsageError
 
 EVALUATED_TOKENS_AT_ONCE = 512  # each has a logit for the whole vocabulary
 
@@ -110,9 +110,9 @@ async def opened_config(config: Config, role: str, wait_seconds: float) -> Confi
             get_logger(role),
         )
     if opening.run.is_scripted:
-        raise UsageError(
+        raise ScriptedRun(
             f"run {config.run.name} trains the model of a script ({opening.model_name}), which the "
             f"built-in {role} cannot build; get that script from whoever started the run, and use "
-            "`decodiloco join INVITATION -- COMMAND`"
+            "`decodiloco join INVITATION -- COMMAND`, or add `-- COMMAND` to `learner`"
         )
     return resolve_config(config, opening.run)

@@ -73,6 +73,9 @@ def loop(model, optimizer):
     child.start()
     child.join()
     assert child.exitcode == -signal.SIGTERM, "a pool could not end its processes"
+    if session.finished and session.is_main:
+        with Path("main.txt").open("a") as file:
+            print(os.environ["DECODILOCO_LEARNER"], file=file)
     if session.finished:
         with pytest.raises(UsageError, match="trains a second time"):
             decodiloco.join(model=model, optimizer=optimizer)

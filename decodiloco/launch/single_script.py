@@ -1,0 +1,135 @@
+"""A user's command without a cluster around it: for `learner`, `join` and `open`.
+
+Restarts, signals and errors are those of `up`, since all use `ScriptLearners`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from blake3 import blake3
+
+from decodiloco.config import Config
+from decodiloco.connect.backends import connect_role, disk_folder
+from decodiloco.connect.guest import check_invitation, invitation_of, stay
+from decodiloco.connect.run_connection import RunAddress
+from decodiloco.connect.wait_for_open import wait_until_open
+from decodiloco.launch.display import Display
+from decodiloco.launch.folder import lock_folder
+from decodiloco.launch.logs import entry_text, keep_rotating
+from decodiloco.launch.placement import script_variables
+from decodiloco.launch.plan import ProcessSpec
+from decodiloco.launch.scripts import ScriptLearners, check_own_model, script_process
+from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
+from decodiloco.launch.working_folder import MainLock, open_main_lock
+from decodiloco.process.launch import Launch
+from decodiloco.process.logs import diverted_logging
+from decodiloco.process.signals import interrupting_signals, run_until_stopped
+from streams.errors import TransientError, os_errors_as
+from streams.tape import read_existing
+
+DISK_ADVICE = "set here.disk to a writable folder"
+
+
+class SingleScript:
+    """The script loads `path` with `settings`, which gave `config`. Its log is below `here.disk`.
+
+    Any signal that asks to stop raises KeyboardInterrupt, once the script has ended.
+    """
+
+    def __init__(
+        self, config: Config, id_: str, path: Path, settings: Sequence[str], command: Sequence[str]
+    ) -> None:
+        check_own_model(config)
+        self._config = config
+        self._command = command
+        self._launch = Launch(str(path.absolute()), id_, shlex.join(settings))
+        self._display = Display(sys.stdout, time.monotonic, is_for_script=True)
+        self._note = self._display.note
+        host = blake3(config.here.nats.encode()).hexdigest(4)
+        self._folder = disk_folder(config) / "scripts" / f"{config.run.name}-{id_}-{host}"
+        [self._variables] = script_variables(config.here, 1, self._note)
+
+    def create_run(self) -> None:
+        """Runs the script as far as its join, which creates the run."""
+        with self._alone_in_folder():
+            self._run_as("opener", self._folder)
+
+    def train(self, wait_seconds: float) -> None:
+        """Waits for the run, and keeps the script running as its learner until the end."""
+        with self._alone_in_folder():
+            run_id = stay(self._config, wait_seconds, partial(_wait_for_run, wait_seconds))
+            with os_errors_as(TransientError, f"folder {self._folder.parent}", DISK_ADVICE):
+                main = open_main_lock(run_id, self._folder.parent, self._note)
+            with closing(main):
+                self._train_beside_others(main)
+
+    def _train_beside_others(self, main: MainLock) -> None:
+        if not main.take():
+            self._note("another learner in this folder has `session.is_main`")
+            has_final_model = self._run_as("sibling", main.folder)
+            is_main_gone = has_final_model and main.take() and not main.is_done
+            if not is_main_gone:
+                return
+            self._note("the main learner is gone; starting the script in its place to save files")
+        if self._run_as("", main.folder):
+            main.mark_done()
+
+    @contextmanager
+    def _alone_in_folder(self) -> Iterator[None]:
+        name = self._launch.run if invitation_of(self._config) else f"id {self._launch.learner}"
+        refusal = f"{name} is in use on this machine; each learner needs its own"
+        with (
+            interrupting_signals(),
+            diverted_logging(lambda entry: self._note(entry_text(entry))),
+            lock_folder(self._folder, refusal, DISK_ADVICE),
+        ):
+            for leftover in stop_leftover_processes(self._folder):
+                self._note(f"stopped {leftover}, left over from an earlier start")
+            yield
+
+    def _run_as(self, role: str, stage_folder: Path) -> bool:
+        """Runs the script to its end, with restarts. Returns whether it got the final model."""
+        launch = replace(self._launch, role=role)
+        spec = script_process(self._command, launch, stage_folder, self._variables)
+        on_stop = partial(self._note, "stopping the script ...")
+        if not run_until_stopped(self._supervise(spec), on_stop):
+            raise KeyboardInterrupt
+        return bool(Launch.read(dict(spec.variables)).stages()["finished"])
+
+    async def _supervise(self, spec: ProcessSpec) -> None:
+        supervisor = Supervisor(self._folder, self._note)
+        scripts = ScriptLearners([spec], supervisor, self._display, shows_info=True)
+        scripts.on_failure = partial(check_invitation, self._config)
+        scripts.start_all()  # no other learner of this command goes first
+        rotating = asyncio.ensure_future(keep_rotating(self._folder, self._note))
+        try:
+            await scripts.run()
+        finally:
+            rotating.cancel()
+            await asyncio.shield(scripts.stop())
+            supervisor.delete_pid_file()
+        if scripts.given_up:
+            raise scripts.given_up[spec.id]
+
+
+def _wait_for_run(seconds_max: float, config: Config) -> str:
+    """Returns a name for the run that no earlier run of the same name had."""
+    here = config.here
+    address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
+
+    async def first_digest() -> bytes:
+        await wait_until_open(address, "learner", seconds_max)
+        async with await connect_role(address.nats, "learner", seconds_max) as connection:
+            [first] = await read_existing(connection.tape(address.run), 0, 1)
+        return first.digest
+
+    return f"{address.run}-{asyncio.run(first_digest()).hex()[:8]}"
