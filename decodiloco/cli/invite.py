@@ -40,15 +40,32 @@ def invite(
         str | None,
         typer.Option(help="With your own bucket: the AWS profile whose keys to include."),
     ] = None,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST[:PORT]", help="Before the run starts: the --listen of its `up`."
+        ),
+    ] = None,
 ) -> None:
     """Write an invitation to a run of `up --listen`: one secret file, valid at once.
 
     For a name that is already invited, it has the same keys and the run's current address.
     """
+    from decodiloco.config.loading import read_tables
+    from decodiloco.gateway.address import ListenAddress
     from decodiloco.launch import invitations
+    from decodiloco.launch.config import hosted_config, local_config
 
+    planned = None
+    if listen is None:
+        folder = _run_folder(run, folder)
+    else:
+        file = find_config(run)
+        planned, folder = local_config(read_tables(file), str(file), (), find_folder(run, folder))
+        planned = hosted_config(planned, folder)
+        invitations.prepare_host(folder, planned, ListenAddress.parse(listen))
     path = output or Path(f"{name}.invite")
-    for line in invitations.invite(_run_folder(run, folder), name, viewer, path, store_profile):
+    for line in invitations.invite(folder, name, viewer, path, store_profile, planned):
         typer.echo(sanitize_lines(line))
 
 

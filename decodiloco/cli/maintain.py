@@ -92,13 +92,16 @@ def restore(
         raise UsageError("give either --replace or --give-up-lost-events, not both")
     path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
-    from decodiloco.launch.folder import embedded_server, was_locked_by_up
+    from decodiloco.launch.folder import check_own_store, embedded_server, was_locked_by_up
     from decodiloco.operate.restore import restore_run
 
+    if path.name == DEFAULT_RUN:
+        check_own_store(path.parent)
     try:
-        with embedded_server(path.parent, loaded.here.nats, local):
+        with embedded_server(path.parent, loaded.here.nats, local) as nats:
+            here = loaded.here.model_copy(update={"nats": nats})
             for line in restore_run(
-                loaded,
+                loaded.model_copy(update={"here": here}),
                 path.parent,
                 keys,
                 "continue" if give_up else "replace" if replace else "refuse",

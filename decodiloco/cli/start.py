@@ -46,6 +46,24 @@ SpotTrace = Annotated[
     Path | None,
     typer.Option(metavar="TRACE", help="A trace file with the number of extra learners over time."),
 ]
+Listen = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST[:PORT]",
+        help="Accept invited machines at this public address; default port 8443.",
+    ),
+]
+Bind = Annotated[
+    str | None,
+    typer.Option(metavar="[ADDRESS:]PORT", help="Where to listen, if that port is forwarded."),
+]
+Guests = Annotated[
+    list[str] | None,
+    typer.Option("--invite", metavar="NAME", help="With --listen: write NAME.invite; repeatable."),
+]
+Restore = Annotated[
+    bool, typer.Option("--restore", help="Continue a run from its store, after losing its host.")
+]
 
 DEMO_MERGES = 150
 _DECODER_KEYS = ("model.layers", "model.width", "model.heads", "model.tied")
@@ -118,17 +136,10 @@ def up(
     ] = 1,
     page: WithPage = True,
     page_port: PagePort = None,
-    listen: Annotated[
-        str | None,
-        typer.Option(
-            metavar="HOST[:PORT]",
-            help="Accept invited machines at this public address; default port 8443.",
-        ),
-    ] = None,
-    bind: Annotated[
-        str | None,
-        typer.Option(metavar="[ADDRESS:]PORT", help="Where to listen, if that port is forwarded."),
-    ] = None,
+    listen: Listen = None,
+    bind: Bind = None,
+    guests: Guests = None,
+    restore: Restore = False,
 ) -> None:
     """Run a whole cluster on this machine, to the end of its run.
 
@@ -144,11 +155,15 @@ def up(
     """
     from decodiloco.config.spot_trace import read_trace
     from decodiloco.gateway.address import ListenAddress
+    from decodiloco.launch.invitations import check_guest_name
     from decodiloco.launch.plan import ClusterSize
     from decodiloco.launch.up import up
 
-    if bind is not None and listen is None:
-        raise UsageError("--bind needs --listen, the address that other machines use")
+    if (bind is not None or guests) and listen is None:
+        option = "--invite" if guests else "--bind"
+        raise UsageError(f"{option} needs --listen, the address that other machines use")
+    for name in guests or ():
+        check_guest_name(name)
     address = None if listen is None else ListenAddress.parse(listen, bind)
     trace = read_trace(spot) if spot else None
     command = given_command(context)
@@ -162,6 +177,7 @@ def up(
         count, 2 if syncers is None else syncers, mergers, trace, ranks, page, page_port, address
     )
     size = replace(size, has_idle_standby=syncers is not None or not command)
+    size = replace(size, guests=tuple(guests or ()), restore=restore)
     path = None
     if run or config or not command or Path(DEFAULT_RUN).exists():
         folder, path = find_folder(run, folder, config, settings), find_config(run, config)

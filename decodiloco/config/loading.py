@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from pydantic import ValidationError
 
+from decodiloco.config.moved_folder import earlier_place, follow_folder
 from decodiloco.config.settings import Config
 from decodiloco.config.table import STORED_KEYS
 from decodiloco.config.times import GATEWAY_NAME_SECONDS
@@ -48,6 +49,19 @@ def read_tables(path: Path | str) -> dict[str, Any]:
         with suppress(Failure):  # the connection that follows reports it, or waits
             invitation = follow_fork(invitation, str(path), GATEWAY_NAME_SECONDS)
         return _tables_of(invitation, str(Path(path).absolute()))
+    text, tables = _read_toml(path)
+    if earlier := earlier_place(Path(path), text, tables):
+        follow_folder(tables["here"], earlier, Path(path).resolve().parent)
+    return tables
+
+
+def moved_from(folder: Path) -> Path | None:
+    """The place from which a run folder was moved or copied since its last start, if any."""
+    path = folder / "run.toml"
+    return earlier_place(path, *_read_toml(path)) if path.is_file() else None
+
+
+def _read_toml(path: Path | str) -> tuple[str, dict[str, Any]]:
     try:
         with Path(path).open("rb") as file:
             payload = file.read(CONFIG_BYTES_MAX + 1)
@@ -63,7 +77,7 @@ def read_tables(path: Path | str) -> dict[str, Any]:
             "save it as UTF-8"
         ) from None
     try:
-        return tomllib.loads(text)
+        return text, tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # TOMLDecodeError, or an overlong number
         problem = sanitize(str(error)) + _character_hint(text, str(error))
         raise ConfigInvalid(f"config {path}: not TOML: {problem}") from None

@@ -6,8 +6,8 @@ A `ClusterWorkload` trains. The cluster adds the servers, syncers and mergers th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -16,22 +16,24 @@ from decodiloco.config import Config
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
-from decodiloco.connect.tape_check import check_tape, last_position
+from decodiloco.connect.tape_check import last_position
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.budget import ThinningNotice
 from decodiloco.health.relay import needs_syncer
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
 from decodiloco.launch.folder import existing_config
-from decodiloco.launch.invitations import provision_guests
+from decodiloco.launch.invitations import invite, provision_guests
 from decodiloco.launch.kills import Kill, KillInjector, pending_kills
 from decodiloco.launch.logs import keep_rotating
+from decodiloco.launch.lost_host import refuse_lost_tape, restore_lost_tape
 from decodiloco.launch.plan import ClusterSize, ProcessSpec, merger_processes, syncer_processes
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.servers import running_gateway, running_nats, running_page
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.store.run.stored_opening import read_opening
+from streams.access.invitation import SUFFIX
 from streams.envelope import Envelope
 from streams.errors import Failure, TransientError
 from streams.events import RoundOpened, RunClosing, RunOpened
@@ -113,9 +115,12 @@ class Cluster:
             if self._nats is not None:
                 supervisor.register_external("nats-server", self._nats.pid)
                 self._machine.display.detail(f"nats-server is ready at {self._nats.url}")
+            backends = await servers.enter_async_context(await open_backends(self._config, "up"))
+            with self._keeping_folder_reusable():  # before guests could find the tape missing
+                await self._check_or_restore_tape(backends)
             gateway = running_gateway(folder, listen, supervisor, self._note)
             await servers.enter_async_context(gateway)
-            backends = await servers.enter_async_context(await open_backends(self._config, "up"))
+            await asyncio.to_thread(self._invite_guests)
             is_finished = False
             try:
                 async with asyncio.TaskGroup() as self._group:
@@ -169,20 +174,14 @@ class Cluster:
         self._tasks.append(self._group.create_task(work))
 
     async def _open(self, backends: Backends) -> tuple[RunProgress, int]:
-        """Create the run unless it exists. A new folder does not keep the config of a failure.
+        """Create the run unless it exists.
 
         Also returns where earlier starts ended: in a new run, our processes may have written since.
         """
-        try:
+        with self._keeping_folder_reusable():
             if not (earlier_end := await last_position(backends.tape)):
-                if not self._is_new_folder:  # a script would report a lost tape with a traceback
-                    await check_tape(backends, may_read_archive=True)
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(backends.tape)
-        except TransientError:
-            if self._is_new_folder:  # so that it can be reused
-                (self._machine.folder / "run.toml").unlink(missing_ok=True)
-            raise
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)
         opening = await asyncio.to_thread(read_opening, backends.store, first.event)
@@ -193,6 +192,28 @@ class Cluster:
                 f"{run.outer.momentum}; the model is merged in {run.fragments} fragments"
             )
         return RunProgress(opening), max(1, earlier_end)
+
+    @contextmanager
+    def _keeping_folder_reusable(self) -> Iterator[None]:
+        """A new folder does not keep the config of a run that it has failed to get."""
+        try:
+            yield
+        except TransientError:
+            if self._is_new_folder:
+                (self._machine.folder / "run.toml").unlink(missing_ok=True)
+            raise
+
+    async def _check_or_restore_tape(self, backends: Backends) -> None:
+        machine = self._machine
+        if machine.size.restore:
+            await restore_lost_tape(backends, machine.folder, machine.supervisor, self._note)
+        else:
+            await refuse_lost_tape(backends, can_restore=machine.size.restore is not None)
+
+    def _invite_guests(self) -> None:
+        for name in self._machine.size.guests:
+            for line in invite(self._machine.folder, name, False, Path(f"{name}{SUFFIX}"), None):
+                self._note(line)
 
     async def _catch_up(self, tape: Tape, progress: RunProgress, earlier_end: int) -> None:
         """Apply the events of earlier starts."""

@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config, parse_config
 from decodiloco.config.loading import apply_override
+from decodiloco.config.moved_folder import EMBEDDED_NATS_URL as EMBEDDED_NATS_URL
+from decodiloco.config.moved_folder import FOLDER_LINE, TOML_HEADER
 from streams.errors import UsageError
 
-EMBEDDED_NATS_URL = "nats://127.0.0.1:0"  # port 0: the embedded server chooses one
 LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
-TOML_HEADER = "# Written by `decodiloco demo` or `up`. The address of an embedded server changes.\n"
 
 
 def local_config(
@@ -73,9 +73,10 @@ def with_learners(config: Config, learners: int, is_script: bool = False) -> Con
     return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})
 
 
-def to_toml(tables: Mapping[str, Any]) -> str:
-    """TOML text of nested tables of numbers, strings, booleans and lists."""
-    return TOML_HEADER + "\n".join(_lines(tables, ())) + "\n"
+def to_toml(tables: Mapping[str, Any], folder: Path | None = None) -> str:
+    """TOML text of nested tables of numbers, strings, booleans and lists, for a run folder."""
+    place = f"{FOLDER_LINE}{folder.resolve().as_uri()}\n" if folder else ""
+    return TOML_HEADER + place + "\n".join(_lines(tables, ())) + "\n"
 
 
 def explicit_settings(config: Config) -> dict[str, Any]:

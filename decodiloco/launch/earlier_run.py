@@ -15,6 +15,7 @@ from typing import Any
 
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
+from decodiloco.gateway.access import FOLDER as ACCESS_FOLDER
 from decodiloco.launch.folder import (
     COMMAND_FILE,
     check_same_run,
@@ -133,6 +134,8 @@ def is_continued(folder: Path, command: Sequence[str]) -> bool:
 def _is_free(folder: Path) -> bool:
     """Also if a script has failed there before its first merge."""
     if not folder.exists():
+        return True
+    if [*folder.glob("*")] == [folder / ACCESS_FOLDER]:  # the backup of a lost host's keys
         return True
     if command_suffix(folder) and not any(
         (folder / each).exists() for each in ("processes.json", "summary.json")

@@ -15,7 +15,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config, RunConfig, load_config
-from decodiloco.config.loading import read_tables
+from decodiloco.config.loading import moved_from, read_tables
+from decodiloco.config.moved_folder import TOML_HEADER
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import differing_values, folder_differences
 from decodiloco.config.table import setting_name
@@ -23,8 +24,6 @@ from decodiloco.errors import ConfigDiffers
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.launch.config import (
     LOOPBACK_HOSTS,
-    TOML_HEADER,
-    explicit_settings,
     to_toml,
     toml_literal,
 )
@@ -105,20 +104,20 @@ def lock_folder(
 
 
 @contextmanager
-def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[None]:
-    """If `wanted`, run the folder's embedded NATS server at `nats_url`.
+def embedded_server(folder: Path, nats_url: str, wanted: bool) -> Iterator[str]:
+    """If `wanted`, run the folder's embedded NATS server at `nats_url`. Yields the address to use.
 
     Raises UsageError if the folder is locked, or the address is in use or not local.
     """
     if not wanted:
-        yield
+        yield nats_url
         return
     if not needs_embedded_server(nats_url):
         raise UsageError(f"{nats_url} is in use or is not a local address: omit --local")
     with lock_folder(folder):
-        server = start_server(folder, urlsplit(nats_url).port)
+        server = start_server(folder, urlsplit(nats_url).port or None)
         try:
-            yield
+            yield server.url
         finally:
             server.stop()
 
@@ -160,17 +159,25 @@ def free_name_beside(folder: Path, run: str) -> Path:
     return next(path for n in count(2) if not (path := beside / f"{run[:24]}-{n}").exists())
 
 
-def follow_moved_fork(folder: Path) -> None:
-    """Points the config of a fork that was moved before its start to the store in its folder."""
-    config, own = existing_config(folder), folder.resolve()
-    if config is None or config.here.fork_of is None or holds_tape(folder):
+def original_of(folder: Path) -> Path | None:
+    """The run folder of which this one is a copy that was not started yet, if that still exists."""
+    earlier = moved_from(folder)
+    return earlier if earlier is not None and is_run_folder(earlier) else None
+
+
+def check_own_store(folder: Path) -> None:
+    """Raises UsageError for a copy whose store is outside it, and so is the original's too."""
+    original = original_of(folder)
+    if original is None:
         return
-    if (own / "store" / config.run.name / "opening").is_dir():
-        tables = explicit_settings(config)
-        tables["here"]["store"] = (own / "store").as_uri()
-        if Path(config.here.disk or "").parent.name == Path(config.here.store).parent.name:
-            tables["here"].pop("disk", None)
-        write_config(folder, tables)
+    ours, theirs = existing_config(folder), existing_config(original)
+    if ours and theirs and (ours.run.name, ours.here.store) == (theirs.run.name, theirs.here.store):
+        raise UsageError(
+            f"{folder} is a copy of {original}, and both would write run {ours.run.name} to "
+            f"{ours.here.store}. To move the run, delete or rename the original. To keep both:\n"
+            f"  decodiloco fork {quote(str(folder))} --name "
+            f"{free_name_beside(folder, ours.run.name).name}"
+        )
 
 
 def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = None) -> None:
@@ -221,7 +228,7 @@ def _way_on(folder: Path, opened: RunConfig, requested: RunConfig) -> str:
 
 def write_config(folder: Path, tables: Mapping[str, Any]) -> Config:
     """Write run.toml atomically and read it back."""
-    write_file(folder / "run.toml", to_toml(tables))
+    write_file(folder / "run.toml", to_toml(tables, folder))
     return load_config(folder / "run.toml")
 
 

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config
 from decodiloco.gateway.access import FOLDER, OPERATOR, AccessFolder, write_secret
-from decodiloco.gateway.address import is_loopback
+from decodiloco.gateway.address import ListenAddress, is_loopback
 from decodiloco.launch.folder import command_suffix, existing_config
 from decodiloco.store.backends.open_store import configured_endpoint
 from decodiloco.store.run.policies import policy_of
@@ -35,6 +35,7 @@ from streams.errors import (
 from streams.nats.connection import connect
 from streams.nats.provision import provision_consumers
 from streams.nats.server import reload_server
+from streams.subjects import check_name
 
 RELOAD_POLL_SECONDS = 0.1  # for a NATS server to reload its accounts; then: the key is tried
 RELOAD_SECONDS_MAX = 15.0  # for a NATS server to accept or refuse a key; then: the command fails
@@ -43,15 +44,22 @@ _LOCAL_IDS = re.compile(rf"[a-z]|l[0-9]{{3}}|m[0-9]+|(spot|syncer)-[0-9]+|evalua
 
 
 def invite(
-    folder: Path, name: str, is_viewer: bool, path: Path, store_profile: str | None
+    folder: Path,
+    name: str,
+    is_viewer: bool,
+    path: Path,
+    store_profile: str | None,
+    planned: Config | None = None,
 ) -> Iterator[str]:
-    """Writes the invitation, with the keys that the name has or new ones. Yields lines to print."""
-    config, access = _open(folder)
+    """Writes the invitation, with the keys that the name has or new ones. Yields lines to print.
+
+    `planned` is the config of a run that has not started yet.
+    """
+    check_guest_name(name)
+    config, access = (planned, AccessFolder(folder)) if planned else _open(folder)
     run, here = config.run, config.here
     regions = run.regions if is_viewer else (here.region,)
     identity = Identity(run.name, "viewer" if is_viewer else "learner", name, regions)
-    if _LOCAL_IDS.fullmatch(name):
-        raise UsageError(f"{name!r} is reserved for the processes of `up`; choose a name like home")
     if (folder / "summary.json").exists():
         raise UsageError(f"run {run.name} has ended; to share it, copy {folder} without access/")
     if not access.address:
@@ -87,7 +95,9 @@ def invite(
         yield from _describe_endpoint(invitation)
     if store and not invitation.store_key:
         yield from _bucket_advice(config, identity, path)
-    if not is_live:
+    if planned:
+        yield f"its machine waits until `up` starts this run with --listen {access.address}"
+    elif not is_live:
         yield "the run is stopped; the invitation works when `decodiloco up --listen` runs again"
         if others := ", ".join(map(str, _relatives(folder))):
             yield f"WARNING: to invite to a fork or parent instead, name its folder: {others}"
@@ -98,6 +108,25 @@ def invite(
         f"copy {what} to the other machine, and run there: "
         f"decodiloco {command} {quote(path.name)}{script}"
     )
+    if planned and not is_viewer:
+        yield "if the run will train a script, copy that too, and add `-- COMMAND`"
+
+
+def check_guest_name(name: str) -> None:
+    """Raises UsageError."""
+    check_name(name, "id")
+    if _LOCAL_IDS.fullmatch(name):
+        raise UsageError(f"{name!r} is reserved for the processes of `up`; choose a name like home")
+
+
+def prepare_host(folder: Path, config: Config, listen: ListenAddress) -> None:
+    """Makes the certificate of a run ahead of its `up`, so that guests can start first."""
+    access = AccessFolder(folder)
+    if existing_config(folder) is not None:
+        raise UsageError(f"the run in {folder} has started and has its address; omit --listen")
+    with os_errors_as(TransientError, f"folder {folder}", "choose another one with --dir"):
+        folder.mkdir(parents=True, exist_ok=True)
+    access.create(config.run.name, config.run.regions, str(listen))
 
 
 def revoke(folder: Path, name: str) -> Iterator[str]:

@@ -28,6 +28,8 @@ class ClusterSize:
     page_port: int | None = None
     listen: ListenAddress | None = None
     has_idle_standby: bool = True  # otherwise a standby starts when the leader has fallen silent
+    guests: tuple[str, ...] = ()  # they get invitations at the start
+    restore: bool | None = None  # --restore; None for a command without that option
 
     def __post_init__(self) -> None:
         """Raises ConfigInvalid for a number that one machine does not run."""

@@ -12,7 +12,7 @@ from shlex import quote
 from typing import Any
 
 from decodiloco.config import Config
-from decodiloco.config.loading import read_tables
+from decodiloco.config.loading import moved_from, read_tables
 from decodiloco.connect.backends import check_backends
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.address import ListenAddress
@@ -22,10 +22,11 @@ from decodiloco.launch.display import Display
 from decodiloco.launch.earlier_run import check_finished_run, script_tables, settings_if_readable
 from decodiloco.launch.folder import (
     OPTIONS_FILE,
+    check_own_store,
     existing_config,
     existing_summary,
-    follow_moved_fork,
     lock_folder,
+    original_of,
     write_file,
     write_summary,
 )
@@ -50,8 +51,6 @@ def up(
     as_json: bool,
 ) -> int:
     """Run a cluster for a user's config or command to its end. Returns an exit code."""
-    if config_path and config_path.name == "run.toml" and (config_path.parent / "store").is_dir():
-        follow_moved_fork(config_path.parent)
     tables = read_tables(config_path) if config_path else script_tables(command, folder)
     config, folder = local_config(tables, str(config_path or "--set"), overrides, folder)
     if size.listen or AccessFolder(folder).exists():
@@ -76,6 +75,8 @@ def run_cluster(
     with diverted_logging(partial(append_entry, folder / "logs/up.log")):
         if summary := existing_summary(folder):
             check_finished_run(folder, config)
+            if moved_from(folder):
+                summary["dir"] = str(folder)
             if command:
                 raise UsageError(
                     f"the run in {folder} is finished, so the command was not started; choose "
@@ -96,6 +97,10 @@ def _train(
     machine: LocalMachine, requested: Config, command: Sequence[str], kills: Sequence[Kill]
 ) -> dict[str, Any] | None:
     """Returns the summary, or None if it was interrupted."""
+    check_own_store(machine.folder)
+    if original_of(machine.folder):  # these processes and this port are the original's
+        machine.supervisor.delete_pid_file()
+        (machine.folder / "nats/port").unlink(missing_ok=True)
     workload: ClusterWorkload
     if command:
         workload = UserScript(machine, requested, command)

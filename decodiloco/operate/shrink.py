@@ -75,10 +75,10 @@ def shrink_folder(folder: Path) -> Shrunk:
             f"{folder} is not the folder of a run that `up` has finished; a live run keeps less "
             "with --budget-mb"
         )
-    if config.here.store != folder_store(folder):  # a copy's run.toml names the original's store
+    if config.here.store != folder_store(folder):
         raise UsageError(
             f"the run in {folder} has its store at {strip_credentials(config.here.store)}, and "
-            "only a store in the run's own folder is shrunk; if you moved it, correct run.toml"
+            "only a store in the run's own folder is shrunk"
         )
     with lock_folder(folder), diverted_logging(partial(append_entry, folder / "logs/up.log")):
         before = folder_bytes(folder)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from functools import cache
 from types import TracebackType
 
@@ -16,11 +17,17 @@ def shorten_own_errors() -> None:
     earlier_hook = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        is_known = isinstance(error, Failure)
-        if is_known and trace is not None:
-            place = f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
-            print(sanitize_lines(f"{place}: {kind.__name__}: {error}"), file=sys.stderr)
+        if isinstance(error, Failure):
+            line = f"{_place_in_script(trace)}{kind.__name__}: {error}"
+            print(sanitize_lines(line), file=sys.stderr)
         else:
             earlier_hook(kind, error, trace)
 
     sys.excepthook = hook
+
+
+def _place_in_script(trace: TracebackType | None) -> str:
+    """The last line of the main module that the traceback would have shown."""
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    lines = [each.lineno for each in traceback.extract_tb(trace) if each.filename == script]
+    return f"{script}:{lines[-1]}: " if lines else ""

@@ -118,7 +118,7 @@ class Session:
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the first rank of this machine's first learner: the one to save files."""
+        """Whether this is the first rank of this folder's main learner: the one to save files."""
         self._best.may_save = is_main = self._weights.turns.is_main
         return is_main
 

@@ -91,9 +91,9 @@ class Invitation(BaseModel):
         if not is_untrusted:
             return f"{start} does not know its key: ask the host for a new invitation"
         return (
-            f"{start} has another certificate. If the host has started a new run, ask for a new "
-            "invitation. If a tunnel or proxy there terminates TLS, the host needs one that passes "
-            "TCP through: its provider's TCP port, `ngrok tcp` or `ssh -R`"
+            f"{start} has another certificate. If the host was replaced or has started a new run, "
+            "ask for a new invitation. If a tunnel or proxy there terminates TLS, the host needs "
+            "one that passes TCP through: its provider's TCP port, `ngrok tcp` or `ssh -R`"
         )
 
     def text(self) -> str:

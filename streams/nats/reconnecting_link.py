@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import time
 from collections.abc import Mapping
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
@@ -12,6 +13,7 @@ from typing import Any
 from streams.errors import (
     InvitationRevoked,
     KeyRefused,
+    PermissionDenied,
     RunForked,
     ServerUnreachable,
     StreamMissing,
@@ -182,10 +184,17 @@ class ReconnectingLink:
                     raise
                 except TransientError as error:
                     if not isinstance(error, ServerUnreachable):
-                        self._last_error = str(error)
+                        self._note_refusal(error)
                 await asyncio.sleep(next(pauses) * SystemRandom().uniform(0.5, 1.5))
             if self._closed:
                 return
+
+    def _note_refusal(self, error: TransientError) -> None:
+        """A guest whose host has other keys would only seem to have an outage."""
+        is_foreign = isinstance(error, PermissionDenied) and not isinstance(error, KeyRefused)
+        if is_foreign and self.endpoint.invitation and str(error) != self._last_error:
+            sys.stderr.write(f"{error}\n")
+        self._last_error = str(error)
 
     async def _watch(self, link: Link) -> str:
         """Pings until the link fails; returns the reason."""

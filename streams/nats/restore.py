@@ -24,6 +24,12 @@ from streams.subjects import inbox_stream, tape_stream
 from streams.times import STREAM_SECONDS
 
 
+async def is_restoring(connection: Connection, run: str) -> bool:
+    """Whether a restore of this run has begun and not ended."""
+    info = await find_stream(connection, tape_stream(run))
+    return info is not None and RESTORING in (info["config"].get("metadata") or {})
+
+
 async def begin_restore(connection: Connection, run: str, replicas: int) -> int:
     """Creates the tape's stream with the mark; returns how many records it already has.
 

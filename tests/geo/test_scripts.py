@@ -50,7 +50,7 @@ def kill_learner(machines, machine, learner, *alive):
     folder = "runs/*" if machine is machines.rented else ".cache/decodiloco/scripts/*"
 
     def is_steady():
-        stages = machine.folder.glob(f"{folder}/logs/learner-{learner}.stage")
+        stages = machine.folder.glob(f"*/*/logs/learner-{learner}.stage")
         return any("steady" in each.read_text() for each in stages)
 
     wait_until(is_steady, f"{learner} trains", machines, *alive)

@@ -1,6 +1,8 @@
 """`open -- COMMAND` and `learner -- COMMAND`, on servers that the user runs."""
 
 import os
+import re
+import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,6 +14,7 @@ from tests.contract.test_regions import hub_and_region
 from tests.scripts.test_launcher import SCRIPT, succeeded
 from tests.support.forked import ForkedProcess, decodiloco
 from tests.support.progress import Progress
+from tests.tidy.repository import ROOT
 
 pytestmark = pytest.mark.long
 
@@ -91,6 +94,7 @@ def test_another_learner_saves_the_files_of_a_main_learner_that_never_returns(st
 
 
 @pytest.mark.usefixtures("_server")
+@pytest.mark.advice("decodiloco open --")
 def test_roles_that_a_script_does_not_need_end_quietly_and_open_does_not_repeat_it(start):
     succeeded(decodiloco("open", *LOOP))
     broken = ("--", sys.executable, "-m", "no_such_script")
@@ -128,3 +132,16 @@ def test_a_script_that_starts_first_in_a_region_waits_for_the_hub_and_joins(star
         assert [each.wait(200) for each in (a, b, syncer)] == [0] * 3, text_of("a.log")
         assert (refused.returncode, "created at the hub" in refused.stderr) == (2, True)
         assert "verified" in succeeded(decodiloco("verify"))
+
+
+@pytest.mark.usefixtures("_server")
+def test_a_script_in_a_run_of_the_built_in_model_fails_without_a_traceback(start):
+    created = succeeded(decodiloco("open"))
+    command = [sys.executable, "-m", "decodiloco", "learner", "--id", "a", *LOOP]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}  # a fork would use no `excepthook`
+
+    done = subprocess.run(command, env=environment, capture_output=True, text=True)
+
+    assert "the built-in trainer's model" in created
+    assert (done.returncode, "Traceback" in done.stdout) == (3, False)
+    assert re.search(r"tiny.py:\d+: LayoutDiffers: .*another model", done.stdout), done.stdout

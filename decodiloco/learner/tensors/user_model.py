@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from decodiloco.errors import LayoutDiffers, ModelUnfit, warn
+from decodiloco.errors import ConfigInvalid, LayoutDiffers, ModelUnfit, warn
 from decodiloco.fragments.layout import Layout, LayoutTensor, UntrainedTensor
 from decodiloco.fragments.model_identity import setting_difference, transformers_config
 from decodiloco.fragments.part import local_tensor
@@ -94,7 +94,13 @@ class UserModel:
     def parameters_in(self, opening: Opening) -> dict[str, nn.Parameter]:
         """The trained parameters by their names in a run. Raises LayoutDiffers."""
         trained = trained_tensors(self.module)
-        difference = layout_difference(trained.layout(opening.run), opening.layout)
+        other_model = f"run {opening.run.name} was created for another model"
+        try:
+            difference = layout_difference(trained.layout(opening.run), opening.layout)
+        except ConfigInvalid:  # no setting helps, since the run's own model fits them
+            raise LayoutDiffers(
+                f"{other_model} ({opening.model_name}); for this one, create a run of another name"
+            ) from None
         if difference is None:
             return trained.tensors
         # Runs of older releases have the prefixes of DDP and activation checkpointing in their
@@ -102,7 +108,7 @@ class UserModel:
         trained = trained_tensors(self.module, unwrap=False)
         if layout_difference(trained.layout(opening.run), opening.layout) is None:
             return trained.tensors
-        raise LayoutDiffers(f"run {opening.run.name} was created for another model: {difference}")
+        raise LayoutDiffers(f"{other_model}: {difference}")
 
     def check_untrained(self, opening: Opening, read: ReadUntrained) -> None:
         """Raises LayoutDiffers for another frozen parameter, or other settings of the adapter.

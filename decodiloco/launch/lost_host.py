@@ -1,0 +1,102 @@
+"""Continues a run of which only the store is left: `up` offers that, and `up --restore` does it.
+
+It takes an option, because two hosts that both run it would destroy each other's work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import sys
+import time
+from collections.abc import Callable
+from itertools import count, takewhile
+from pathlib import Path
+
+from decodiloco.config.times import ARCHIVE_AGE_SECONDS
+from decodiloco.connect.archive import list_segments, read_segment
+from decodiloco.connect.backends import Backends
+from decodiloco.connect.tape_check import check_tape, last_position
+from decodiloco.errors import TapeLost
+from decodiloco.health.problems import format_age
+from decodiloco.launch.logs import LogReader
+from decodiloco.launch.plan import role_process
+from decodiloco.launch.supervisor import Supervisor
+from decodiloco.store.blobs import BlobStore
+from streams.envelope import Envelope
+from streams.errors import TransientError
+from streams.nats.restore import is_restoring
+
+OLD_HOST_SECONDS = 25.0  # for a host that may still run to archive more; then: it counts as lost
+SURELY_IDLE_SECONDS = 600.0  # for a newer event in the archive; then: no host is waited for
+assert OLD_HOST_SECONDS > 2 * ARCHIVE_AGE_SECONDS
+
+
+async def refuse_lost_tape(backends: Backends, can_restore: bool) -> None:
+    """Raises TapeLost if the tape is empty although the store has its run.
+
+    `can_restore` says whether the running command has the option --restore.
+    """
+    if await last_position(backends.tape):
+        return
+    try:
+        await check_tape(backends, may_read_archive=True)
+    except TapeLost:
+        store, run = backends.store, backends.tape.run
+        last = await asyncio.to_thread(_last_archived, store, run)
+        if last is None or not can_restore:
+            raise
+        raise TapeLost(await asyncio.to_thread(_offer, store, run, last)) from None
+
+
+async def restore_lost_tape(
+    backends: Backends, folder: Path, supervisor: Supervisor, note: Callable[[str], None]
+) -> None:
+    """Does nothing if the tape is there, so that the same command also continues the run later."""
+    run = backends.tape.run
+    if not await is_restoring(backends.connections[0], run):
+        if await last_position(backends.tape):
+            return
+        await _check_old_host_is_gone(backends.store, run, note)
+    note(f"restoring run {run} from {backends.store.url}")
+    restore = role_process(str(folder), "restore")
+    log = LogReader(supervisor.log_path(restore))
+    try:
+        await supervisor.run_once(restore)
+    finally:
+        await asyncio.shield(supervisor.stop([restore.name]))
+    for line in log.new_lines():
+        if b"`decodiloco up`" not in line:  # its advice is what happens next
+            note(line.decode(errors="replace"))
+
+
+async def _check_old_host_is_gone(store: BlobStore, run: str, note: Callable[[str], None]) -> None:
+    last = await asyncio.to_thread(_last_archived, store, run)
+    if last is None or time.time() - last.time_seconds > SURELY_IDLE_SECONDS:
+        return
+    note(f"watching the store for {OLD_HOST_SECONDS:.0f} s, in case the old host still runs")
+    await asyncio.sleep(OLD_HOST_SECONDS)
+    if await asyncio.to_thread(_last_archived, store, run) != last:
+        raise TransientError(
+            f"another host still writes run {run} to {store.url}, so nothing was restored; stop "
+            "that host, or join it with an invitation"
+        )
+
+
+def _last_archived(store: BlobStore, run: str) -> Envelope | None:
+    names = list_segments(store, run)
+    return read_segment(store, run, names[-1]).records[-1] if names else None
+
+
+def _offer(store: BlobStore, run: str, last: Envelope) -> str:
+    age = format_age(max(0.0, time.time() - last.time_seconds))
+    arguments = shlex.join(sys.argv[sys.argv.index("up") + 1 :] if "up" in sys.argv else ())
+    # The lost host numbered a script's runs by its folders, which this one does not have.
+    numbered = (f"{run}-{number}" for number in count(2))
+    later = ", ".join(takewhile(lambda name: list_segments(store, name), numbered))
+    return (
+        f"run {run} has no tape, but has an archive in {store.url}, last written {age} ago. If "
+        f"its host is gone for good, continue it here:\n  decodiloco up --restore {arguments}\n"
+        "If `up` ran it in another folder, name that with --dir. For another run, add "
+        "--set name=NAME" + (f"; the store also has {later}" if later else "")
+    )
