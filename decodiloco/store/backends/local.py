@@ -14,14 +14,18 @@ import ctypes
 import errno
 import heapq
 import os
+import re
 import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property
 from pathlib import Path
 from stat import S_ISREG
 from typing import BinaryIO
+
+import psutil
 
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.store.blobs import (
@@ -45,13 +49,15 @@ STAGED_IDLE_SECONDS_MAX = 60.0
 MAPPED_BYTES_MIN = 4 * 1024 * 1024
 """Shorter ranges are copied: each mapping keeps a file descriptor open while it is in use."""
 
+LOCAL_FILE_SYSTEMS = re.compile(r"ext\d|xfs|btrfs|zfs|f2fs|bcachefs|tmpfs|overlay|apfs|hfs")
+
 WRITE_BYTES_MAX = 64 * 1024 * 1024
 WRITE_BACK_BYTES = 8 * 1024 * 1024
 TEMPORARY_PREFIX = ".tmp-"
 
 FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
-_NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EMLINK)
+_NO_LINKS = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EMLINK, errno.ENOSYS)
 _SYNC_FILE_RANGE_WRITE = 2
 _sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)  # only Linux has it
 
@@ -62,13 +68,24 @@ UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 class LocalStore:
     """A store in a folder of this machine, or of a file system that several machines share."""
 
-    maps_files = True
-
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.url = folder.as_uri()
         self.progress = CallProgress()
         self._durable_folders: set[Path] = set()
+
+    @cached_property
+    def maps_files(self) -> bool:
+        """On NFS or FUSE, a mapped file that another host deletes kills its reader with SIGBUS."""
+        try:
+            kinds = {
+                Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)
+            }
+        except OSError:
+            return False
+        folder = self.folder.resolve()
+        kind = next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "")
+        return LOCAL_FILE_SYSTEMS.fullmatch(kind) is not None
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         path = self._path(key)
@@ -116,7 +133,7 @@ class LocalStore:
                 if not S_ISREG(status.st_mode):
                     raise BlobMissing(f"blob {key} is not in {self.url}")
                 check_range(key, start, stop, status.st_size)
-                if self.maps_files and stop - start >= MAPPED_BYTES_MIN:
+                if stop - start >= MAPPED_BYTES_MIN and self.maps_files:
                     return map_range(descriptor, start, stop)
                 return _read_range(descriptor, start, stop)
             finally:
@@ -210,6 +227,12 @@ class StagedFile(FileBuffer):
         if _sync_file_range and start % WRITE_BACK_BYTES < piece.nbytes:
             span = ctypes.c_int64(0), ctypes.c_int64(1 + start)
             _sync_file_range(self._descriptor, *span, _SYNC_FILE_RANGE_WRITE)
+
+    def view(self, start: int, stop: int) -> memoryview:
+        if self.store.maps_files:
+            return super().view(start, stop)
+        with self._translate_errors():
+            return memoryview(_read_range(self._descriptor, start, stop))
 
     def link(self, path: Path) -> int:
         """See `_write`."""

@@ -1,10 +1,14 @@
 """Store URLs, and how a local store handles file system errors."""
 
 import errno
+import mmap
 import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
+import numpy as np
+import psutil
 import pytest
 
 from decodiloco.errors import BlobCorrupt, ConfigInvalid, StoreDenied, StoreUnreachable
@@ -93,12 +97,12 @@ def test_a_large_range_is_mapped_and_outlives_its_store(store):
     assert view == blob[4_097:-1]
 
 
-@pytest.mark.parametrize("has_hard_links", [True, False])
-def test_puts_leave_only_the_first_blob_in_the_folder(store, tmp_path, monkeypatch, has_hard_links):
+@pytest.mark.parametrize("link_error", [0, errno.ENOTSUP, errno.ENOSYS])
+def test_puts_leave_only_the_first_blob_in_the_folder(store, tmp_path, monkeypatch, link_error):
     def no_links(source, target):
-        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+        raise OSError(link_error, os.strerror(link_error))
 
-    if not has_hard_links:
+    if link_error:
         monkeypatch.setattr(os, "link", no_links)
     for content in (b"first", b"again"):
         store.put("run/a", [content])
@@ -169,3 +173,19 @@ def test_a_staged_blob_replaces_what_a_killed_merge_left_in_its_folder(tmp_path)
     StagedFile(store, "run/f0/1", 8).release()
 
     assert list(running.parent.iterdir()) == [running]
+
+
+@pytest.mark.parametrize("kind", ["nfs4", "fuse.sshfs", "lustre"])
+def test_no_file_that_another_host_can_delete_is_mapped(store, tmp_path, monkeypatch, kind):
+    mounts = [
+        SimpleNamespace(mountpoint="/", fstype="ext4"),
+        SimpleNamespace(mountpoint=str(tmp_path.parent), fstype=kind),
+    ]
+    monkeypatch.setattr(psutil, "disk_partitions", lambda all: mounts)
+    monkeypatch.delattr(mmap, "mmap")
+    blob = os.urandom(MAPPED_BYTES_MIN)
+    store.put("run/a", [blob])
+    staged = StagedFile(store, "run/b", len(blob))
+    staged.commit(0, np.frombuffer(blob, np.uint8))
+
+    assert store.read("run/a", 0, len(blob)) == staged.view(0, len(blob)) == blob
