@@ -22,6 +22,7 @@ from decodiloco.operate.run_outline import RunOutline
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.run.billing import billing_warning
 from decodiloco.store.run.policies import doctor_prefix
 from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.codec import make_envelope
@@ -139,6 +140,14 @@ def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandw
         f"put); a fragment has {up_bytes:,} bytes up in {settings.delta} and "
         f"{down_bytes:,} down in {settings.fragment} ({outline.source}){left}"
     ), line
+
+
+def check_billing(config: Config) -> str | None:
+    """A warning if the store keeps deleted blobs. Raises a Failure if that is unknown."""
+    key = Endpoint.from_url(config.here.nats_endpoint).key
+    prefix = doctor_prefix(config.run.name, key.identity if key else None)
+    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+        return billing_warning(store, prefix)
 
 
 def fragment_bytes(outline: RunOutline) -> tuple[int, int]:

@@ -20,15 +20,17 @@ from decodiloco.config.resolving import with_values
 from decodiloco.config.settings import INNER_STEPS_MAX
 from decodiloco.config.time_warnings import time_warnings
 from decodiloco.connect.backends import disk_folder
+from decodiloco.errors import StoreDenied
 from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in
 from decodiloco.health.budget import StoreBudget, folder_of, free_bytes
 from decodiloco.health.problems import explained, format_size
 from decodiloco.learner.tensors.share import encoding_threads
 from decodiloco.merge.outer_steps.registry import check_outer
-from decodiloco.operate.bandwidth_probe import MeasuredBandwidth
+from decodiloco.operate.bandwidth_probe import STREAMS, MeasuredBandwidth
 from decodiloco.operate.checks import (
     CheckOutcome,
+    check_billing,
     check_server,
     check_store,
     check_store_folder,
@@ -208,6 +210,7 @@ class DoctorReport:
     durations: dict[str, float] = field(default_factory=dict)
     outlook: Outlook | None = None
     sizing: dict[str, Any] | None = None
+    warnings: list[str] = field(default_factory=list)
     exit_code: int = 0
 
     def add_success(self, name: str, message: str) -> None:
@@ -251,6 +254,12 @@ def run_checks(config: Config, options: DoctorOptions) -> DoctorReport:
             outline = asyncio.run(read_outline(config))
         outline = outline or _estimate_any_outline(config.run, options.dtype)
         message, line = check_store(config, outline)
+        try:
+            if warning := check_billing(config):
+                report.warnings.append(warning)
+        except Failure as failure:
+            why = "this key may not ask" if isinstance(failure, StoreDenied) else failure
+            message += f"; not checked whether deleted blobs are billed: {why}"
         if line is None:
             return message, {}
         up_bytes, down_bytes = fragment_bytes(outline)
@@ -345,9 +354,23 @@ def print_report(report: DoctorReport, as_json: bool) -> int:
     if report.sizing:  # offline, this is rarely the machine that will train
         mark = "WARNING: " if report.outlook else "too small: "
         lines += [*sizing_lines(report.sizing), *(mark + x for x in report.sizing["warnings"])]
+    if report.sizing and report.outlook:
+        lines.append(_describe_merge_uploads(report.outlook.speeds.up, report.sizing))
+    lines += [f"WARNING: {warning}" for warning in report.warnings]
     for line in lines:
         print(" " * 8 * bool(report.checks) + line)
     return report.exit_code
+
+
+def _describe_merge_uploads(up_bytes_per_second: float, sizing: dict[str, Any]) -> str:
+    """No warning, since most machines that ask will only train."""
+    up_mbit = 8e-6 * up_bytes_per_second
+    needed_mbit = sizing["store_write_mbit"]
+    verdict = "enough" if up_mbit >= needed_mbit else "too slow; add mergers or raise inner_steps"
+    return (
+        f"a syncer here would have to upload {needed_mbit:,.1f} Mbit/s, and {STREAMS} connections "
+        f"carried {up_mbit:,.1f}: {verdict}"
+    )
 
 
 def _run_check(report: DoctorReport, name: str, check: Callable[[], CheckOutcome]) -> None:
@@ -367,6 +390,7 @@ def _as_json(report: DoctorReport) -> dict[str, Any]:
         "checks": [
             {"name": check.name, "ok": check.ok, "told": check.message} for check in report.checks
         ],
+        "warnings": report.warnings,
         **report.durations,
         **(report.outlook.as_json() if report.outlook else {}),
         **({"sizing": report.sizing} if report.sizing else {}),

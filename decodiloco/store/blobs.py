@@ -11,6 +11,7 @@ import re
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import accumulate
 from typing import Protocol, overload, runtime_checkable
@@ -85,8 +86,7 @@ class BlobStore(BlobReader, Protocol):
 class DistantStore(Protocol):
     """A store where each put takes a round trip."""
 
-    def put_together(self, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
-        """Like `put` for each key and its parts, all at the same time."""
+    is_distant: bool
 
 
 class CallProgress:
@@ -127,7 +127,10 @@ def progress_of(store: object) -> CallProgress | None:
 def put_all(store: BlobStore, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
     """Stores all blobs, in no certain order. After a failure, any of them may exist."""
     if isinstance(store, DistantStore):
-        store.put_together(blobs)
+        # Not in the store's own pool, whose threads send the parts of each.
+        with ThreadPoolExecutor(len(blobs), "put") as pool:
+            for upload in [pool.submit(store.put, key, parts) for key, parts in blobs]:
+                upload.result()
     else:
         for key, parts in blobs:
             store.put(key, parts)

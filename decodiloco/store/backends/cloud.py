@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import math
 import re
+import secrets
+import time
+from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from typing import Any
 
+from fsspec.asyn import sync
+
 from decodiloco.errors import BlobMissing, ConfigInvalid, StoreDenied, StoreUnreachable
+from decodiloco.process.logs import get_logger
 from decodiloco.store import blobs
+from decodiloco.store.backends.transfer_pool import TransferPool, host_connections
 from streams.errors import Failure
 
 CLIENTS = {
@@ -16,11 +26,16 @@ CLIENTS = {
     "az": ("azure", "adlfs", "AzureBlobFileSystem"),
 }
 PART_BYTES = 8 * 1024 * 1024
+SERIAL_BYTES_MAX = 4 * PART_BYTES
+PIECES_MAX = 32  # that Google joins in one request
+PIECE_MARK = ".piece-"  # no key has a dot
 _DENIAL = re.compile(r"Forbidden|, 401$|Authenticat|Authoriz|[Cc]redential")
 
 
-class CloudStore:
+class CloudStore(ABC):
     """A store under a prefix of a bucket or container."""
+
+    is_distant = True
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
@@ -32,16 +47,21 @@ class CloudStore:
         except ImportError:
             raise ConfigInvalid(f'store {self.url}: pip install "decodiloco[{extra}]"') from None
         self._files = self._call("client", lambda _: client(use_listings_cache=False))
+        self._uploads = TransferPool(host_connections())
 
     def put(self, key: str, parts: Sequence[blobs.Part]) -> None:
         body, failure = blobs.JoinedParts(parts), None
+        is_serial = body.nbytes <= SERIAL_BYTES_MAX or isinstance(parts, blobs.BackgroundParts)
         if (stored_bytes := self.size(key)) is None:
             try:
-                self._call(key, lambda path: self._upload(path, body))
+                if is_serial:
+                    self._call(key, self._upload, body, 0, body.nbytes)
+                else:
+                    self._call(key, self._upload_in_parallel, body)
             except StoreUnreachable as error:  # another writer may have been first
                 failure = error
             if (stored_bytes := self.size(key)) is None:
-                raise failure or StoreUnreachable(f"{self.url}: there is no such bucket")
+                raise failure or StoreUnreachable(f"{self.url}: no such bucket, or upload aborted")
         blobs.check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> blobs.Part:
@@ -76,21 +96,38 @@ class CloudStore:
 
     def close(self) -> None:
         """fsspec shares its clients in a process, and closes them at exit."""
+        self._uploads.close()
 
-    def _upload(self, path: str, body: blobs.JoinedParts) -> None:
-        if body.nbytes <= PART_BYTES:  # gcsfs's default is MIME, where a last byte CR is ambiguous
-            options = {"chunksize": body.nbytes or 1} if path.startswith("gs:") else {}
-            self._files.pipe_file(path, body.copy_range(0, body.nbytes), **options)
+    def probe_deletion(self, key: str) -> list[str]:
+        """See `BilledStore`."""
+        self._call(key, self._files.pipe_file, b"?")
+        self.delete(key)
+        return list(self._call(key, self._remedies_for_remains) or ())
+
+    @abstractmethod
+    def _remedies_for_remains(self, path: str) -> list[str]:
+        """How to turn off each feature that still lists this deleted blob."""
+
+    @abstractmethod
+    def _upload_in_parallel(self, path: str, body: blobs.JoinedParts) -> None:
+        """Sends the parts through the pool. The blob appears whole or not at all."""
+
+    def _upload(self, path: str, body: blobs.JoinedParts, start: int, stop: int) -> None:
+        """Stores a range of the body as an object, over one connection."""
+        size_bytes = stop - start
+        if size_bytes <= PART_BYTES:  # gcsfs's default is MIME, where a last byte CR is ambiguous
+            options = {"chunksize": size_bytes or 1} if path.startswith("gs:") else {}
+            self._files.pipe_file(path, body.copy_range(start, stop), **options)
             return
         file = self._files.open(path, "wb", block_size=PART_BYTES)
         try:
-            for start in range(0, body.nbytes, PART_BYTES):
-                file.write(body.view_range(start, min(start + PART_BYTES, body.nbytes)))
+            for begin in range(start, stop, PART_BYTES):
+                file.write(body.view_range(begin, min(begin + PART_BYTES, stop)))
             file.close()
         finally:
             file.closed = True  # or the garbage collector would commit a part of the blob
 
-    def _call(self, key: str, function: Callable[..., Any], *arguments: int) -> Any:
+    def _call(self, key: str, function: Callable[..., Any], *arguments: object) -> Any:
         """Calls with the key's URL; None if it is missing. The errors have no common base."""
         try:
             return function(f"{self.url}/{blobs.checked_key(key)}", *arguments)
@@ -98,7 +135,124 @@ class CloudStore:
             return None
         except Failure:
             raise
-        except Exception as error:  # its text reaches the tape, and a query may hold a signature
-            detail = re.sub(r"\?\S+|\s+", " ", f"{type(error).__name__}: {error}")
+        except Exception as error:
+            detail = _describe(error)
             kind = StoreDenied if _DENIAL.search(detail) else StoreUnreachable
             raise kind(f"{self.url}, {key}: {detail[:300]}; check keys and network") from error
+
+
+class GoogleStore(CloudStore):
+    """One upload takes its parts only in order, so a large blob is joined from several objects."""
+
+    _may_delete_pieces = True
+
+    def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
+        """See `StagingStore`."""
+        folder = blobs.checked_prefix(prefix)[:-1]
+        return int(self._call(folder, self._delete_idle_pieces, idle_seconds) or 0)
+
+    def _delete_idle_pieces(self, folder: str, idle_seconds: float) -> int:
+        uploads: dict[str, dict[str, float]] = defaultdict(dict)
+        for name, info in self._files.find(folder, detail=True).items():
+            if PIECE_MARK in name.rpartition("/")[2]:
+                uploads[name.rpartition("-")[0]][name] = info["mtime"].timestamp()
+        before = time.time() - idle_seconds if idle_seconds else math.inf
+        idle = [pieces for pieces in uploads.values() if max(pieces.values()) <= before]
+        for pieces in idle:
+            self._delete_pieces(list(pieces))
+        return len(idle)
+
+    def _upload_in_parallel(self, path: str, body: blobs.JoinedParts) -> None:
+        if not self._may_delete_pieces:
+            self._upload(path, body, 0, body.nbytes)
+            return
+        upload = f"{path}{PIECE_MARK}{secrets.token_hex(8)}"
+        piece_bytes = PART_BYTES * math.ceil(body.nbytes / (PIECES_MAX * PART_BYTES))
+        stored: list[str] = []
+
+        def send(start: int, stop: int) -> str:
+            piece = f"{upload}-{start}"
+            self._upload(piece, body, start, stop)
+            stored.append(piece)
+            return piece
+
+        try:
+            pieces = self._uploads.map(send, range(0, body.nbytes, piece_bytes))
+            self._files.merge(path, pieces)
+        finally:
+            self._delete_pieces(stored)
+
+    def _delete_pieces(self, pieces: list[str]) -> None:
+        """A failure is only logged: the leader deletes what remains, with `abort_uploads`."""
+        with ThreadPoolExecutor(PIECES_MAX, "delete") as pool:
+            deletions = [pool.submit(self._files.rm_file, piece) for piece in pieces]
+        for deletion in deletions:
+            error = deletion.exception()
+            if error is None or isinstance(error, FileNotFoundError):
+                continue
+            message = "cannot delete the pieces of an upload"
+            if _DENIAL.search(str(error)):
+                self._may_delete_pieces = False
+                message += ", so each blob will take one connection; allow storage.objects.delete"
+            get_logger("store").warning(message, error=_describe(error))
+            return
+
+    def _remedies_for_remains(self, path: str) -> list[str]:
+        bucket, name, _ = self._files.split_path(path)
+        update = f"gcloud storage buckets update gs://{bucket}"
+        remedies = {
+            "softDeleted": f"turn off soft delete: {update} --clear-soft-delete",
+            "versions": f"turn off versioning: {update} --no-versioning",
+        }
+        return [remedy for kind, remedy in remedies.items() if self._lists(bucket, name, kind)]
+
+    def _lists(self, bucket: str, name: str, kind: str) -> bool:
+        query = {"prefix": name, kind: "true"}
+        try:
+            page = self._files.call("GET", "b/{}/o", bucket, json_out=True, **query)
+        except Exception as error:
+            # Without soft delete, the answer is 400. gcsfs has two errors for it.
+            if isinstance(error, ValueError) or getattr(error, "code", None) == 400:
+                return False
+            raise
+        return bool(page.get("items"))
+
+
+class AzureStore(CloudStore):
+    """Azure itself discards the blocks of an unfinished upload after a week."""
+
+    def _upload_in_parallel(self, path: str, body: blobs.JoinedParts) -> None:
+        container, name, _ = self._files.split_path(path)
+        blob = self._files.service_client.get_blob_client(container, name)
+
+        def send(start: int, stop: int) -> str:
+            block = secrets.token_hex(16)  # a blob's ids must be equally long, also adlfs's
+            sync(self._files.loop, blob.stage_block, block, body.copy_range(start, stop))
+            return block
+
+        blocks = self._uploads.map(send, range(0, body.nbytes, PART_BYTES))
+        sync(self._files.loop, blob.commit_block_list, blocks, metadata={"is_directory": "false"})
+
+    def _remedies_for_remains(self, path: str) -> list[str]:
+        update = "az storage account blob-service-properties update --account-name ACCOUNT"
+        remedies = {
+            "deleted": f"turn off soft delete: {update} --enable-delete-retention false",
+            "versions": f"turn off versioning: {update} --enable-versioning false",
+        }
+        loop = self._files.loop
+        return [remedy for kind, remedy in remedies.items() if sync(loop, self._lists, path, kind)]
+
+    async def _lists(self, path: str, kind: str) -> bool:
+        container, name, _ = self._files.split_path(path)
+        client = self._files.service_client.get_container_client(container)
+        try:
+            return bool([blob async for blob in client.list_blobs(name, include=[kind])])
+        except Exception as error:
+            if getattr(error, "status_code", None) in (400, 409):  # the account lacks the feature
+                return False
+            raise
+
+
+def _describe(error: BaseException) -> str:
+    """The text may reach the tape, so it loses queries, which may hold a signature."""
+    return re.sub(r"\?\S+|\s+", " ", f"{type(error).__name__}: {error}")

@@ -7,7 +7,6 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from decodiloco.errors import ConfigInvalid
-from decodiloco.store.backends.cloud import CloudStore
 from decodiloco.store.blobs import BlobStore, hide_credentials
 from streams.errors import UsageError
 from streams.events import RunOpened
@@ -46,7 +45,9 @@ def open_store(
             raise ConfigInvalid(f"store {shown!r}: a folder needs its full path, file:///folder")
         return LocalStore(Path(unquote(rest)))
     if scheme != "s3":
-        return CloudStore(url)
+        from decodiloco.store.backends.cloud import AzureStore, GoogleStore
+
+        return GoogleStore(url) if scheme == "gs" else AzureStore(url)
     from decodiloco.store.backends.s3 import S3Store
 
     if limit_seconds is None:

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
-from typing import Any, TypeVar
+from typing import Any
 
 from decodiloco.config.times import (
     S3_TOTAL_SECONDS_MAX,
@@ -21,6 +20,7 @@ from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreac
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.s3_client import Credentials, S3Client, parse_s3_url
 from decodiloco.store.backends.s3_errors import AlreadyExists, RequestRefused, server_time
+from decodiloco.store.backends.transfer_pool import TransferPool
 from decodiloco.store.blobs import (
     BackgroundParts,
     JoinedParts,
@@ -41,9 +41,9 @@ UPLOADS_MAX = 3  # of one blob: after a 409 at its end, AWS wants a new upload
 RANGE_BYTES_MAX = 8 * 1024 * 1024
 PAGE_KEYS_MAX = 1000
 UPLOAD_MARKERS = ("KeyMarker", "UploadIdMarker")
-THREADS = 4
-
-T = TypeVar("T")
+VERSIONS_REMEDY = (
+    "suspend versioning, or allow the syncers s3:ListBucketVersions and s3:DeleteObjectVersion"
+)
 
 
 class S3Store:
@@ -53,6 +53,8 @@ class S3Store:
     attempt that moves is not interrupted, so a call may exceed that by the transfer time and one
     silence. A denial is raised at once: the caller knows whether to wait.
     """
+
+    is_distant = True
 
     def __init__(
         self,
@@ -68,7 +70,8 @@ class S3Store:
         self._endpoint = endpoint or "AWS"
         self._has_conditional_puts = True
         self._may_delete_versions = True
-        self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="s3")
+        self._uploads = TransferPool(self._client.parts_max)
+        self._downloads = TransferPool(self._client.parts_max)
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
         path = self._object_key(key)
@@ -90,11 +93,6 @@ class S3Store:
                 raise StoreUnreachable(f"{self._describe(key)}: PUT says it exists, HEAD does not")
             check_same_size(key, stored_bytes, body.nbytes)
 
-    def put_together(self, blobs: Sequence[tuple[str, Sequence[Part]]]) -> None:
-        """See `DistantStore`. Not in our own pool, whose threads send the parts of each."""
-        with ThreadPoolExecutor(len(blobs), "put") as pool:
-            list(pool.map(self.put, *zip(*blobs, strict=True)))
-
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         path = self._object_key(key)
         if start == stop:
@@ -108,13 +106,12 @@ class S3Store:
             return self._read_range(key, path, start, stop, bypass_cache)
         data = memoryview(bytearray(stop - start))
 
-        def fill(begin: int) -> None:
-            end = min(begin + RANGE_BYTES_MAX, stop)
+        def fill(begin: int, end: int) -> None:
             data[begin - start : end - start] = self._read_range(
                 key, path, begin, end, bypass_cache
             )
 
-        self._map_threads(fill, range(start, stop, RANGE_BYTES_MAX))
+        self._downloads.map(fill, range(start, stop, RANGE_BYTES_MAX))
         return data.toreadonly()
 
     def size(self, key: str) -> int | None:
@@ -143,10 +140,33 @@ class S3Store:
         with suppress(BlobMissing):  # unlike AWS, some servers report a missing key
             response = self._call(key, "delete_object", Key=path)
             if response.get("DeleteMarker") and self._may_delete_versions:
+                try:
+                    self._delete_versions(key, path)
+                except (StoreDenied, RequestRefused) as error:
+                    self._may_delete_versions = False
+                    get_logger("store").warning(
+                        f"the bucket keeps versions, so deleting frees no space; {VERSIONS_REMEDY}",
+                        error=str(error),
+                    )
+
+    def probe_deletion(self, key: str) -> list[str]:
+        """See `BilledStore`. Versions cost nothing if `delete` may remove them."""
+        if self._client.hosted:  # a folder of the host
+            return []
+        path = self._object_key(key)
+        self.put(key, [b"?"])
+        response = self._call(key, "delete_object", Key=path)
+        if response.get("DeleteMarker"):
+            try:
                 self._delete_versions(key, path)
+            except (StoreDenied, RequestRefused):
+                # With versioning suspended, the marker "null" has replaced the blob.
+                return [] if response.get("VersionId") == "null" else [VERSIONS_REMEDY]
+        return []
 
     def close(self) -> None:
-        self._threads.shutdown()
+        self._uploads.close()
+        self._downloads.close()
         self._client.close()
 
     def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
@@ -173,19 +193,10 @@ class S3Store:
 
     def _delete_versions(self, key: str, path: str) -> None:
         """A versioned bucket has only hidden the blob. Markers go last, or it would reappear."""
-        try:
-            found = self._call(key, "list_object_versions", Prefix=path)
-            for each in (*found.get("Versions", ()), *found.get("DeleteMarkers", ())):
-                if each["Key"] == path:
-                    self._call(key, "delete_object", Key=path, VersionId=each["VersionId"])
-        except (StoreDenied, RequestRefused) as error:
-            self._may_delete_versions = False
-            get_logger("store").warning(
-                "the bucket keeps versions, so deleting frees no space; allow "
-                "s3:ListBucketVersions and s3:DeleteObjectVersion, or add the lifecycle rule "
-                "NoncurrentVersionExpiration",
-                error=str(error),
-            )
+        found = self._call(key, "list_object_versions", Prefix=path)
+        for each in (*found.get("Versions", ()), *found.get("DeleteMarkers", ())):
+            if each["Key"] == path:
+                self._call(key, "delete_object", Key=path, VersionId=each["VersionId"])
 
     def _last_activity(self, prefix: str, upload: dict[str, Any]) -> float:
         """Unix time of an upload's start or newest part; infinite if the server gives neither."""
@@ -219,15 +230,18 @@ class S3Store:
         upload = self._call(key, "create_multipart_upload", Key=path)["UploadId"]
         request = {"Key": path, "UploadId": upload}
 
-        def send(start: int) -> dict[str, Any]:
-            part = body.copy_range(start, min(start + part_bytes, size_bytes))
+        def send(start: int, stop: int) -> dict[str, Any]:
+            part = body.copy_range(start, stop)
             number = start // part_bytes + 1
             response = self._call(key, "upload_part", PartNumber=number, Body=part, **request)
             return {"PartNumber": number, "ETag": response["ETag"]}
 
         try:
             starts = range(0, size_bytes, part_bytes)
-            sent = list(map(send, starts)) if in_background else self._map_threads(send, starts)
+            if in_background:
+                sent = [send(start, min(start + part_bytes, size_bytes)) for start in starts]
+            else:
+                sent = self._uploads.map(send, starts)
             complete = {"MultipartUpload": {"Parts": sent}, **request}
             created = self._create_object(key, "complete_multipart_upload", **complete)
         except BlobMissing:
@@ -268,29 +282,6 @@ class S3Store:
 
     def _call(self, key: str, method: str, **request: Any) -> Any:
         return self._client.call(self._describe(key), method, **request)
-
-    def _map_threads(self, work: Callable[[int], T], starts: Iterable[int]) -> list[T]:
-        """Map `work` over `starts` in the thread pool. A failure cancels work not yet started.
-
-        Work is queued as threads come free, so that a patch does not wait behind a whole version.
-        """
-        futures: list[Future[T]] = []
-        running: set[Future[T]] = set()
-        try:
-            for start in starts:
-                if len(running) >= THREADS:
-                    done, running = wait(running, return_when=FIRST_COMPLETED)
-                    if any(each.exception() for each in done):
-                        break
-                futures.append(self._threads.submit(work, start))
-                running.add(futures[-1])
-            return [future.result() for future in futures]
-        finally:
-            for future in futures:
-                future.cancel()
-            for future in futures:
-                if not future.cancelled():
-                    future.exception()
 
     def _object_key(self, key: str) -> str:
         return f"{self._prefix}/{checked_key(key)}" if self._prefix else checked_key(key)

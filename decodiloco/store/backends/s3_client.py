@@ -11,6 +11,7 @@ server has them. For as long as that can explain a pause, an answer to a probe c
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import math
 import os
 import re
@@ -38,6 +39,8 @@ from s3fs import S3FileSystem
 from decodiloco.config.times import S3_CONNECT_SECONDS_MAX, S3_SILENCE_SECONDS_MAX
 from decodiloco.errors import ConfigInvalid
 from decodiloco.store.backends.s3_errors import ErrorKind, classify_error, is_answer, to_store_error
+from decodiloco.store.backends.s3_signing import use_given_hashes, with_body_hash
+from decodiloco.store.backends.transfer_pool import CONNECTIONS_MIN, host_connections
 from decodiloco.store.blobs import CallProgress, hide_credentials
 from streams.access.invitation import Invitation, read_invitation
 from streams.times import doubling_pauses
@@ -74,6 +77,7 @@ _WITHOUT_AWS_SETTINGS = {
 
 BUFFERED_BYTES_PER_SECOND_MIN = 2048
 PROBES_PER_SILENCE = 5
+SMALL_REQUESTS_MAX = 24  # at once, beside the parts of large blobs
 _TCP_BYTES = struct.Struct("=120xQQ")  # tcpi_bytes_acked and tcpi_bytes_received of tcp_info
 
 
@@ -107,6 +111,9 @@ class S3Client:
             endpoint, credentials, self.hosted = _invited_access(endpoint)
         if self.hosted is not None:
             self._session_class = _trusting(self.hosted)
+        # In each direction. A gateway holds each part of each guest in memory, and counts on
+        # GUEST_CONNECTIONS_MAX in all.
+        self.parts_max = CONNECTIONS_MIN if self.hosted else host_connections()
         self._endpoint, self._addressing = parse_endpoint(endpoint, bucket)
         self._credentials = credentials
         self._limit_seconds = limit_seconds
@@ -119,11 +126,13 @@ class S3Client:
     def call(self, where: str, method: str, **request: Any) -> Any:
         """The response to a method of botocore's client."""
         request |= {"Bucket": self._bucket}
+        body = request.get("Body", b"")
+        sha256 = hashlib.sha256(body).hexdigest()
         return self._send(
             where,
             request.get("Key", ""),
-            len(request.get("Body", b"")),
-            lambda files: files._call_s3(method, **request),
+            len(body),
+            lambda files: with_body_hash(sha256, files._call_s3(method, **request)),
         )
 
     def get(self, where: str, path: str, start: int, stop: int, uncached: bool) -> bytes:
@@ -139,6 +148,7 @@ class S3Client:
             self._files.close_session(self._files.loop, client)
 
     def _connect(self, session: AioSession) -> S3FileSystem:
+        use_given_hashes(session)
         credentials = self._credentials
         files = S3FileSystem(
             key=credentials.key if credentials else None,
@@ -151,7 +161,7 @@ class S3Client:
                 "connect_timeout": S3_CONNECT_SECONDS_MAX,
                 "read_timeout": None,  # it would begin when a socket buffer has the last byte
                 "http_session_cls": self._session_class,
-                "max_pool_connections": 32,
+                "max_pool_connections": 2 * self.parts_max + SMALL_REQUESTS_MAX,
                 "tcp_keepalive": True,
                 # botocore's own has 170 bytes. Without its name, Hugging Face redirects downloads.
                 "user_agent": "decodiloco botocore",
