@@ -1,5 +1,9 @@
-# A region's cache of the store as a container: STORE=store.example:8333 docker compose -f
-# store-cache.yaml up -d. Learners of the region find it on port 8333 of this machine.
+# A region's cache of the store as a container:
+#
+#   STORE=store.example:8333 CACHE_ADDRESS=10.0.0.5 docker compose -f store-cache.yaml up -d
+#
+# For a second or two after a learner has read a blob, the cache serves it without asking the store
+# for permission. So CACHE_ADDRESS has no default, and only the region's learners may reach it.
 name: decodiloco-store-cache
 
 services:
@@ -16,7 +20,7 @@ services:
     volumes:
       - ./store-cache.conf.template:/etc/nginx/templates/store-cache.conf.template:ro
       - store-cache:/var/cache/nginx
-    ports: ["${CACHE_PORT:-8333}:8333"]
+    ports: ["${CACHE_ADDRESS:?a private address of this machine}:${CACHE_PORT:-8333}:8333"]
     mem_limit: 512m
     restart: unless-stopped
 

@@ -6,9 +6,12 @@ A proxy between the two counts the bytes that the store sends.
 from __future__ import annotations
 
 import secrets
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from itertools import pairwise
+from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
@@ -216,6 +219,7 @@ def test_an_https_store_needs_a_trusted_certificate(s3_server, hub, s3_url, tmp_
     key, manifest, parts = merged(1000)
     hub.put(key, parts)
     make_certificates(tmp_path)
+    add_two_intermediates(tmp_path)
     make_certificates(tmp_path / "stranger")
     cache_port, store_port = free_ports(2)
     https_config = f"""server {{
@@ -240,6 +244,20 @@ def test_an_https_store_needs_a_trusted_certificate(s3_server, hub, s3_url, tmp_
         else:
             with pytest.raises(StoreUnreachable, match="Bad Gateway"):
                 read_tensors(reader, key, manifest)
+
+
+def add_two_intermediates(folder: Path) -> None:
+    """Replaces the server's certificate by a chain as long as those of Let's Encrypt."""
+    chain = ""
+    for issuer, name in pairwise(("ca", "upper", "lower", "server")):
+        subject = "localhost" if name == "server" else name
+        command = (
+            f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN={subject} -CA {issuer}.pem "
+            f"-CAkey {issuer}.key -keyout {name}.key -out {name}.pem"
+        )
+        subprocess.run(command.split(), cwd=folder, check=True, capture_output=True)
+        chain = (folder / f"{name}.pem").read_text() + chain
+    (folder / "server.pem").write_text(chain)
 
 
 def logged_requests(cache: StoreCache) -> list[LoggedRequest]:

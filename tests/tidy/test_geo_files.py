@@ -24,7 +24,7 @@ VARIABLES = {
 }
 CACHE_VARIABLES = {
     *("LISTEN", "STORE", "STORE_SCHEME", "STORE_CA", "CACHE_DIR", "CACHE_SIZE"),
-    *("NGINX_IMAGE", "CACHE_PORT"),
+    *("NGINX_IMAGE", "CACHE_ADDRESS", "CACHE_PORT"),
 }
 
 
@@ -57,7 +57,8 @@ def test_the_cache_uses_the_documented_variables():
     service = yaml.safe_load(text_of("deploy/geo/store-cache.yaml"))["services"]["store-cache"]
     defaults = set(VARIABLE.findall(text_of("deploy/geo/store-cache.yaml")))
 
-    assert used | {name for name, _ in defaults} == CACHE_VARIABLES
+    required = set(re.findall(r"\$\{(\w+):\?", service["ports"][0]))
+    assert used | required | {name for name, _ in defaults} == CACHE_VARIABLES
     assert used == set(re.findall(r"[A-Z_]+", filled)) == set(re.findall(r"([A-Z_]+)=", given))
     assert used == service["environment"].keys()
     assert ("NGINX_IMAGE", "nginx:1.28-alpine") in defaults
@@ -68,7 +69,7 @@ def test_the_run_has_a_region_for_the_hub_and_the_pages_name_the_others():
     config = load_config(GEO / "run.toml")
     assert config.here.region == "hub" == config.run.regions[0]
     assert "domain: hub" in text_of("deploy/geo/hub.conf")
-    page = text_of("docs/how-to/regions.md")
+    page = text_of("deploy/geo/README.md")
     for region in config.run.regions[1:]:
         assert f"--leaf {region}" in page
     assert all(role != "leaf" for role, _ in DEFAULT_KEYS)
@@ -80,3 +81,13 @@ def test_secure_and_plain_configs_share_their_settings():
         plain, secure = (text_of(f"deploy/geo/{site}{kind}.conf") for kind in ("", "-secure"))
         kept = re.search(r"max_payload.*?js_ack_fc_v2: false }", plain, re.DOTALL)
         assert kept and kept[0] in secure
+
+
+@pytest.mark.parametrize("name", ["125m", "2027", "2027-01-run", "no"])
+def test_any_name_works_when_it_is_quoted_as_the_page_shows(name, tmp_path):
+    (example,) = re.findall(r"RUN='(.*?)'", text_of("deploy/geo/README.md"))
+    remote = '{url: "nats://127.0.0.1:7422", account: $RUN}'
+    path = tmp_path / "region.conf"
+    path.write_text(f'accounts {{ "{name}": {{}} }}\nleafnodes {{ remotes: [{remote}] }}\n')
+
+    check_nats_config(path, RUN=re.sub(r"\w+", name, example))
