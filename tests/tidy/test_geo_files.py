@@ -53,7 +53,7 @@ def test_the_cache_uses_the_documented_variables():
     used = set(re.findall(r"\$\{([A-Z_]+)\}", text_of("deploy/geo/store-cache.conf.template")))
     page = text_of("deploy/geo/README.md")
     (filled,) = re.findall(r"envsubst '(.*?)'", page)
-    (given,) = re.findall(r"export (.*?)\nenvsubst", page, re.DOTALL)
+    (given,) = re.findall(r"export ([^`]*?)\nenvsubst", page, re.DOTALL)
     service = yaml.safe_load(text_of("deploy/geo/store-cache.yaml"))["services"]["store-cache"]
     defaults = set(VARIABLE.findall(text_of("deploy/geo/store-cache.yaml")))
 
