@@ -30,7 +30,7 @@ export OMP_NUM_THREADS ?= 1
 export PIP_COMPILE ?= 0
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo check test test-long chaos soak compose-test compose-small compose-chaos \
+.PHONY: setup demo check test test-long chaos soak compose compose-test compose-small compose-chaos \
   kube-test slurm-test geo-test geo-short fuzz audit bench bench-quick docs site study clean \
   check-format check-lint check-types check-imports check-tidy test-full test-lowest gpu-test
 
@@ -61,6 +61,11 @@ $(INSTALLED): pyproject.toml constraints.txt $(VENV)/.servers
 
 demo: $(VENV)/.local
 	$(BIN)/decodiloco demo --dir $(DIR)
+
+# Trains the example script in containers, or yours: PROJECT=folder COMMAND="python train.py".
+# Needs Docker with Compose, and no venv. deploy/.env.example lists the settings.
+compose:
+	@$(PYTHON) deploy/compose_up.py
 
 # `make -k check` goes on after a failure.
 check: check-format check-lint check-types check-imports check-tidy
@@ -118,14 +123,15 @@ chaos: setup
 soak: setup
 	$(BIN)/python -m tests.chaos.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-# Builds the images, runs the compose cluster and kills one container of each kind, trains a Hugging
-# Face model, then runs the contract suite on servers in containers; needs docker, or podman as root.
+# Builds the images, and trains both example scripts and the built-in trainer through kills, a power
+# cut and an upgrade. Then runs the contract suite on servers in containers. Needs docker, or podman
+# as root; with podman it prefers a docker-compose on PATH to podman-compose.
 compose-test: setup
 	$(PYTEST_CONTAINERS) tests/containers --full-size --ignore tests/containers/test_chaos.py
 
-# As in CI: builds the images, and trains two learners through a kill of the leading syncer.
+# As in CI: builds the images, and trains a script on two learners through a kill of a syncer.
 compose-small: setup
-	$(PYTEST_CONTAINERS) tests/containers/test_compose.py
+	$(PYTEST_CONTAINERS) tests/containers/test_compose.py tests/containers/test_roles.py
 
 # Crash, pause, disconnect, restart of each service of the compose cluster; about ten minutes.
 compose-chaos: setup

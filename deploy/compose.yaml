@@ -1,6 +1,5 @@
-# A whole run in containers: three NATS servers, an object store, two syncers, four learners, an
-# evaluator, an archive, the dashboard and optionally a merger. See README.md; .env.example lists
-# the variables.
+# A whole run in containers: three NATS servers, two syncers, the learners, an archiver and the
+# dashboard. `make compose` starts it. See README.md; .env.example lists the variables.
 name: decodiloco
 
 # Docker keeps all output of a container unless it is given a limit.
@@ -11,23 +10,38 @@ x-logging: &logging
 x-role: &role
   image: ${DECODILOCO_IMAGE:-decodiloco:local}
   pull_policy: missing
+  entrypoint: ["compose-role", "--service", "decodiloco"]
+  user: ${USER_ID:-10001}:${GROUP_ID:-10001}
   networks: [run]
   logging: *logging
   env_file: [store.env]
   # /tmp is in memory. Merge results that do not fit into memory, checkpoints, a learner's copy of
   # the merged model and downloads from the Hugging Face hub go to the volume `scratch`.
-  environment: {TMPDIR: /var/tmp, XDG_CACHE_HOME: /var/tmp, HF_HOME: /var/tmp/huggingface}
+  environment:
+    TMPDIR: /var/tmp
+    XDG_CACHE_HOME: /var/tmp
+    HF_HOME: /var/tmp/huggingface
+    COMMAND: ${COMMAND:-}
+    LEARNERS: ${LEARNERS:-4}
   volumes:
-    - ./run.toml:/etc/decodiloco/run.toml:ro
+    - ${RUN_FILE:-./run.toml}:/etc/decodiloco/run.toml:ro
+    - ${PROJECT:-../examples/scripts}:/project
     - ${DATA_DIR:-./data}:/data:ro
+    - store:/store
     - scratch:/var/tmp
   read_only: true
   tmpfs: [/tmp, /var/lib/decodiloco]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   mem_limit: ${ROLE_MEMORY:-2g}
+  shm_size: ${ROLE_MEMORY:-2g} # a DataLoader's workers pass their batches through it
   pids_limit: 512
-  restart: on-failure
+  # A role that has ended idles (see compose-role), and is unhealthy if it has failed.
+  restart: unless-stopped
+  healthcheck:
+    test: ["CMD-SHELL", "! grep -sqvx 0 /tmp/exit-code"]
+    interval: 10s
+    retries: 1
   stop_grace_period: 30s
   # The object store is not among these, so that it can be left out. The roles wait for any store.
   depends_on:
@@ -38,6 +52,7 @@ x-role: &role
 x-tool: &tool
   <<: *role
   profiles: [tools]
+  entrypoint: ["compose-role", "decodiloco"]
   restart: "no"
 
 x-nats: &nats
@@ -48,8 +63,9 @@ x-nats: &nats
   stop_grace_period: 45s
   networks: [run]
   logging: *logging
-  healthcheck: &nats-healthcheck
-    test: ["CMD", "wget", "-q", "-O", "-", "http://127.0.0.1:8222/healthz"]
+  # -Y off: BusyBox's wget would ask a proxy even for hosts in no_proxy.
+  healthcheck:
+    test: ["CMD", "wget", "-Y", "off", "-q", "-O", "-", "http://127.0.0.1:8222/healthz"]
     interval: 2s
     timeout: 2s
     retries: 30
@@ -69,7 +85,7 @@ services:
     environment: {SERVER_NAME: nats-3}
     volumes: ["./nats:/etc/nats:ro", "nats-3:/data"]
 
-  # Any S3 store will do: change store_endpoint in run.toml, and remove this service.
+  # Only for a run.toml whose store_endpoint names it. It does not sync its writes.
   object-store:
     image: ${OBJECT_STORE_IMAGE:-chrislusf/seaweedfs:4.48}
     command:
@@ -85,14 +101,14 @@ services:
       - -webdav=false
       - -master.telemetry=false
     env_file: [store.env]
-    environment: {S3_BUCKET: decodiloco}
+    environment: {S3_BUCKET: decodiloco, NO_PROXY: "*", no_proxy: "*"}
     networks: [run]
     logging: *logging
     volumes: ["object-store:/data"]
     mem_limit: 2g
     restart: unless-stopped
     healthcheck:
-      test: ["CMD", "wget", "-q", "-O", "-", "http://127.0.0.1:8333/healthz"]
+      test: ["CMD", "wget", "-Y", "off", "-q", "-O", "-", "http://127.0.0.1:8333/healthz"]
       interval: 2s
       timeout: 2s
       retries: 30
@@ -113,7 +129,7 @@ services:
         PIP_FIND_LINKS: ${PIP_FIND_LINKS:-}
         PIP_NO_INDEX: ${PIP_NO_INDEX:-}
     restart: "no"
-    entrypoint: ["start-role", "decodiloco"]
+    entrypoint: ["compose-role", "decodiloco"]
     command: ["open", "/etc/decodiloco/run.toml", "--exist-ok"]
 
   syncer-1:
@@ -135,6 +151,7 @@ services:
       - "--set"
       - here.threads=${MERGER_THREADS:-2}
 
+  # The first LEARNERS of these train.
   learner-a:
     <<: *role
     command: ["learner", "/etc/decodiloco/run.toml", "--id", "a"]
@@ -147,12 +164,25 @@ services:
   learner-d:
     <<: *role
     command: ["learner", "/etc/decodiloco/run.toml", "--id", "d"]
+  learner-e:
+    <<: *role
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "e"]
+  learner-f:
+    <<: *role
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "f"]
+  learner-g:
+    <<: *role
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "g"]
+  learner-h:
+    <<: *role
+    command: ["learner", "/etc/decodiloco/run.toml", "--id", "h"]
 
+  # Only for the built-in trainer; a script evaluates its model itself.
   evaluator:
     <<: *role
     command: ["evaluator", "/etc/decodiloco/run.toml"]
 
-  # Copies the tape to the object store, so that the run survives the loss of all NATS servers.
+  # Copies the tape to the store, so that the run survives the loss of all NATS servers.
   archive:
     <<: *role
     command: ["archive", "/etc/decodiloco/run.toml"]
@@ -160,17 +190,15 @@ services:
   # docker compose logs page: the address of the dashboard, with its token.
   page:
     <<: *role
-    restart: unless-stopped
     hostname: localhost # for that address
     ports: ["127.0.0.1:${PAGE_PORT:-8642}:${PAGE_PORT:-8642}"]
-    entrypoint: ["start-role", "replay"]
+    entrypoint: ["compose-role", "--service", "replay"]
     command: ["watch", "/etc/decodiloco/run.toml", "--host=0.0.0.0", "--port=${PAGE_PORT:-8642}"]
 
   # docker compose --profile watch up -d: Grafana on http://127.0.0.1:3000
   exporter:
     <<: *role
     profiles: [watch]
-    restart: unless-stopped
     command:
       - exporter
       - /etc/decodiloco/run.toml
@@ -191,7 +219,7 @@ services:
     mem_limit: 1g
     restart: unless-stopped
     healthcheck:
-      test: ["CMD", "wget", "-q", "-O", "-", "http://127.0.0.1:9090/-/healthy"]
+      test: ["CMD", "wget", "-Y", "off", "-q", "-O", "-", "http://127.0.0.1:9090/-/healthy"]
       interval: 10s
       timeout: 2s
       retries: 6
@@ -200,6 +228,7 @@ services:
     profiles: [watch]
     networks: [run]
     logging: *logging
+    environment: {NO_PROXY: prometheus, no_proxy: prometheus}
     ports: ["127.0.0.1:3000:3000"]
     volumes:
       - ./grafana/datasource.yml:/etc/grafana/provisioning/datasources/decodiloco.yml:ro
@@ -209,7 +238,7 @@ services:
     mem_limit: 512m
     restart: unless-stopped
     healthcheck:
-      test: ["CMD", "wget", "-q", "-O", "-", "http://127.0.0.1:3000/api/health"]
+      test: ["CMD", "wget", "-Y", "off", "-q", "-O", "-", "http://127.0.0.1:3000/api/health"]
       interval: 10s
       timeout: 2s
       retries: 6
@@ -226,8 +255,15 @@ services:
     command: ["close", "/etc/decodiloco/run.toml"]
   verify:
     <<: *tool
-    entrypoint: ["replay"]
+    entrypoint: ["compose-role", "replay"]
     command: ["verify", "/etc/decodiloco/run.toml"]
+
+  # docker compose run --rm replay state --merge 10 -o /project/merge-10.safetensors
+  replay:
+    <<: *tool
+    working_dir: /etc/decodiloco # so that no command needs to name the run
+    entrypoint: ["compose-role", "replay"]
+    command: ["show", "/etc/decodiloco/run.toml"]
 
 networks:
   run: {}
@@ -237,6 +273,7 @@ volumes:
   nats-2: {}
   nats-3: {}
   object-store: {}
+  store: {}
   scratch: {}
   prometheus: {}
   grafana: {}

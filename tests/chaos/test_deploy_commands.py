@@ -26,6 +26,7 @@ def config(tmp_path):
     tables = explicit_settings(load_config(ROOT / "deploy" / "run.toml"))
     tables["here"] = {"nats": server.url, "store": f"file://{tmp_path / 'store'}"}
     tables["run"]["tape_replicas"] = 1
+    tables["run"] |= {"fragments": 6, "inner_steps": 12, "learners_min": 4}
     tables["run"]["model"] = SMALL
     tables["run"]["training"] = {"batch_sequences": 2, "evaluate_tokens": 512}
     (tmp_path / "store").mkdir()

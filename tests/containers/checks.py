@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
@@ -10,7 +11,7 @@ import pytest
 
 from replay.tape.source import open_tape
 from streams.events import HardshipInjected, LearnerLeft, RunClosed
-from tests.containers.cluster import PAGE, ComposeCluster
+from tests.containers.cluster import ComposeCluster
 from tests.support.progress import Progress
 
 
@@ -21,12 +22,22 @@ def wait_until_running(cluster: ComposeCluster, service: str) -> None:
         progress.pause()
 
 
+def exit_codes(cluster: ComposeCluster, roles: Sequence[str]) -> dict[str, int]:
+    """Waits until these roles have ended."""
+    codes = {}
+    for role in roles:
+        progress = Progress(f"{role} has ended")
+        while (code := cluster.project.exit_code(role)) is None:
+            progress.check(None)
+            progress.pause(1.0)
+        codes[role] = code
+    return codes
+
+
 def assert_page_is_served(cluster: ComposeCluster) -> None:
-    """The address in the page's log works on the host, and only with its token."""
-    progress = Progress("the page prints its address")
-    while not (found := re.findall(r"http://localhost:\S+", cluster.project.log(PAGE))):
-        progress.check(None)
-        progress.pause(1.0)
+    """The address that `make compose` prints works on the host, and only with its token."""
+    found = re.findall(r"Dashboard: (http://localhost:\S+)", cluster.output)
+    assert found
     browser = build_opener(ProxyHandler({}))
     with pytest.raises(HTTPError, match="403"):
         browser.open(found[-1].partition("?")[0], timeout=60)
@@ -34,14 +45,10 @@ def assert_page_is_served(cluster: ComposeCluster) -> None:
         assert b"<html" in page.read()
 
 
-def assert_clean_finish(cluster: ComposeCluster, faults: int) -> None:
+def assert_clean_finish(cluster: ComposeCluster, roles: Sequence[str], faults: int) -> None:
     """The run closes, every role exits with code 0, and the tape verifies."""
     cluster.until(lambda status: status["phase"] == "closed", "the run is closed")
-    roles, progress = cluster.roles, Progress("all roles have exited")
-    while running_still := [role for role in roles if cluster.project.state(role) == "running"]:
-        progress.check(running_still)
-        progress.pause()
-    assert {role: cluster.project.exit_code(role) for role in roles} == dict.fromkeys(roles, 0)
+    assert exit_codes(cluster, roles) == dict.fromkeys(roles, 0)
     report = cluster.verified()
     assert report["ok"] and report["merges_checked"] == report["merges"] == cluster.status()["step"]
     print(f"{report['events']} events, {report['merges']} merges, all verified", flush=True)

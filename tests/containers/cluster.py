@@ -1,12 +1,16 @@
-"""Runs deploy/compose.yaml with a short run, and observes it through published ports."""
+"""Runs deploy/compose.yaml as its guide says, and observes the run through published ports."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
+import re
+import shlex
+import signal
 import subprocess
 import sys
+import tomllib
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from pathlib import Path
@@ -14,14 +18,13 @@ from typing import Any
 
 import yaml
 
+from decodiloco.launch.config import to_toml
 from streams.errors import TransientError
 from streams.events import FragmentMerged, HardshipInjected, RunClosed
 from streams.nats.connection import Connection, connect
 from tests.containers.engine import Engine, Project
-from tests.containers.images import copy_deploy
 from tests.geo.servers import free_ports
 from tests.support.progress import STALL_SECONDS_MAX, Progress
-from tests.tidy.compose import services
 
 NATS = ("nats-1", "nats-2", "nats-3")
 SERVERS = (*NATS, "object-store")
@@ -30,7 +33,8 @@ WATCHER = "exporter"
 PAGE = "page"
 LEARNERS = 4
 ENDLESS = 100_000  # merges of a run that the test closes
-RUN = "compose"
+USER = 54321  # has no entry in /etc/passwd
+RELEASED = Path(__file__).with_name("released")  # files of deploy/ at commit 350e636
 SENDER = "breaker"
 SECRETS = {"AWS_ACCESS_KEY_ID": "containers", "AWS_SECRET_ACCESS_KEY": "containers-secret"}
 SMALL = """
@@ -52,15 +56,70 @@ STATUS_POLL_SECONDS = 2.0  # each poll starts a process, which competes with the
 
 
 class ComposeCluster:
-    """A running compose cluster. `outside` is a run.toml that reaches it from the host."""
+    """The cluster of one clone. Its servers publish `ports` on 127.0.0.1."""
 
-    def __init__(self, project: Project, outside: Path, nats: str, roles: tuple[str, ...]) -> None:
+    def __init__(self, project: Project, ports: Mapping[str, int]) -> None:
         self.project = project
-        self.roles = roles
-        self.outside = outside
-        self._nats = nats
+        self.making: subprocess.Popen[bytes] | None = None
+        self._ports = ports
+        self._nats = ",".join(f"nats://127.0.0.1:{ports[name]}" for name in NATS)
         self._incarnation = os.getpid()
         self._message_number = 0
+
+    @property
+    def tables(self) -> dict[str, Any]:
+        """The config of the latest run."""
+        deploy = self.project.folder
+        return tomllib.loads(max(deploy.glob("runs/*"), default=deploy / "run.toml").read_text())
+
+    @property
+    def outside(self) -> Path:
+        """A config that reaches the latest run from the host."""
+        tables = self.tables
+        here = tables["here"]
+        here["nats"] = self._nats
+        if "store_endpoint" in here:
+            here["store_endpoint"] = f"http://127.0.0.1:{self._ports['object-store']}"
+        else:
+            form = '{{range .Mounts}}{{if eq .Destination "/store"}}{{.Source}}{{end}}{{end}}'
+            here["store"] = f"file://{self.project.inspect('syncer-1', form)}"
+        path = self.project.folder / "outside.toml"
+        path.write_text(to_toml(tables))
+        return path
+
+    @property
+    def output(self) -> str:
+        """What the latest `make compose` has printed."""
+        return (self.project.folder / "make.log").read_text()
+
+    def make_command(self, **settings: object) -> list[str]:
+        settings["COMPOSE"] = shlex.join(self.project.client)
+        words = [f"{name}={value}" for name, value in settings.items()]
+        return ["make", "-C", str(self.project.folder.parent), "compose", *words]
+
+    def make(self, **settings: object) -> None:
+        """Starts `make compose`, and waits until it names the dashboard or ends."""
+        with (self.project.folder / "make.log").open("w") as log:
+            command = self.make_command(**settings)
+            self.making = subprocess.Popen(command, stdout=log, stderr=log, process_group=0)
+        progress = Progress("`make compose` has started the run", 2 * STALL_SECONDS_MAX)
+        while "Dashboard: " not in self.output and self.making.poll() is None:
+            progress.check(len(self.output))
+            progress.pause()
+
+    def make_exit_code(self) -> int:
+        assert self.making is not None
+        return self.making.wait(STALL_SECONDS_MAX)
+
+    def interrupt_make(self) -> None:
+        """As Ctrl-C does."""
+        if self.making is not None and self.making.poll() is None:
+            os.killpg(self.making.pid, signal.SIGINT)
+            self.make_exit_code()
+
+    def tool(self, *args: str) -> str:
+        """The output of `docker compose run --rm`."""
+        return self.project.compose("run", "--rm", "-T", *args)
 
     def status(self) -> dict[str, Any]:
         """The report of `decodiloco status`, retried while the command fails."""
@@ -74,14 +133,11 @@ class ComposeCluster:
 
     def close(self) -> None:
         """Asks the run to end."""
-        done = self.run_cli("decodiloco.cli", "close", str(self.outside))
-        assert done.returncode == 0, done.stderr
+        self.tool("close")
 
     def verified(self) -> dict[str, Any]:
         """The report of `replay verify --invariants` on the live servers."""
-        done = self.run_cli("replay.cli", "verify", str(self.outside), "--invariants", "--json")
-        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-        return json.loads(done.stdout.splitlines()[-1])
+        return json.loads(self.tool("replay", "verify", "--invariants", "--json").splitlines()[-1])
 
     def until(self, holds: Callable[[dict[str, Any]], bool], what: str) -> None:
         """Waits until the status report satisfies `holds`, for as long as the run advances."""
@@ -101,13 +157,13 @@ class ComposeCluster:
             target=target,
             seed=0,
         )
-        self._retry(lambda nats: nats.inbox(RUN, "home").send(message))
+        self._retry(lambda nats: nats.inbox(self.tables["run"]["name"], "home").send(message))
 
     def merge(self, more: int) -> None:
         """Waits for so many more merges on the tape. The run must not end meanwhile."""
 
         async def one_merge(connection: Connection) -> None:
-            tape = connection.tape(RUN)
+            tape = connection.tape(self.tables["run"]["name"])
             async with aclosing(tape.follow(await tape.last())) as records:
                 async for envelope in records:
                     assert not isinstance(envelope.event, RunClosed), "the run closed too early"
@@ -146,86 +202,84 @@ class ComposeCluster:
 
 
 def roles(learners: int) -> tuple[str, ...]:
-    """The services that `up` starts and that end with the run, with only so many learners."""
-    spare = [name for name in services() if name.startswith("learner-")][learners:]
-    return tuple(
-        name
-        for name, service in services().items()
-        if name not in (*SERVERS, PAGE, *spare) and not service.get("profiles")
-    )
+    """The services that every run needs, and that end with it."""
+    return ("syncer-1", "syncer-2", "archive", *(f"learner-{x}" for x in "abcdefgh"[:learners]))
 
 
 @contextmanager
-def running(
-    engine: Engine,
-    folder: Path,
-    variables: Mapping[str, str],
-    steps: int,
-    learners: int = LEARNERS,
-    tables: str = SMALL,
+def cluster_of(
+    engine: Engine, clone: Path, volumes: Mapping[str, Any] | None = None, builds: bool = False
 ) -> Iterator[ComposeCluster]:
-    """Start the cluster. On exit, remove it with its volumes and check that nothing is left."""
+    """Starts nothing. On exit, it removes the cluster and checks that nothing is left.
+
+    Unless it `builds`, a build only takes the session's image: podman needs a minute to find that
+    nothing has changed.
+    """
+    if not builds:
+        (image,) = re.findall("DECODILOCO_IMAGE=(localhost.+)", (clone / "deploy/.env").read_text())
+        (clone / "deploy/Dockerfile").write_text(f"FROM {image}\n")
+        (clone / ".dockerignore").write_text("deploy/wheels\n")
     page_port, *server_ports = free_ports(1 + len(SERVERS))
     ports = dict(zip(SERVERS, server_ports, strict=True))
-    copy = _prepare(folder, {**variables, "PAGE_PORT": str(page_port)}, learners, ports)
-    _write_runs(copy, steps, learners, tables, ports)
-    project = Project(engine, copy, f"decodiloco-trial-{os.getpid()}")
-    everybody = (*roles(learners), WATCHER, PAGE)
+    project = Project(engine, clone / "deploy", f"decodiloco-trial-{os.getpid()}")
+    append(project.folder / ".env", f"PAGE_PORT={page_port}\n")
+    _write_override(project.folder, ports, volumes or {})
+    cluster = ComposeCluster(project, ports)
     try:
-        project.compose("up", "-d", "--no-build", *SERVERS)
-        project.wait_until_healthy(SERVERS)
-        project.compose("--profile", "watch", "up", "-d", "--no-build", *everybody, seconds=300)
-        nats = ",".join(f"nats://127.0.0.1:{ports[name]}" for name in NATS)
-        yield ComposeCluster(project, copy / "outside.toml", nats, roles(learners))
+        with project.health_checks():
+            yield cluster
     except BaseException:
-        for service in (*SERVERS, *everybody):
+        for service in (*SERVERS, "open", *roles(LEARNERS), "evaluator", WATCHER, PAGE):
             print(f"--- {service}\n{project.log(service)[-2000:]}")
+        if cluster.making:
+            print(f"--- make\n{cluster.output[-4000:]}")
         raise
     finally:
+        cluster.interrupt_make()
         project.compose("--profile", "watch", "down", "-v", "-t", "5", check=False)
         left = project.left()
     assert not left, f"still there after `down -v`: {left}"
 
 
-def _prepare(
-    folder: Path, variables: Mapping[str, str], learners: int, ports: Mapping[str, int]
-) -> Path:
-    """A copy of deploy/ with secrets, variables, and ports open on 127.0.0.1.
+def _write_override(deploy: Path, ports: Mapping[str, int], volumes: Mapping[str, Any]) -> None:
+    """Opens the servers' ports on 127.0.0.1.
 
-    Learners get few CPU shares, since four of them would starve the observers.
+    Learners get few CPU shares, since four of them would starve the observers. Their /etc/passwd is
+    fixed, since podman would add the user to it, and Docker does not.
     """
-    copy = copy_deploy(folder / "deploy")
-    _write(copy / ".env", "".join(f"{name}={text}\n" for name, text in variables.items()))
-    _write(copy / "store.env", "".join(f"{name}={text}\n" for name, text in SECRETS.items()))
-    opened: dict[str, Any] = {
+    services: dict[str, Any] = {
         name: {"ports": [f"127.0.0.1:{port}:{INNER_PORTS[name]}"]} for name, port in ports.items()
     }
-    last = {role: {"cpu_shares": 64} for role in roles(learners) if role.startswith("learner")}
-    _write(copy / "compose.override.yaml", yaml.safe_dump({"services": opened | last}))
-    return copy
+    (deploy / "passwd").write_text("decodiloco:x:10001:10001::/var/lib/decodiloco:/bin/sh\n")
+    for role in roles(LEARNERS):
+        if role.startswith("learner"):
+            services[role] = {"cpu_shares": 64, "volumes": ["./passwd:/etc/passwd:ro"]}
+    override = {"services": services, "volumes": dict(volumes)}
+    (deploy / "compose.override.yaml").write_text(yaml.safe_dump(override))
 
 
-def _write_runs(
-    copy: Path, steps: int, learners: int, tables: str, ports: Mapping[str, int]
-) -> None:
-    """Shortens run.toml. `outside.toml` describes the same run as reached from the host."""
-    run, here = (copy / "run.toml").read_text(encoding="utf-8").split("[here]")
+def use_released_files(deploy: Path, merges: int, learners: int = LEARNERS) -> None:
+    """The .env, store.env and run.toml of a user of 350e636, with a small model."""
+    run = (RELEASED / "run.toml").read_text()
     changes = {
         "inner_steps = 12": "inner_steps = 96",
-        "= 180": f"= {steps}",
+        "= 180": f"= {merges}",
         f"learners_min = {LEARNERS}": f"learners_min = {learners}",
     }
     for was, becomes in changes.items():
         assert run.count(was) == 1
         run = run.replace(was, becomes)
-    run += tables
-    _write(copy / "run.toml", f"{run}\n[here]{here}")
-    for name, port in ports.items():
-        address = f"//{name}:{INNER_PORTS[name]}"
-        assert address in here
-        here = here.replace(address, f"//127.0.0.1:{port}")
-    _write(copy / "outside.toml", f"{run}\n[here]{here}")
+    (deploy / "run.toml").write_text(run + SMALL)
+    (deploy / ".env").write_text((RELEASED / "env").read_text() + (deploy / ".env").read_text())
+    (deploy / "store.env").write_text("".join(f"{key}={text}\n" for key, text in SECRETS.items()))
 
 
-def _write(path: Path, text: str) -> None:
-    path.write_text(text, encoding="utf-8")
+def give_to_user(folder: Path) -> int:
+    """Makes the folder one of a user other than root. Returns that user."""
+    if os.getuid() == 0:
+        os.chown(folder, USER, USER)
+    return folder.stat().st_uid
+
+
+def append(path: Path, text: str) -> None:
+    path.write_text(path.read_text() + text)

@@ -16,6 +16,7 @@ from tests.containers.engine import Engine, run_command
 from tests.tidy.compose import variables
 
 ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = "examples/scripts"
 OURS = "localhost/decodiloco:test"
 STAND_INS = {
     "BASE_IMAGE": "localhost/decodiloco-base:bookworm",
@@ -30,12 +31,22 @@ packages = ("streams", "decodiloco", "replay")
 files = sorted(file for package in packages for file in (root / package).rglob("*.py"))
 print(hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest())
 """
+PRIVATE = {".env", ".requirements.txt", "compose.override.yaml", "runs", "store.env", "tuned"}
 PULL_SECONDS_MAX = 300.0
 BUILD_SECONDS_MAX = 1800.0
 
 
 def prepare_images(engine: Engine, folder: Path, stand_ins: bool, extras: str) -> dict[str, str]:
     """Pull or build all images and return the compose file's image variables."""
+    images = prepare_source(engine, folder, stand_ins, extras, OURS)
+    shutil.rmtree(folder / "source")
+    return images
+
+
+def prepare_source(
+    engine: Engine, folder: Path, stand_ins: bool, extras: str, name: str
+) -> dict[str, str]:
+    """As `prepare_images`. `folder/source` stays, with the wheels and the .env of the build."""
     public = {name: value or "" for name, value in variables().items() if name in STAND_INS}
     why = "--stand-ins is given" if stand_ins else _pull(engine, public)
     if why:
@@ -45,14 +56,13 @@ def prepare_images(engine: Engine, folder: Path, stand_ins: bool, extras: str) -
         with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
         weed = Path(sys.executable).with_name("weed")
         with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)
-    ours = f"{OURS}-{extras}" if extras else OURS
+    ours = f"{name}-{extras}" if extras else name
     images = {**(STAND_INS if why else public), "DECODILOCO_IMAGE": ours}
     source = _copy_source(folder / "source")
     _build_ours(engine, source, {**images, "EXTRAS": extras}, is_offline=bool(why))
     here = run_command([sys.executable, "-B", "-c", DIGEST], source, 60.0)
     inside = engine.run("run", "--rm", "--entrypoint", "python3", ours, "-c", DIGEST)
     assert inside == here, "the image is of other source than this tree"
-    shutil.rmtree(source)
     return images
 
 
@@ -61,7 +71,7 @@ def copy_deploy(copy: Path) -> Path:
 
     def private(folder: str, names: list[str]) -> set[str]:
         is_filled = Path(folder).name in ("data", "wheels")
-        return set(names) - {".gitignore"} if is_filled else {".env", "store.env", "tuned"}
+        return set(names) - {".gitignore"} if is_filled else PRIVATE
 
     return shutil.copytree(ROOT / "deploy", copy, ignore=private)
 
@@ -97,8 +107,11 @@ def _copy_source(source: Path) -> Path:
     copy_deploy(source / "deploy")
     lines = (ROOT / ".dockerignore").read_text().splitlines()
     kept = [line[1:] for line in lines if line.startswith("!") and "/" not in line]
-    for name in (".dockerignore", *kept):
+    for name in (".dockerignore", "Makefile", *kept):
         (shutil.copytree if (ROOT / name).is_dir() else shutil.copy)(ROOT / name, source / name)
+    (source / EXAMPLES).mkdir(parents=True)
+    for script in (ROOT / EXAMPLES).glob("*.py"):
+        shutil.copy(script, source / EXAMPLES)
     return source
 
 
@@ -111,7 +124,9 @@ def _build_ours(engine: Engine, source: Path, settings: dict[str, str], is_offli
         download = [*pip, "-c", "constraints.txt", project, "hatchling"]
         run_command(download, source, BUILD_SECONDS_MAX)
         settings = {**settings, "PIP_NO_INDEX": "1"}
-        command.append("--podman-build-args=--network=none")
+        (deploy / "compose.override.yaml").write_text("services: {open: {build: {network: none}}}")
+        if engine.is_podman_compose:
+            command.append("--podman-build-args=--network=none")
     (deploy / ".env").write_text("".join(f"{name}={text}\n" for name, text in settings.items()))
     shutil.copy(deploy / "store.env.example", deploy / "store.env")
     run_command([*command, "build"], deploy, BUILD_SECONDS_MAX)

@@ -5,11 +5,9 @@ import pytest
 from replay.tape.source import open_tape
 from streams.events import EvaluationReported
 from tests.containers.checks import assert_clean_finish
-from tests.containers.cluster import running
+from tests.containers.cluster import append, cluster_of, give_to_user, roles
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
-from tests.tidy.compose import RUN_TOML
 
-MERGES = 36
 # A text has nine tokens. With windows of nine, training would see each only from its start, while
 # the evaluator's windows start anywhere.
 TABLES = """
@@ -21,12 +19,15 @@ context = 9
 data = "/data/*.jsonl"
 batch_sequences = 8
 lr = 0.003
+
+[run.end]
+merges = 36
 """
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)  # only against a run without end: the waits follow progress
-def test_a_model_from_a_folder_learns_the_mounted_text(engine, images, tmp_path, full_size):
+def test_a_model_from_a_folder_learns_the_mounted_text(engine, clone, tmp_path, full_size):
     if not full_size:
         pytest.skip("the image has the extra hf only with --full-size")
     data = tmp_path / "data"
@@ -35,15 +36,16 @@ def test_a_model_from_a_folder_learns_the_mounted_text(engine, images, tmp_path,
     for path in data.rglob("*.safetensors"):
         path.chmod(0o644)  # saved for its owner only
     (tuned := tmp_path / "tuned").mkdir()
-    tuned.chmod(0o777)
+    give_to_user(tuned)
+    run = clone / "deploy/run.toml"
+    run.write_text(run.read_text().replace("[run]", "[run]\nfragments = 6\ninner_steps = 96"))
+    append(run, TABLES)
 
-    with running(engine, tmp_path, {**images, "DATA_DIR": str(data)}, MERGES, 2, TABLES) as cluster:
-        assert_clean_finish(cluster, faults=0)
+    with cluster_of(engine, clone) as cluster:
+        cluster.make(COMMAND="", PROJECT=tuned, DATA_DIR=data)
+        assert_clean_finish(cluster, (*roles(2), "evaluator"), faults=0)
         events = [envelope.event for envelope in open_tape(cluster.outside)]
-        export = ("status", "export", RUN_TOML, "-o", "/out/model")
-        cluster.project.compose(
-            "--profile", "tools", "run", "--rm", "-T", "-v", f"{tuned}:/out", *export, seconds=600
-        )
+        cluster.tool("replay", "export", "-o", "/project/model")
 
     evaluations = {e.step: round(e.loss, 2) for e in events if isinstance(e, EvaluationReported)}
     loss = loss_of(tuned / "model")

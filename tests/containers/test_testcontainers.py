@@ -4,19 +4,16 @@ import os
 import re
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
 
-import docker
 import pytest
-from docker.errors import DockerException
 
+from tests.containers.engine import podman_service
 from tests.tidy.repository import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 BACKENDS = "nats-container or s3-in-docker"
-READY_SECONDS_MAX = 30.0
 
 
 @contextmanager
@@ -25,19 +22,14 @@ def engine_environment(engine, folder):
     if engine.program == "docker":
         yield {}
         return
-    address = f"unix://{folder / 'podman.sock'}"
-    with subprocess.Popen(["podman", "system", "service", "--time=0", address]) as service:
-        try:
-            _wait_for(address)
-            # Podman 4.3 reports too little for testcontainers to detect the connection mode.
-            # Ryuk is not needed, since each test stops its own container.
-            yield {
-                "DOCKER_HOST": address,
-                "TESTCONTAINERS_CONNECTION_MODE": "docker_host",
-                "TESTCONTAINERS_RYUK_DISABLED": "true",
-            }
-        finally:
-            service.terminate()
+    with podman_service(folder) as address:
+        # Podman 4.3 reports too little for testcontainers to detect the connection mode.
+        # Ryuk is not needed, since each test stops its own container.
+        yield {
+            "DOCKER_HOST": address,
+            "TESTCONTAINERS_CONNECTION_MODE": "docker_host",
+            "TESTCONTAINERS_RYUK_DISABLED": "true",
+        }
 
 
 def test_the_contract_suite_passes_on_servers_in_containers(engine, images, tmp_path):
@@ -57,15 +49,3 @@ def test_the_contract_suite_passes_on_servers_in_containers(engine, images, tmp_
     assert re.search(r"\b[0-9]{2,} passed", result.stdout)
     assert "skipped" not in result.stdout
     assert engine.run("ps", "--all", "--quiet") == before
-
-
-def _wait_for(address):
-    deadline = time.monotonic() + READY_SECONDS_MAX
-    while True:
-        try:
-            docker.DockerClient(address, timeout=5).ping()
-            return
-        except DockerException:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)

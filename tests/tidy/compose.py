@@ -25,7 +25,7 @@ def services() -> dict[str, dict[str, Any]]:
 
 
 def roles() -> dict[str, list[str]]:
-    """Service name -> argv without `start-role`, for the services that run our image."""
+    """Service name -> argv without `compose-role`, for the services that run our image."""
     return {
         name: [
             service.get("entrypoint", ["decodiloco"])[-1],

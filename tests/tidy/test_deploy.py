@@ -14,22 +14,23 @@ from tests.tidy.repository import ROOT, text_of
 DEPLOY = ROOT / "deploy"
 
 
-def test_the_compose_file_obeys_its_schema():
+@pytest.mark.parametrize("name", ["compose.yaml", "compose.gpu.yaml"])
+def test_the_compose_file_obeys_its_schema(name):
     """The schema comes with the checker: nothing is fetched."""
     checker = Path(sys.executable).with_name("check-jsonschema")
-    output_of(checker, "--builtin-schema", "vendor.compose-spec", DEPLOY / "compose.yaml")
+    output_of(checker, "--builtin-schema", "vendor.compose-spec", DEPLOY / name)
 
 
 def test_the_cluster_has_the_documented_services():
-    named = {re.sub(r"-([0-9]|[a-d])$", "", name) for name in services()}
+    named = {re.sub(r"-([0-9]|[a-h])$", "", name) for name in services()}
     assert {"nats", "object-store", "open", "syncer", "learner", "evaluator"} <= named
     counted = {
         kind: sum(argv[1] == kind for argv in roles().values())
         for kind in ("syncer", "merger", "learner", "evaluator", "open")
     }
-    assert counted == {"syncer": 2, "merger": 1, "learner": 4, "evaluator": 1, "open": 1}
+    assert counted == {"syncer": 2, "merger": 1, "learner": 8, "evaluator": 1, "open": 1}
     ids = [argv[argv.index("--id") + 1] for argv in roles().values() if "--id" in argv]
-    assert len(ids) == len(set(ids)) == 7
+    assert len(ids) == len(set(ids)) == 11
     assert services()["merger"]["profiles"] == ["mergers"], "mergers are opt-in"
 
 
@@ -51,8 +52,8 @@ def test_every_file_that_the_dockerfile_copies_is_there_and_not_ignored():
     kept = {line[1:] for line in text_of(".dockerignore").splitlines() if line.startswith("!")}
     for line in re.findall(r"^COPY (?!--)(.+)$", text_of("deploy/Dockerfile"), re.MULTILINE):
         for source in line.split()[:-1]:
-            assert (ROOT / source).exists(), source
-            assert source in kept, f"{source} is missing in .dockerignore"
+            assert source.endswith("*") or (ROOT / source).exists(), source
+            assert source.rstrip("*") in kept, f"{source} is missing in .dockerignore"
 
 
 def test_every_build_argument_is_one_of_the_dockerfile():
@@ -63,11 +64,8 @@ def test_every_build_argument_is_one_of_the_dockerfile():
 
 
 def test_every_variable_has_a_default_and_is_in_the_example():
-    example = dict(
-        line.split("=", 1)
-        for line in text_of("deploy/.env.example").splitlines()
-        if line and not line.startswith("#")
-    )
+    example = dict(re.findall(r"^(?:# )?([A-Z_]+)=(.*)$", text_of("deploy/.env.example"), re.M))
+    del example["REQUIREMENTS"], example["COMPOSE_FILE"]  # for `make compose`, and for the client
     assert example == variables()
 
 
@@ -108,10 +106,11 @@ def test_the_ports_and_names_in_the_configs_agree():
     assert here.nats.split(",") == [f"nats://{name}:4222" for name in names]
     assert load_config(DEPLOY / "run.toml").run.tape_replicas == len(names)
     assert 'listen: "0.0.0.0:4222"' in server
-    assert here.store_endpoint == "http://object-store:8333"
+    released = load_config(ROOT / "tests/containers/released/run.toml").here
+    assert released.store_endpoint == "http://object-store:8333"
     assert "-s3.port=8333" in services()["object-store"]["command"]
     bucket = services()["object-store"]["environment"]["S3_BUCKET"]
-    assert here.store.startswith(f"s3://{bucket}/")
+    assert released.store.startswith(f"s3://{bucket}/")
     for name in names:
         assert f'"nats://{name}:6222"' in cluster
         assert services()[name]["networks"] == ["run"]
@@ -154,6 +153,28 @@ def test_the_image_trains_hugging_face_models_on_mounted_text():
         assert service["environment"]["HF_HOME"].startswith("/var/tmp/")
 
 
+def test_the_default_store_is_a_folder_that_all_roles_share():
+    """Unlike the object store, it syncs each blob, and frees a deleted one at once."""
+    assert load_config(DEPLOY / "run.toml").here.store == "file:///store"
+    for name in roles():
+        assert "store:/store" in services()[name]["volumes"], name
+
+
+def test_every_lasting_service_returns_after_a_reboot():
+    for name, service in services().items():
+        runs_once = name == "open" or service.get("profiles") == ["tools"]
+        assert service["restart"] == ("no" if runs_once else "unless-stopped"), name
+
+
+def test_no_health_check_asks_a_proxy():
+    for name in services().keys() - roles().keys():
+        assert services()[name]["healthcheck"]["test"][1:4] == ["wget", "-Y", "off"], name
+
+
+def test_a_gpu_needs_no_compiler_in_the_image():
+    assert re.search(r"^ENV .*TORCH_DISABLE_NATIVE_JIT=1", text_of("deploy/Dockerfile"), re.M)
+
+
 def test_ports_are_published_on_loopback_only():
     ports = [port for service in services().values() for port in service.get("ports", ())]
     assert ports and all(port.startswith("127.0.0.1:") for port in ports)
@@ -169,7 +190,7 @@ def test_services_that_spill_have_a_scratch_disk():
         folder = service["environment"]["TMPDIR"]
         assert f"scratch:{folder}" in service["volumes"], name
         assert not any(folder.startswith(each) for each in service["tmpfs"]), name
-        assert f"./run.toml:{RUN_TOML}:ro" in service["volumes"], name
+        assert f"${{RUN_FILE:-./run.toml}}:{RUN_TOML}:ro" in service["volumes"], name
     for role in spills:
         unit = text_of(f"deploy/systemd/decodiloco-{role}@.service")
         assert "PrivateTmp=true" in unit and "Environment=TMPDIR=/var/tmp" in unit
