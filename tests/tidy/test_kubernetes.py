@@ -27,7 +27,9 @@ from tests.tidy.repository import ROOT, text_of
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 VERSIONS = ("1.31.0", kubernetes_validate.latest_version())
-KUSTOMIZATIONS = sorted(path.parent for path in FOLDER.rglob("kustomization.yaml"))
+COMPONENT = FOLDER / "script/command"
+PROJECT = FOLDER / "script/project.yaml"  # applied by itself
+KUSTOMIZATIONS = sorted({path.parent for path in FOLDER.rglob("kustomization.yaml")} - {COMPONENT})
 RUN_TOML = "/etc/decodiloco/run.toml"
 START_ROLE = ROOT / "deploy" / "start-role"
 TWO = "deploy/kubernetes/overlays/two-regions"
@@ -37,6 +39,7 @@ with_kubectl = pytest.mark.skipif(shutil.which("kubectl") is None, reason="no ku
 
 def manifests() -> Iterator[tuple[Path, dict[str, Any]]]:
     """Every object of every file that a kustomization names as a resource."""
+    yield from ((PROJECT, document) for document in yaml.safe_load_all(PROJECT.read_text("utf-8")))
     for folder in KUSTOMIZATIONS:
         for resource in kustomization(folder)["resources"]:
             path = folder / resource
@@ -113,7 +116,7 @@ def test_kustomize_output_follows_the_schema_and_has_its_config_maps(folder):
 
 def test_every_file_is_named_by_a_kustomization():
     for path in FOLDER.rglob("*"):
-        if path.is_file() and path.name != "kustomization.yaml":
+        if path.is_file() and path.name != "kustomization.yaml" and path != PROJECT:
             assert path.name in (path.parent / "kustomization.yaml").read_text("utf-8"), path
 
 
@@ -175,7 +178,7 @@ def test_one_node_leaves_one_of_two_cpus_to_kubernetes():
         if "template" in spec
         for container in spec["template"]["spec"]["containers"]
     )
-    assert millicores == 925  # as docs/how-to/kubernetes.md says
+    assert millicores == 850  # as its kustomization says
 
 
 def test_a_failing_index_neither_ends_nor_delays_the_others():
@@ -237,11 +240,10 @@ def test_a_run_reaches_the_servers_that_the_manifests_start(path):
         r'"nats://([^:"]+):6222"', text_of("deploy/kubernetes/cluster/cluster.conf")
     )
     assert routes == names
-    if path.parent.name == "region":  # a region has one server
+    if path.parent.name in ("region", "east", "west"):  # a region has one server
         del names[1:]
     assert config.here.nats.split(",") == [f"nats://{name}:4222" for name in names]
-    if config.here.store_endpoint is not None:
-        assert config.here.store_endpoint == "http://object-store:8333"
+    assert config.here.store_endpoint is None
 
 
 def test_enough_learners_start_for_the_first_round():
@@ -292,7 +294,11 @@ def test_a_region_has_a_server_of_its_domain_and_learners_of_its_own(name):
     }  # fmt: skip
     nats = objects["StatefulSet", "nats"]["spec"]
     values = environment(nats["template"]["spec"])
-    assert (nats["replicas"], values["SERVER_NAME"], values["REGION"]) == (1, name, name)
+    assert (nats["replicas"], values["SERVER_NAME"], values["REGION"]) == (
+        1,
+        f'"{name}"',
+        f'"{name}"',
+    )
     (learners,) = objects["Job", "learners"]["spec"]["template"]["spec"]["containers"]
     params = parse_arguments(learners)
     assert params["id_"] == f"{name}-0"
@@ -308,10 +314,10 @@ def test_the_hub_listens_where_the_regions_join():
     (server,) = objects["StatefulSet", "nats"]["spec"]["template"]["spec"]["containers"]
     (port,) = [each["containerPort"] for each in server["ports"] if each["name"] == "leafnodes"]
     assert objects["Service", "leafnodes"]["spec"]["ports"] == [{"name": "leafnodes", "port": port}]
-    assert f'leafnodes {{ listen: "0.0.0.0:{port}" }}' in text_of(f"{TWO}/hub/hub.conf")
+    assert f'leafnodes {{\n  listen: "0.0.0.0:{port}"' in text_of(f"{TWO}/hub/hub.conf")
     for name in NAMES:
         pod = objects_of(name)["StatefulSet", "nats"]["spec"]["template"]["spec"]
-        assert environment(pod)["HUB"].endswith(f":{port}")
+        assert environment(pod)["HUB"].endswith(f':{port}"')
 
 
 @pytest.mark.parametrize(("place", "file"), [("hub", "hub.conf"), ("region", "leaf.conf")])
@@ -320,4 +326,50 @@ def test_a_nats_server_takes_the_configuration(tmp_path, place, file):
         text = path.read_text("utf-8").replace('"/data"', f'"{tmp_path}"')
         (tmp_path / path.name).write_text(text, encoding="utf-8")
     variables = {"SERVER_NAME": "one", "REGION": "east", "HUB": "nats://hub.example:7422"}
-    check_nats_config(tmp_path / file, **variables)
+    check_nats_config(tmp_path / file, QUOTED_PASSWORD='"secret"', **variables)
+
+
+def containers_of(folder: str) -> dict[str, tuple[dict[str, Any], dict[str, Any]]]:
+    """By name, the spec and the container of each Job and Deployment."""
+    owners = [each for each in kustomize(FOLDER / folder) if each["kind"] in ("Job", "Deployment")]
+    specs = {owner["metadata"]["name"]: owner["spec"] for owner in owners}
+    return {name: (spec, *spec["template"]["spec"]["containers"]) for name, spec in specs.items()}
+
+
+@with_kubectl
+def test_one_node_has_a_store_that_syncs_and_frees_space_at_once():
+    assert load_config(FOLDER / "overlays/one-node/run.toml").here.store == "file:///store"
+    for _, container in containers_of("overlays/one-node").values():
+        assert {"name": "store", "mountPath": "/store"} in container["volumeMounts"]
+
+
+@with_kubectl
+@pytest.mark.parametrize("name", ["cluster", "one-node", "torchrun", "hub", "east", "west"])
+def test_a_script_runs_in_its_project_with_its_own_length_and_few_retries(name):
+    given = load_config(FOLDER / "script" / name / "run.toml").run.model_fields_set
+    assert given <= {"name", "learners_min", "tape_replicas", "regions"}
+    maps = [each for each in kustomize(FOLDER / "script" / name) if each["kind"] == "ConfigMap"]
+    (command,) = [each["metadata"]["name"] for each in maps if "COMMAND" in each["data"]]
+    containers = containers_of(f"script/{name}")
+    roles = containers.keys() & {"open", "learners"}
+
+    assert roles
+    for job, container in map(containers.get, roles):
+        assert "here.disk=/project/disk" in parse_arguments(container)["settings"]
+        assert container["args"][-4:] == ["--", "sh", "-c", "exec $(COMMAND)"]
+        assert {"configMapRef": {"name": command}} in container["envFrom"]
+        assert (container["workingDir"], job["backoffLimitPerIndex"]) == ("/project", 5)
+
+
+@with_kubectl
+@pytest.mark.parametrize(("index", "learner"), [("1", "learner-0"), ("2", "learner-1 sibling")])
+def test_a_script_under_torchrun_gets_its_run_and_one_main_learner(tmp_path, index, learner):
+    _, container = containers_of("script/torchrun")["learners"]
+    shown = 'echo $DECODILOCO_RUN $DECODILOCO_LEARNER $DECODILOCO_ROLE; printf "%s\\n" "$@"'
+    write_script(tmp_path / "torchrun", shown)
+    write_script(tmp_path / "start-role", "")
+    variables = {"HOSTS": "2", "JOB_COMPLETION_INDEX": index, "COMMAND": "torchrun t.py 'a b'"}
+
+    _, lines = run_wrapper(container["command"] + container["args"], tmp_path, None, **variables)
+
+    assert lines[:3] + lines[-2:] == [f"{RUN_TOML} {learner}", "--nnodes", "2", "t.py", "a b"]

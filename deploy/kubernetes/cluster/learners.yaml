@@ -51,7 +51,10 @@ spec:
             - {name: run, mountPath: /etc/decodiloco}
             - {name: scratch, mountPath: /tmp}
             - {name: scratch, mountPath: /var/lib/decodiloco}
+            # NCCL and a loader's workers need more than the default 64 MB.
+            - {name: shared-memory, mountPath: /dev/shm}
       volumes:
+        - {name: shared-memory, emptyDir: {medium: Memory}}
         - {name: run, configMap: {name: run}}
         # It lasts as long as the pod. With a ReadWriteMany claim instead, a replacement pod also
         # continues from the last checkpoint, not from the last one that was uploaded.

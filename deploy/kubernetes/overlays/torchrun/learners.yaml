@@ -20,10 +20,19 @@ spec:
               start-role decodiloco status "$2" >/dev/null
               learner=$((JOB_COMPLETION_INDEX / HOSTS))
               first=$((learner * HOSTS))
+              case $COMMAND in # of ../../script/command
+                '') set -- -m decodiloco "$@" --id "learner-$learner" ;;
+                'torchrun '*)
+                  export DECODILOCO_RUN="$2" DECODILOCO_LEARNER="learner-$learner"
+                  export DECODILOCO_SETTINGS=here.disk=/project/disk
+                  [ "$learner" = 0 ] || export DECODILOCO_ROLE=sibling # not `session.is_main`
+                  eval "set -- ${COMMAND#torchrun }" ;;
+                *) echo "COMMAND must begin with torchrun, as in: torchrun train.py" >&2; exit 2 ;;
+              esac
               exec torchrun --nnodes "$HOSTS" --nproc-per-node gpu --max-restarts 3 \
                 --rdzv-backend c10d --rdzv-id "$learner" --rdzv-endpoint "learners-$first.learners:29400" \
                 --rdzv-conf "is_host=$((JOB_COMPLETION_INDEX == first)),read_timeout=900,join_timeout=900" \
-                --local-addr "$POD_IP" -m decodiloco "$@" --id "learner-$learner"
+                --local-addr "$POD_IP" "$@"
             - torchrun
           args: ["learner", "/etc/decodiloco/run.toml", "--set", "here.device=cuda"]
           env:
@@ -35,7 +44,3 @@ spec:
           resources:
             requests: {cpu: 16, memory: 32Gi}
             limits: {memory: 128Gi, nvidia.com/gpu: 8}
-          volumeMounts:
-            - {name: shared-memory, mountPath: /dev/shm} # NCCL needs more than the default 64 MB
-      volumes:
-        - {name: shared-memory, emptyDir: {medium: Memory}}

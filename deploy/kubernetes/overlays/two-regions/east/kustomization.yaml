@@ -1,4 +1,5 @@
 # Region east. HUB is where the hub's Service leafnodes is reached from here.
+# Without the inner quotes, NATS would take some names for numbers.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -6,9 +7,9 @@ resources:
 patches:
   - target: {kind: StatefulSet, name: nats}
     patch: |
-      - {op: replace, path: /spec/template/spec/containers/0/env/0, value: {name: SERVER_NAME, value: east}}
-      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: REGION, value: east}}
-      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: HUB, value: "nats://hub.example:7422"}}
+      - {op: replace, path: /spec/template/spec/containers/0/env/0, value: {name: SERVER_NAME, value: '"east"'}}
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: REGION, value: '"east"'}}
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: HUB, value: '"nats://region:$(PASSWORD)@hub.example:7422"'}}
   - target: {kind: Job, name: learners}
     patch: |
       - op: replace

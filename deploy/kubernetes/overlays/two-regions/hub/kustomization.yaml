@@ -16,6 +16,8 @@ patches:
     patch: |
       - {op: replace, path: /spec/template/spec/containers/0/args, value: ["-c", "/etc/nats/hub.conf"]}
       - {op: add, path: /spec/template/spec/containers/0/ports/-, value: {name: leafnodes, containerPort: 7422}}
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: PASSWORD, valueFrom: {secretKeyRef: {name: leafnodes, key: password}}}}
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: QUOTED_PASSWORD, value: '"$(PASSWORD)"'}}
   - target: {kind: Job, name: learners}
     patch: |
       $patch: delete

@@ -15,6 +15,7 @@ patches:
     patch: |
       - {op: replace, path: /spec/replicas, value: 1}
       - {op: replace, path: /spec/template/spec/containers/0/args, value: ["-c", "/etc/nats/leaf.conf"]}
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: PASSWORD, valueFrom: {secretKeyRef: {name: leafnodes, key: password}}}}
   - target: {kind: Job, name: "open|syncers|evaluator|archive"}
     patch: |
       $patch: delete

@@ -1,0 +1,38 @@
+# Your script's working folder, and a pod through which `kubectl cp` reaches it. It is no part of a
+# kustomization, so it can be filled before a run, and `kubectl delete -k` leaves the model.
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: project
+spec:
+  accessModes: [ReadWriteMany] # on one node, as with kind, ReadWriteOnce will do
+  resources:
+    requests: {storage: 20Gi}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: project
+spec:
+  terminationGracePeriodSeconds: 1
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    fsGroup: 10001
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: project
+      image: python:3.11-slim-bookworm
+      command: [sleep, infinity]
+      workingDir: /project
+      resources:
+        requests: {cpu: 10m, memory: 16Mi}
+        limits: {memory: 1Gi}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: project, mountPath: /project}
+  volumes:
+    - {name: project, persistentVolumeClaim: {claimName: project}}
