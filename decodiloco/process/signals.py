@@ -115,11 +115,14 @@ def run_until_stopped(
             if not stopped:
                 raise
 
+    failure = None
     try:
         with asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(guarded())
     except* Failure as group:
-        raise first_error(group) from None
+        failure = first_error(group)
+    if failure is not None:  # Python 3.11.2 would wrap an error of `except*` in a new group
+        raise failure from None
     return not stopped
 
 
