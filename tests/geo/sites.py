@@ -3,21 +3,25 @@
 A site sees neither the files of another nor the repository's source. The bucket is 40 ms away.
 """
 
-import ctypes
 import shutil
-from concurrent.futures import ThreadPoolExecutor
+import sys
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.geo.net import ROUND_TRIP_MS
-from tests.geo.two_machines import RENTED, Machine, run
+from tests.geo.two_machines import RENTED, REPOSITORY, Machine, run
 from tests.scripts.ordinary import EXAMPLES
 from tests.support.progress import Progress
-from tests.support.s3_server import S3Server
 
 ADDRESSES = {"hub": RENTED, "east": "198.18.7.3", "west": "198.18.7.4"}
 BUCKET = "198.18.7.1"
+KEYS = {"AWS_ACCESS_KEY_ID": "sites", "AWS_SECRET_ACCESS_KEY": "sites-secret"}
+START_BUCKET = """
+import pathlib, sys
+from tests.support.s3_server import S3Server
+print(S3Server.start(pathlib.Path(sys.argv[1]), "bucket", keys=sys.argv[2:]).endpoint)
+"""
 
 
 @dataclass
@@ -59,9 +63,7 @@ def three_sites(root, programs):
         _ip(
             internet, "link add wan type bridge", f"addr add {BUCKET}/24 dev wan", "link set wan up"
         )
-        with ThreadPoolExecutor(1) as thread:
-            server = stack.enter_context(thread.submit(_start_bucket, internet).result())
-        ends = f"{BUCKET}:8333", server.endpoint.removeprefix("http://")
+        ends = f"{BUCKET}:8333", _start_bucket(internet).removeprefix("http://")
         delay = Path(__file__).with_name("delay.py")
         internet.start("delay.log", "python", delay, ROUND_TRIP_MS / 2, *ends)
         for name, address in ADDRESSES.items():
@@ -69,16 +71,15 @@ def three_sites(root, programs):
             _ip(internet, f"link add {name} type veth peer name eth0 netns {site.namespace}")
             _ip(internet, f"link set {name} master wan up")
             _ip(site, f"addr add {address}/24 dev eth0", "link set eth0 up")
-            site.environment |= {**server.environment(), "AWS_ENDPOINT_URL": f"http://{ends[0]}"}
+            site.environment |= {**KEYS, "AWS_ENDPOINT_URL": f"http://{ends[0]}"}
             shutil.copytree(EXAMPLES, site.folder, dirs_exist_ok=True)
         yield Sites(**machines)
 
 
 def _start_bucket(machine):
-    """Moves the calling thread into the machine's namespace, and its children with it."""
-    with Path("/run/netns", machine.namespace).open() as namespace:
-        assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
-    return S3Server.start(machine.folder / "bucket", "bucket")
+    """Returns its endpoint. The server ends with the namespace's other processes."""
+    python = ("ip", "netns", "exec", machine.namespace, "env", "-C", REPOSITORY, sys.executable)
+    return run(*python, "-c", START_BUCKET, machine.folder / "bucket", *KEYS.values()).split()[-1]
 
 
 def _ip(machine, *commands):
