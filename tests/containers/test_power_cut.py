@@ -5,7 +5,6 @@ what is still in the file system's cache, so a copy of it is the disk after a po
 """
 
 import os
-import re
 import signal
 
 import pytest
@@ -110,5 +109,5 @@ def test_the_same_cut_destroys_a_run_in_the_object_store(engine, clone, disk):
         cluster.status()
         done = cluster.run_cli("replay.cli", "verify", str(cluster.outside))
         print(done.stdout[-1500:], done.stderr[-1500:])
-        assert done.returncode != 0
-        assert re.search(r"blob \S+ (is not in|was deleted)", done.stdout + done.stderr)
+        assert done.returncode == 1
+        assert "the blob is not in s3://" in done.stdout
