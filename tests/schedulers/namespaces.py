@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,6 +16,7 @@ import pytest
 
 from tests.containers.engine import run_command
 from tests.support.progress import Progress
+from tests.tidy.repository import text_of
 
 UNSHARE = ("unshare", "--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--mount-proc")
 
@@ -34,6 +36,7 @@ class Node:
 
     prefix: tuple[str, ...]
     folder: Path
+    first: psutil.Process
 
     def run(self, *command: str, seconds: float = 300.0, check: bool = True) -> str:
         """A command's stdout. Raises AssertionError with its output if it fails."""
@@ -72,7 +75,7 @@ def isolated_node(script: str, folder: Path, variables: Mapping[str, str]) -> It
         (unshare,) = psutil.Process(outer.pid).children()
         (first,) = unshare.children()
         enter = ("nsenter", "--target", str(first.pid), "--all", "--wd", "env")
-        yield Node((*enter, *(f"{name}={text}" for name, text in variables.items())), folder)
+        yield Node((*enter, *(f"{name}={text}" for name, text in variables.items())), folder, first)
 
 
 def until(what: str, look: Callable[[], object], holds: Callable[[object], object] = bool) -> None:
@@ -82,3 +85,27 @@ def until(what: str, look: Callable[[], object], holds: Callable[[object], objec
         progress.check(seen)
         progress.pause(2.0)
     print(what, flush=True)
+
+
+def guide_commands(page: str, word: str) -> list[str]:
+    """The lines of the one shell block of a how-to that has this word."""
+    blocks = re.findall(r"```sh\n(.*?)```", text_of(f"docs/how-to/{page}"), re.DOTALL)
+    (block,) = [block for block in blocks if word in block]
+    return block.splitlines()
+
+
+def kill_script(node: Node, learner: str) -> None:
+    """Kills a learner's `python train.py`, which is looked for only among the node's processes."""
+    (script,) = [
+        process
+        for process in node.first.children(recursive=True)
+        if _is_script_of(process, learner)
+    ]
+    script.kill()
+
+
+def _is_script_of(process: psutil.Process, learner: str) -> bool:
+    try:
+        return process.cmdline()[1:] == ["train.py"] and learner in process.parent().cmdline()
+    except psutil.NoSuchProcess:
+        return False

@@ -28,7 +28,7 @@ SelectTypeParameters=CR_Core
 SlurmdParameters=config_overrides
 # A requeued task waits for its credential to expire, by default two minutes.
 AuthInfo=cred_expire=10
-NodeName=localhost NodeAddr=127.0.0.1 CPUs=8 RealMemory=16000
+NodeName=localhost NodeAddr=127.0.0.1 CPUs=16 RealMemory=66000
 PartitionName=all Nodes=ALL Default=YES State=UP
 END
 

@@ -15,12 +15,20 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.containers.cluster import ENDLESS, SECRETS, SMALL
+from tests.containers.cluster import ENDLESS, SMALL
 from tests.containers.engine import find_engine
 from tests.containers.images import STAND_INS, copy_deploy, prepare_images, with_binary
-from tests.schedulers.namespaces import Node, isolated_node, require, until
+from tests.schedulers.namespaces import (
+    Node,
+    guide_commands,
+    isolated_node,
+    kill_script,
+    require,
+    until,
+)
+from tests.support.example_scripts import assert_as_good_as_alone
 from tests.tidy.compose import RUN_TOML, variables
-from tests.tidy.repository import text_of
+from tests.tidy.repository import ROOT, text_of
 
 PROGRAMS = (
     "etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy",
@@ -32,23 +40,29 @@ ADVICE = (
     "catatonit openssl. From conda-forge: kubernetes-server kubernetes-node kubernetes-client etcd"
 )
 PAUSE = "localhost/decodiloco-pause:test"
-CLAIMS = ("data-nats-0", "data-nats-1", "data-nats-2", "data-object-store-0", "data")
+CLAIMS = ("data-nats-0", "data-nats-1", "data-nats-2", "store", "project", "data")
 FETCH = "import sys, urllib.request as web; print(web.urlopen(sys.argv[1]).read().decode())"
 
 
-@pytest.fixture
-def node(tmp_path):
-    """A cluster with the images, and a namespace with the Secret and a claim `data` of text."""
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
     require(PROGRAMS, ADVICE)
     engine = find_engine(podman_only=True)
     if isinstance(engine, str):
         pytest.skip(engine)
-    images = prepare_images(engine, tmp_path, stand_ins=True, extras="")
-    with_binary(engine, tmp_path, PAUSE, Path(shutil.which("catatonit")), "-P")
+    folder = tmp_path_factory.mktemp("images")
+    images = prepare_images(engine, folder, stand_ins=True, extras="")
+    with_binary(engine, folder, PAUSE, Path(shutil.which("catatonit")), "-P")
+    return images
+
+
+@pytest.fixture
+def node(images, tmp_path):
+    """A cluster with the images, and a namespace with a claim `data` of text."""
     names = {
         images["DECODILOCO_IMAGE"]: "library/decodiloco:local",
         STAND_INS["NATS_IMAGE"]: f"library/{variables()['NATS_IMAGE']}",
-        STAND_INS["OBJECT_STORE_IMAGE"]: variables()["OBJECT_STORE_IMAGE"],
+        STAND_INS["BASE_IMAGE"]: f"library/{variables()['BASE_IMAGE']}",
     }
     settings = {"KUBECONFIG": f"{tmp_path}/kubeconfig", "HOME": str(tmp_path), "PAUSE_IMAGE": PAUSE}
     with isolated_node("kubernetes_node.sh", tmp_path, settings) as node:
@@ -73,9 +87,7 @@ def prepare_namespace(node: Node) -> None:
     node.run("kubectl", "create", "namespace", "training")
     level = "pod-security.kubernetes.io/enforce=restricted"
     node.run("kubectl", "label", "namespace", "training", level)
-    literals = [f"--from-literal={name}={text}" for name, text in SECRETS.items()]
-    node.run("kubectl", "create", "secret", "generic", "store", *literals)
-    modes, size = ["ReadWriteOnce"], {"storage": "20Gi"}
+    modes, size = ["ReadWriteOnce", "ReadWriteMany"], {"storage": "20Gi"}
     claim = {"accessModes": modes, "resources": {"requests": size}}
     objects = [("PersistentVolumeClaim", "data", claim)]
     for name in CLAIMS:
@@ -164,7 +176,7 @@ def evict(node: Node, prefix: str) -> None:
 @pytest.mark.timeout(3600)  # only against a run without end: the waits follow progress
 def test_one_node_starts_without_an_error_and_survives_evictions(node):
     node.run("kubectl", "apply", "--warnings-as-errors", "-k", str(write_overlay(node.folder)))
-    started = Counter(Running=14, Succeeded=1)
+    started = Counter(Running=13, Succeeded=1)
     until("the run is open and all pods run", lambda: phases(node), lambda seen: seen == started)
     leader = wait_for_merges(node, 6)["leader"]
     assert phases(node) == started
@@ -179,6 +191,37 @@ def test_one_node_starts_without_an_error_and_survives_evictions(node):
     node.run("kubectl", "exec", "deploy/exporter", "--", "decodiloco", "close", RUN_TOML)
     node.run("kubectl", "wait", "--for=condition=Complete", "jobs", "--all", "--timeout=280s")
 
+    assert verified_merges(node) >= 18
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_the_example_script_is_as_good_as_alone_after_a_kill_and_an_eviction(node):
+    copy_clone(node.folder)
+    *start, wait, fetch = guide_commands("kubernetes.md", "kubectl cp")
+    node.run("sh", "-ec", "\n".join(start))
+    wait_for_merges(node, 30)
+    assert phases(node) == Counter(Running=13, Succeeded=2), "open and the evaluator have ended"
+
+    kill_script(node, "learner-1")
+    evict(node, "learners-2-")
+    node.run("sh", "-c", wait, seconds=3000)
+    node.run("sh", "-c", fetch)
+
+    node.run("kubectl", "wait", "--for=condition=Complete", "jobs", "--all", "--timeout=280s")
+    assert verified_merges(node) > 30
+    assert_as_good_as_alone("train.py", node.folder)
+
+
+def copy_clone(folder: Path) -> None:
+    copy_deploy(folder / "deploy")
+    (folder / "examples/scripts").mkdir(parents=True)
+    for script in ROOT.glob("examples/scripts/*.py"):
+        shutil.copy(script, folder / "examples/scripts")
+
+
+def verified_merges(node: Node) -> int:
     report = inside(node, "replay", "verify", "--invariants")
-    assert report["ok"] and report["merges_checked"] == report["merges"] >= 18
+    assert report["ok"] and report["merges_checked"] == report["merges"]
     print(f"{report['events']} events, {report['merges']} merges, all verified")
+    return report["merges"]

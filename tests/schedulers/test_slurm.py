@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -10,11 +11,20 @@ import pytest
 
 from streams.nats.server import find_binary
 from tests.containers.cluster import ENDLESS, SMALL
-from tests.schedulers.namespaces import Node, isolated_node, require, until
-from tests.tidy.repository import ROOT
+from tests.schedulers.namespaces import (
+    Node,
+    guide_commands,
+    isolated_node,
+    kill_script,
+    require,
+    until,
+)
+from tests.support.example_scripts import assert_as_good_as_alone
+from tests.tidy.repository import ROOT, text_of
 
 PROGRAMS = ("munged", "mungekey", "slurmctld", "slurmd", "sbatch")
 ADVICE = "On Debian: apt-get install iproute2 munge slurmctld slurmd slurm-client"
+REPORTS = "store/*/report/*"
 RUN = f"""
 [run]
 name = "slurm"
@@ -23,24 +33,60 @@ inner_steps = 48
 learners_min = 2
 end.merges = {ENDLESS}
 {SMALL}
-[here]
-nats = "nats://127.0.0.1:4222"
 """
 
 
 @pytest.fixture
 def node(tmp_path):
-    """A node with an open run and its syncer."""
+    """A node with NATS, and a folder with the example scripts."""
     require(PROGRAMS, ADVICE)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     variables = {"SLURM_CONF": str(tmp_path / "slurm.conf"), "PATH": path, "PYTHONPATH": str(ROOT)}
-    (tmp_path / "run.toml").write_text(f'{RUN}store = "file://{tmp_path}/store"\n')
+    variables["XDG_CACHE_HOME"] = str(tmp_path / "cache")
+    # The node claims cores that this machine may not have. torch prefers this to OMP_NUM_THREADS.
+    variables["MKL_NUM_THREADS"] = "1"
+    for file in (*ROOT.glob("examples/scripts/*.py"), ROOT / "deploy/slurm/learners.sbatch"):
+        shutil.copy(file, tmp_path)
     with isolated_node("slurm_node.sh", tmp_path, variables) as node:
         node.start("nats", find_binary(), "-js", "--addr=127.0.0.1", "--store_dir=nats")
-        node.run("decodiloco", "open", "run.toml")
-        node.start("syncer", "decodiloco", "syncer", "run.toml", "--id", "syncer")
         until("the node is idle", lambda: "idle" in node.run("sinfo", check=False))
         yield node
+
+
+def write_config(node: Node, run: str) -> None:
+    here = f'[here]\nnats = "nats://127.0.0.1:4222"\nstore = "file://{node.folder}/store"\n'
+    (node.folder / "run.toml").write_text(run + here)
+
+
+def submit_as_the_guide_says(node: Node, command: str = "python train.py") -> list[str]:
+    """Creates the run, starts its syncer and archiver, and returns the names of the tasks."""
+    (run,) = re.findall(r"(?s)```toml\n(.*?)\[here\]", text_of("docs/how-to/by-hand.md"))
+    write_config(node, run)
+    create, syncer, archive, *_ = guide_commands("by-hand.md", "decodiloco open")
+    (submit,) = guide_commands("by-hand.md", "sbatch")
+    node.run("sh", "-c", create.replace("python train.py", command))
+    node.start("syncer", "sh", "-c", syncer)
+    node.start("archive", "sh", "-c", archive)
+    job = node.run("sh", "-c", submit.replace("python train.py", command)).split()[-1]
+    return [f"{job}_{index}" for index in range(2)]
+
+
+def wait_for_ends(node: Node, tasks: list[str]) -> list[tuple[str, str]]:
+    """The final state of each task, and how often it was requeued."""
+
+    def look() -> tuple[str, int]:
+        return node.run("squeue", "--noheader", "-o%T"), len(list(node.folder.glob(REPORTS)))
+
+    until("the queue is empty", look, lambda seen: not seen[0])
+    return [(end["JobState"], end["Restarts"]) for end in (task(node, name) for name in tasks)]
+
+
+def verified_merges(node: Node) -> int:
+    verify = node.run("replay", "verify", "run.toml", "--invariants", "--json")
+    report = json.loads(verify.splitlines()[-1])
+    assert report["ok"] and report["merges_checked"] == report["merges"]
+    print(f"{report['events']} events, {report['merges']} merges, all verified")
+    return report["merges"]
 
 
 def task(node: Node, name: str) -> dict[str, str]:
@@ -61,6 +107,9 @@ def merges(node: Node) -> int:
 @pytest.mark.long
 @pytest.mark.timeout(1800)  # only against a run without end: the waits follow progress
 def test_tasks_come_back_after_their_time_limit_and_after_a_kill(node):
+    write_config(node, RUN)
+    node.run("decodiloco", "open", "run.toml")
+    node.start("syncer", "decodiloco", "syncer", "run.toml", "--id", "syncer")
     script = str(ROOT / "deploy/slurm/learners.sbatch")
     job = node.run("sbatch", "--parsable", "--array=0-1", "-c1", "--mem=2G", script, "run.toml")
     tasks = [f"{job.strip()}_{index}" for index in range(2)]
@@ -78,11 +127,36 @@ def test_tasks_come_back_after_their_time_limit_and_after_a_kill(node):
     before = merges(node)
     until("eight more merges are made", lambda: merges(node), lambda count: count >= before + 8)
     node.run("decodiloco", "close", "run.toml")
-    until("the queue is empty", lambda: node.run("squeue", "--noheader", "-o%T"), lambda x: not x)
 
-    ends = [task(node, name) for name in tasks]
-    assert [(end["JobState"], end["Restarts"]) for end in ends] == [("COMPLETED", "1")] * 2
-    verify = node.run("replay", "verify", "run.toml", "--invariants", "--json")
-    report = json.loads(verify.splitlines()[-1])
-    assert report["ok"] and report["merges_checked"] == report["merges"] >= before + 8
-    print(f"{report['events']} events, {report['merges']} merges, all verified")
+    assert wait_for_ends(node, tasks) == [("COMPLETED", "1")] * 2
+    assert verified_merges(node) >= before + 8
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+def test_the_example_script_is_as_good_as_alone_after_a_kill_and_a_time_limit(node):
+    tasks = submit_as_the_guide_says(node)
+    until("forty merges are made", lambda: merges(node), lambda count: count >= 40)
+
+    kill_script(node, "learner-1")
+    log = node.folder / "learner-1.log"
+    until("its script has joined again", lambda: log.read_text().count("info: joined") == 2)
+    node.run("scancel", "--batch", "--signal=USR1", tasks[0])
+
+    assert wait_for_ends(node, tasks) == [("COMPLETED", "1"), ("COMPLETED", "0")]
+    assert verified_merges(node) > 40
+    assert_as_good_as_alone("train.py", node.folder)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("command", ["python train.py", "torchrun train.py"])
+def test_a_script_with_a_bug_is_not_requeued(node, command):
+    script = node.folder / "train.py"
+    script.write_text(script.read_text().replace("loss.backward()", "loss.backwards()"))
+
+    tasks = submit_as_the_guide_says(node, command)
+
+    assert wait_for_ends(node, tasks) == [("FAILED", "0")] * 2
+    log = (node.folder / "learner-0.log").read_text()
+    assert "no attribute 'backwards'" in log and "this task is not requeued" in log
