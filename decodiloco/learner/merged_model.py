@@ -57,7 +57,7 @@ class MergedView:
         runtime.notify()
         # While the store is unreachable, waiting for the versions would only delay training.
         runtime.wait(
-            lambda: not missing_pinned(core.state) or runtime.waits.longest() == "store",
+            lambda: not missing_pinned(core.state) or runtime.waits.waits_for("store"),
             REPORT_SECONDS_MAX,
         )
         if missing_pinned(core.state):

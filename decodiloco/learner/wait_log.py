@@ -96,6 +96,10 @@ class WaitLog:
 
         return advance
 
+    def waits_for(self, what: str) -> bool:
+        """Also behind a longer wait: a learner that is cut off misses the syncer first."""
+        return what in self._since_seconds
+
     def longest(self) -> str:
         """What has been waited for the longest; empty while there is no wait."""
         return next(iter(self._since_seconds), "")

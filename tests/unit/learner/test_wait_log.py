@@ -81,3 +81,13 @@ def signals() -> Iterator[None]:
 def test_under_nohup_a_closed_terminal_stops_nothing():
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     assert handled_signals() == [signal.SIGINT, signal.SIGTERM]
+
+
+def test_a_wait_for_the_store_is_known_behind_a_longer_one():
+    waits = WaitLog("trial", "a")
+    waits.begin("syncer", "no heartbeat")
+    before = waits.waits_for("store")
+
+    waits.begin("store", "no answer")
+
+    assert (before, waits.waits_for("store"), waits.longest()) == (False, True, "syncer")
