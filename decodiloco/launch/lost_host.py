@@ -18,6 +18,7 @@ from decodiloco.connect.archive import list_segments, read_segment
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import TapeLost
+from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.problems import format_age
 from decodiloco.launch.logs import LogReader
 from decodiloco.launch.plan import role_process
@@ -68,6 +69,12 @@ async def restore_lost_tape(
     for line in log.new_lines():
         if b"`decodiloco up`" not in line:  # its advice is what happens next
             note(line.decode(errors="replace"))
+    access = AccessFolder(folder)
+    if access.exists() and not access.guests():
+        note(
+            "WARNING: the old host's invitations are not valid here, and the run does not wait for "
+            "their machines; on each, stop `join` and start it with a new invitation"
+        )
 
 
 async def _check_old_host_is_gone(store: BlobStore, run: str, note: Callable[[str], None]) -> None:

@@ -86,7 +86,7 @@ class SingleScript:
     @contextmanager
     def _alone_in_folder(self) -> Iterator[None]:
         name = self._launch.run if invitation_of(self._config) else f"id {self._launch.learner}"
-        refusal = f"{name} is in use on this machine; each learner needs its own"
+        refusal = f"{name} is in use on this machine; each learner needs its own, so stop the other"
         with (
             interrupting_signals(),
             diverted_logging(lambda entry: self._note(entry_text(entry))),

@@ -193,7 +193,7 @@ class ReconnectingLink:
         """A guest whose host has other keys would only seem to have an outage."""
         is_foreign = isinstance(error, PermissionDenied) and not isinstance(error, KeyRefused)
         if is_foreign and self.endpoint.invitation and str(error) != self._last_error:
-            sys.stderr.write(f"{error}\n")
+            sys.stderr.write(f"{error}. Stop this learner before you use a new invitation\n")
         self._last_error = str(error)
 
     async def _watch(self, link: Link) -> str:
