@@ -59,6 +59,8 @@ def invite(
     planned = None
     if listen is None:
         folder = _run_folder(run, folder)
+    elif run is None and not Path(DEFAULT_RUN).exists():
+        raise UsageError('--listen needs a run.toml here, with at least: run.name = "first"')
     else:
         file = find_config(run)
         planned, folder = local_config(read_tables(file), str(file), (), find_folder(run, folder))

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from decodiloco.config import Config, RunConfig, load_config
 from decodiloco.config.loading import moved_from, read_tables
-from decodiloco.config.moved_folder import TOML_HEADER
+from decodiloco.config.moved_folder import EMBEDDED_NATS_URL, TOML_HEADER
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import differing_values, folder_differences
 from decodiloco.config.table import setting_name
@@ -162,22 +162,29 @@ def free_name_beside(folder: Path, run: str) -> Path:
 def original_of(folder: Path) -> Path | None:
     """The run folder of which this one is a copy that was not started yet, if that still exists."""
     earlier = moved_from(folder)
-    return earlier if earlier is not None and is_run_folder(earlier) else None
+    return earlier if earlier is not None and os.access(earlier / "run.toml", os.R_OK) else None
 
 
 def check_own_store(folder: Path) -> None:
-    """Raises UsageError for a copy whose store is outside it, and so is the original's too."""
+    """Raises UsageError for a copy that shares a store or a server with its original."""
     original = original_of(folder)
     if original is None:
         return
     ours, theirs = existing_config(folder), existing_config(original)
-    if ours and theirs and (ours.run.name, ours.here.store) == (theirs.run.name, theirs.here.store):
-        raise UsageError(
-            f"{folder} is a copy of {original}, and both would write run {ours.run.name} to "
-            f"{ours.here.store}. To move the run, delete or rename the original. To keep both:\n"
-            f"  decodiloco fork {quote(str(folder))} --name "
-            f"{free_name_beside(folder, ours.run.name).name}"
-        )
+    if ours is None or theirs is None or ours.run.name != theirs.run.name:
+        return
+    if ours.here.store == theirs.here.store:
+        shared = ours.here.store
+    elif ours.here.nats == theirs.here.nats != EMBEDDED_NATS_URL and not holds_tape(folder):
+        shared = redacted_address(ours.here.nats)
+    else:
+        return
+    raise UsageError(
+        f"{folder} and {original} would both write run {ours.run.name} to {shared}. Continue in "
+        f"{original}, which may be newer, or rename that folder if it has not trained since it "
+        f"was copied. To keep both:\n  decodiloco fork {quote(str(folder))} --name "
+        f"{free_name_beside(folder, ours.run.name).name}"
+    )
 
 
 def check_same_run(folder: Path, requested: Config, opened: RunConfig | None = None) -> None:

@@ -13,9 +13,10 @@ from collections.abc import Callable
 from itertools import count, takewhile
 from pathlib import Path
 
+from decodiloco.config import Config
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS
 from decodiloco.connect.archive import list_segments, read_segment
-from decodiloco.connect.backends import Backends
+from decodiloco.connect.backends import Backends, opened_store
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import TapeLost
 from decodiloco.gateway.access import AccessFolder
@@ -77,6 +78,12 @@ async def restore_lost_tape(
         )
 
 
+async def check_no_other_host(config: Config, note: Callable[[str], None]) -> None:
+    """For a folder that seems moved, but may be a copy of one that runs on another machine."""
+    async with opened_store(config.here.store, config.here.store_endpoint) as store:
+        await _check_old_host_is_gone(store, config.run.name, note)
+
+
 async def _check_old_host_is_gone(store: BlobStore, run: str, note: Callable[[str], None]) -> None:
     last = await asyncio.to_thread(_last_archived, store, run)
     if last is None or time.time() - last.time_seconds > SURELY_IDLE_SECONDS:
@@ -85,7 +92,7 @@ async def _check_old_host_is_gone(store: BlobStore, run: str, note: Callable[[st
     await asyncio.sleep(OLD_HOST_SECONDS)
     if await asyncio.to_thread(_last_archived, store, run) != last:
         raise TransientError(
-            f"another host still writes run {run} to {store.url}, so nothing was restored; stop "
+            f"another host still writes run {run} to {store.url}, so nothing was started; stop "
             "that host, or join it with an invitation"
         )
 

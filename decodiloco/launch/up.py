@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 import time
 from collections.abc import Sequence
@@ -17,7 +18,7 @@ from decodiloco.connect.backends import check_backends
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.cluster import Cluster, ClusterWorkload, LocalMachine
-from decodiloco.launch.config import hosted_config, local_config, with_learners
+from decodiloco.launch.config import folder_store, hosted_config, local_config, with_learners
 from decodiloco.launch.display import Display
 from decodiloco.launch.earlier_run import check_finished_run, script_tables, settings_if_readable
 from decodiloco.launch.folder import (
@@ -32,6 +33,7 @@ from decodiloco.launch.folder import (
 )
 from decodiloco.launch.kills import Kill
 from decodiloco.launch.logs import append_entry
+from decodiloco.launch.lost_host import check_no_other_host
 from decodiloco.launch.plan import ClusterSize
 from decodiloco.launch.summary import fork_command, print_summary, summarize
 from decodiloco.launch.supervisor import Supervisor
@@ -97,10 +99,8 @@ def _train(
     machine: LocalMachine, requested: Config, command: Sequence[str], kills: Sequence[Kill]
 ) -> dict[str, Any] | None:
     """Returns the summary, or None if it was interrupted."""
-    check_own_store(machine.folder)
-    if original_of(machine.folder):  # these processes and this port are the original's
-        machine.supervisor.delete_pid_file()
-        (machine.folder / "nats/port").unlink(missing_ok=True)
+    if moved_from(machine.folder):
+        _take_over_folder(machine, requested)
     workload: ClusterWorkload
     if command:
         workload = UserScript(machine, requested, command)
@@ -122,9 +122,21 @@ def _train(
     ):
         return summarize(cluster.progress, str(folder))
     step = cluster.progress.state.step if cluster.progress else 0
+    when = "while restoring" if machine.size.restore and not step else f"at merge {step}"
     with suppress(OSError):  # the terminal may be gone
-        print(f"stopped at merge {step}; run the same command to continue", file=sys.stderr)
+        print(f"stopped {when}; run the same command to continue", file=sys.stderr)
     return None
+
+
+def _take_over_folder(machine: LocalMachine, config: Config) -> None:
+    """At the first start after a move or a copy. Raises if the run would have two hosts."""
+    folder = machine.folder
+    check_own_store(folder)
+    if config.here.store != folder_store(folder):
+        asyncio.run(check_no_other_host(config, machine.display.note))
+    if original_of(folder):  # these processes are the original's
+        machine.supervisor.delete_pid_file()
+    (folder / "nats/port").unlink(missing_ok=True)
 
 
 def _note_options(folder: Path, size: ClusterSize) -> None:

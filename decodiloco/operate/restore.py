@@ -234,6 +234,7 @@ def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
     if not summary.chain.position:
         raise TransientError(
             f"run {run} has no archive in {store.url}, so it cannot be restored; "
+            "check here.store and the run's name. "
             "`decodiloco archive` must run while the tape still exists"
         )
     assert summary.opened is not None

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from streams.nats.server import NatsServer
 from tests.geo.servers import free_ports
 from tests.scripts.test_launcher import QUICK, run_printed, succeeded
 from tests.scripts.test_own_servers import LOOP, start, text_of, wait_for
@@ -107,3 +108,28 @@ def test_a_copy_that_shares_its_store_with_the_original_must_be_forked(start, bu
 
     assert (refused.returncode, restored.returncode) == (2, 2)
     assert files_in("bucket/script") == before
+
+
+def test_a_copy_does_not_disturb_an_original_with_which_it_shares_a_server(start, tmp_path):
+    server = NatsServer.start(tmp_path / "server")
+    try:
+        train_halfway(start, "--set", f"here.nats={server.url}")
+        shutil.copytree("runs/script", "copy")
+
+        refused = decodiloco("up", "copy", *LOOP)
+    finally:
+        server.stop()
+
+    assert refused.returncode == 2
+    assert f"would both write run script to {server.url}" in refused.stderr
+
+
+def test_a_copy_whose_original_runs_out_of_sight_is_refused(start, bucket):
+    train_halfway(start, *bucket, *ENDLESS)
+    shutil.copytree(Path("runs/script").rename("moved"), "copy")
+    start("moved", "up", "moved", *QUICK, *LOOP)
+    wait_for("moved.log", "learner a resumed")
+
+    refused = decodiloco("up", "copy", *LOOP)
+
+    assert "another host still writes" in refused.stderr
