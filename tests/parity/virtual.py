@@ -76,7 +76,7 @@ class VirtualRun:
                 module = import_module(f"decodiloco.{name}")
                 patch.setattr(module, "join_script", self._join)
                 patch.setattr(module, "is_alone", lambda _: False)
-            patch.setattr(module, "open_run", self._create)
+            patch.setattr(module, "ensure_run", self._create)
             # These are for a process with one learner.
             patch.setattr("decodiloco.session.policy.handle_sigterm", lambda _: False)
             patch.setattr("decodiloco.session.session.OutsideWatch", lambda _: None)
