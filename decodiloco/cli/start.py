@@ -287,5 +287,5 @@ def open_(
         from decodiloco.training.opening import open_built_in_run
 
         open_built_in_run(loaded, exist_ok)
-    typer.echo(sanitize_lines(f"run {loaded.run.name} trains {describe_model(loaded)}"))
+    typer.echo(sanitize_lines(f"run {loaded.run.name} trains {describe_model(loaded)}"), err=True)
     typer.echo(f"run {loaded.run.name} is ready; learners may join")

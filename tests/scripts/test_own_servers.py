@@ -51,6 +51,13 @@ def write_config(path, nats, run="", here=""):
     )
 
 
+def opened(*words):
+    """What `open` says about the model."""
+    done = decodiloco("open", *words)
+    succeeded(done)
+    return done.stderr
+
+
 def text_of(name):
     return Path(name).read_text() if Path(name).exists() else ""
 
@@ -66,7 +73,7 @@ def wait_for(name, text, times=1):
 def test_two_learners_in_one_folder_have_one_main_learner_and_are_restarted(start):
     a = start("a", "learner", "--id", "a", *LOOP, "dies")
     wait_for("a.log", "waiting for the run to be created")
-    created = succeeded(decodiloco("open", *LOOP))
+    created = opened(*LOOP)
     others = [start("syncer", "syncer", "--id", "s"), start("archive", "archive")]
     b = start("b", "learner", "--id", "b", *LOOP, "dies")
 
@@ -101,7 +108,7 @@ def test_roles_that_a_script_does_not_need_end_quietly_and_open_does_not_repeat_
 
     assert "needs no evaluator" in succeeded(decodiloco("evaluator"))
     assert "no text to tokenize" in succeeded(decodiloco("tokenize"))
-    assert "a script's model" in succeeded(decodiloco("open", "--exist-ok", *broken))
+    assert "a script's model" in opened("--exist-ok", *broken)
     assert "already exists" in decodiloco("open", *broken).stderr
     assert "add `-- COMMAND`" in decodiloco("learner", "--id", "a").stderr
 
@@ -136,7 +143,7 @@ def test_a_script_that_starts_first_in_a_region_waits_for_the_hub_and_joins(star
 
 @pytest.mark.usefixtures("_server")
 def test_a_script_in_a_run_of_the_built_in_model_fails_without_a_traceback(start):
-    created = succeeded(decodiloco("open"))
+    created = opened()
     command = [sys.executable, "-m", "decodiloco", "learner", "--id", "a", *LOOP]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}  # a fork would use no `excepthook`
 
