@@ -53,7 +53,9 @@ async def next_merge(cluster):
 
 async def test_a_manual_run_is_opened_taken_over_closed_and_verified(cluster):
     config = cluster.config_path
-    assert cluster.log("open") == "run tiny is ready; learners may join\n"
+    model, ready = cluster.log("open").splitlines()
+    assert model.startswith("run tiny trains the built-in trainer's model: Gpt with ")
+    assert ready == "run tiny is ready; learners may join"
     status = decodiloco("status", config)
     assert status.returncode == 0
     assert "no syncer leads" in status.stdout and "start one with" in status.stdout

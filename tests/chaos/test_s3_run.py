@@ -61,6 +61,6 @@ def test_an_unusable_bucket_leaves_no_run_config_behind(s3, tmp_path, monkeypatc
             "demo", "--dir", folder, "--store", store, "--store-endpoint", s3.endpoint
         )
         assert_error(done, 3, hint)
-        assert done.stderr.startswith("decodiloco: open: blob ")
+        assert done.stderr.startswith("decodiloco: blob ")
         assert not (folder / "run.toml").exists()
         assert processes_of(folder) == []
