@@ -208,7 +208,8 @@ class Cluster:
         if machine.size.restore:
             await restore_lost_tape(backends, machine.folder, machine.supervisor, self._note)
         else:
-            await refuse_lost_tape(backends, can_restore=machine.size.restore is not None)
+            has_option = machine.size.restore is not None
+            await refuse_lost_tape(backends, can_restore=has_option and self._is_new_folder)
 
     def _invite_guests(self) -> None:
         for name in self._machine.size.guests:

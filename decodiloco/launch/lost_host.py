@@ -37,7 +37,7 @@ assert OLD_HOST_SECONDS > 2 * ARCHIVE_AGE_SECONDS
 async def refuse_lost_tape(backends: Backends, can_restore: bool) -> None:
     """Raises TapeLost if the tape is empty although the store has its run.
 
-    `can_restore` says whether the running command has the option --restore.
+    `can_restore` offers --restore: for a command that has it, on a host that is new to the run.
     """
     if await last_position(backends.tape):
         return
