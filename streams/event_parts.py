@@ -126,6 +126,10 @@ class ScriptWork(EventPart):
     Both are 0 until they are measured, and it has no `part` until it has chosen one. The rest is
     to compare learners: checksums of its `data` or of the first batches that it `draws`, and the
     range of its script's learning rate in the current `section`, a fortieth of the run.
+
+    From rules 6 on, `step` counts the script's steps that are done, and `split_speedup` is the time
+    of a step with twice its rows over that of its own (0 if unknown). From its learner step
+    `idle_from` on, it only waits for the final model; the run ends when all live learners do.
     """
 
     speed: Annotated[float, Field(ge=0, le=SPEED_MAX)]
@@ -136,6 +140,9 @@ class ScriptWork(EventPart):
     section: Annotated[int, Field(ge=0, le=RATE_SECTIONS)] = 0
     rate_min: Finite = 0.0
     rate_max: Finite = 0.0
+    step: Count = 0
+    split_speedup: Duration = 0.0
+    idle_from: Count = 0
 
 
 class ChangedSetting(EventPart):

@@ -25,12 +25,15 @@ Stage = Literal[
     "finished",
     "refused",
     "debugged",
+    "stopped",
+    "kept",
     "replaced",
     "left",
 ]
 """`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
-for a usage error, `debugged` when the user has quit a debugger, and `replaced` if the script ends
-with other weights than the final ones."""
+for a usage error, and `debugged` when the user has quit a debugger. `stopped` is for a script that
+exits before its last step without an exception or a signal: only its exit code tells whether it
+meant to. At its exit, a script has `kept` the final weights, or has `replaced` them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +47,8 @@ class Launch:
     # `opener` exits once the run is open. A `sibling` shares its folder with the first learner.
     role: str = ""
     learners: str = ""  # how many of them share this machine's memory
+    shares_device: str = ""  # set if another learner trains on the same GPU or cores
+    check: str = ""  # set by `up --check`
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> Launch:
