@@ -121,6 +121,10 @@ class RuleSet:
     """A merge stores its patch, and a report with its recipe; whole versions are stored now and
     then. Retention counts bytes, and keeps all reports. Otherwise a merge stores all its blobs."""
 
+    counts_script_steps: bool = _since(6)
+    """Scripts report their step, and the run waits for their last one. Otherwise it closes as soon
+    as it has its tokens."""
+
 
 def _rule_set(version: int) -> RuleSet:
     return RuleSet(**{each.name: version in each.metadata["versions"] for each in fields(RuleSet)})

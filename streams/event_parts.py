@@ -31,6 +31,7 @@ Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
 Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(max_length=1024)]
 # Of length, order, split, and each item of the samples; 0 where it is unknown.
 DataFingerprint = Annotated[tuple[Finite, ...], Field(max_length=8)]
+IDLE_SPEED = 2.0**-30  # not 0, which stands for a speed that is not measured yet
 PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]
 
 
@@ -128,8 +129,8 @@ class ScriptWork(EventPart):
     range of its script's learning rate in the current `section`, a fortieth of the run.
 
     From rules 6 on, `step` counts the script's steps that are done, and `split_speedup` is the time
-    of a step with twice its rows over that of its own (0 if unknown). From its learner step
-    `idle_from` on, it only waits for the final model; the run ends when all live learners do.
+    of a step with twice its rows over that of its own (0 if unknown). A speed of `IDLE_SPEED`
+    says that its script has made its last step.
     """
 
     speed: Annotated[float, Field(ge=0, le=SPEED_MAX)]
@@ -142,7 +143,10 @@ class ScriptWork(EventPart):
     rate_max: Finite = 0.0
     step: Count = 0
     split_speedup: Duration = 0.0
-    idle_from: Count = 0
+
+    @property
+    def is_idle(self) -> bool:
+        return self.speed == IDLE_SPEED
 
 
 class ChangedSetting(EventPart):

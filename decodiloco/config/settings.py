@@ -390,9 +390,12 @@ class RunConfig(ConfigTable):
     )
     divide: Literal["auto", "batch", "steps"] = Field(
         "auto",
-        description="What the learners of a script divide. `batch`: its global batch, as far as "
-        "the script allows. `auto`: the same, as far as that makes a step shorter. `steps`: each "
-        "takes the whole batch, and fewer steps.",
+        description="What the learners of a script divide. `auto` or `batch`: its global batch, "
+        "as far as the script allows. `steps`: each takes the whole batch, and fewer steps.",
+    )
+    scale_optimizer: bool = Field(
+        True,
+        description="Lower SGD's learning rate, and the momentum, on a small part of a batch.",
     )
     snapshot_merges: WholePositive | None = Field(
         None, description="Merges between two snapshots of the syncer's state; default `fragments`."

@@ -8,8 +8,10 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
+from decodiloco.config import HereConfig
 from decodiloco.config.times import close_seconds
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
+from streams.access.key_file import read_key
 from streams.errors import TransientError
 from streams.events import LearnerMessage, RunClosed, RunClosing
 
@@ -34,6 +36,11 @@ async def close_run(address: RunAddress) -> str:
         message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
         status = await send_and_wait(connection, message, _closing_status, last)
         return f"run {address.run}: {status}"
+
+
+def may_steer(here: HereConfig) -> bool:
+    """Whether this machine's key, if it has one, may change or close the run."""
+    return here.nats_key is None or read_key(here.nats_key).identity.role == "operator"
 
 
 def random_incarnation() -> int:

@@ -83,6 +83,7 @@ class TrainerDriver:
         self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, if the length is shared
         self.leave: LeaveReason | None = None  # for the next report
         self.policy: SharedLength | None = None  # if it divides the batch, and keeps the steps
+        self._shared: SharedLength | None = None  # also if it does not
         self._config, self._learner = config, learner
         self._new_epoch: int | None = None  # until its first batch
 
@@ -103,6 +104,16 @@ class TrainerDriver:
         comes after them, so that its cursor has all state that the step has caused.
         """
         return self.is_shared or self.session.clock.closing
+
+    @property
+    def is_stretched(self) -> bool:
+        """Whether this learner has more steps than the script, as in a run with a later end."""
+        return self._shared is not None and self._shared.clock.total > self._shared.length.steps
+
+    def has_had_all_epochs(self, done: int) -> bool:
+        """Of a shared length. It is true before the last step if the script cuts epochs short."""
+        length = self.session.length
+        return bool(length.batches) and done >= length.epochs and not self.is_stretched
 
     def run_alone(self, trained: UserModel) -> Session:
         """A session that shows the progress which the adapter gives to `alone.advance`."""
@@ -140,7 +151,11 @@ class TrainerDriver:
         before = sums()
         if self._config is None:
             policy = join_script(None, self._learner, trained, measure(), defaults=defaults)
-            session, self.policy = Session(trained, policy), policy if policy.counter else None
+            session = Session(trained, policy)
+            policy.schedules = self.schedules.values()
+            self._shared = policy
+            keeps_numbers = policy.length.steps and policy.length.batch.is_divisible
+            self.policy = policy if keeps_numbers else None
         else:
             open_run(self._config, trained.module, exist_ok=True)
             given = trained.module, trained.optimizers
@@ -177,16 +192,18 @@ class TrainerDriver:
 
     def resume_steps(self, own: int, periods: Sequence[int | None]) -> int:
         """The steps that count as done. It evaluates or saves at the multiples of `periods`."""
-        if not (self.policy and self.policy.counter):
+        if self.policy is None:
             return own
-        self.policy.counter.periods = [int(each) for each in periods if each]
-        self.policy.counter.usual = (10,)  # for the script's own callbacks
-        self.policy.counter.resume(own, self.policy.run_step)
-        return self.policy.steps_done
+        clock = self.policy.clock
+        clock.periods = [int(each) for each in periods if each]
+        self.policy.resume_clock()
+        return clock.done
 
     def begin(self, restores: bool) -> None:
         """After the trainer's start hooks. With `restores`, what they did to state is undone."""
         self._move("begin")
+        if self._shared is not None:
+            self.exits.enter_context(self._shared.stages.training())
         if restores:
             self.progress.restore()
         self.progress.check()
@@ -212,6 +229,18 @@ class TrainerDriver:
 
     def note_step(self) -> None:
         self._move("note_step")
+
+    def skip_step(self) -> None:
+        """A step that a gradient scaler skips counts, as it does alone."""
+        if self._shared is not None:
+            self._shared.count_step()
+            if self._shared.clock.is_over:
+                self.finish()
+
+    def finish(self) -> None:
+        """When the trainer stops. With a shared length, it waits for the final model."""
+        if self._shared is not None and self.has_joined:
+            self.session.finish()
 
     def report(self, tokens: int, loss: Loss, steps: int, data: Any, at: TrainerCounters) -> None:
         """Sends step number `steps`, with a cursor of the data's cursor and the trainer's state."""

@@ -35,6 +35,7 @@ from decodiloco.integrations.lightning_counters import (
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
 from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
+from decodiloco.process.launch import Launch
 from decodiloco.session import warn
 from decodiloco.session.alone import LateLoader
 from decodiloco.session.data_order import DataSource, ResumableBatches
@@ -107,6 +108,8 @@ class LightningLearner(_EitherCallback):
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         self._trainer = trainer
+        if self._driver.is_shared and Launch.read().role == "sibling":
+            _silence_loggers(trainer)
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         driver, callbacks = self._driver, _import(trainer, "callbacks")
@@ -179,14 +182,14 @@ class LightningLearner(_EitherCallback):
             self._pending.add(self._count_tokens(batch), float("nan"))
         if driver.phase is Phase.COMPUTING and trainer.global_step != self._global_step:
             self._pending = MicroBatches()  # a scaler skipped the step
-            if driver.policy:
-                driver.policy.count_step()
+            driver.skip_step()
+            self._stop_at_end()
         has_stepped = driver.phase is Phase.STEPPED
         driver.after_batch()
         if driver.reports_at_once:
             self._report()
         if has_stepped and driver.policy:
-            set_steps(trainer, driver.policy.steps_done)
+            set_steps(trainer, driver.policy.clock.done)
         if has_stepped and driver.is_shared:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -201,6 +204,7 @@ class LightningLearner(_EitherCallback):
             self._monitored = {name: float(value) for name, value in metrics if name in names}
 
     def on_train_end(self, *_: Any) -> None:
+        self._driver.finish()
         self._driver.exits.close()
 
     on_fit_end = on_train_end  # the only call if there is nothing to train
@@ -338,9 +342,9 @@ class LightningLearner(_EitherCallback):
             self._allow_a_step()
 
     def _allow_a_step(self) -> None:
-        """The only learner of a shared length reaches `max_steps` just before the last merges."""
+        """The run may be longer than `max_steps`."""
         loop, steps = self._trainer.fit_loop.epoch_loop, self._trainer.global_step
-        if self._driver.is_shared and not self.session.finished and 0 <= loop.max_steps <= steps:
+        if self._driver.is_stretched and not self.session.finished and 0 <= loop.max_steps <= steps:
             loop.max_steps = steps + 1
 
     def _begin_batches(self, reset: Callable[[], None]) -> None:
@@ -368,6 +372,9 @@ class LightningLearner(_EitherCallback):
     def _after_batches(self, end: Callable[[], None]) -> None:
         end()
         self._report()
+        if self._driver.has_had_all_epochs(self._trainer.current_epoch):
+            self._driver.finish()
+            return
         self._begin_epoch(self._trainer.current_epoch)
 
     def _report(self) -> None:
@@ -500,6 +507,17 @@ def _import(trainer: Any, module: str) -> Any:
     """From the trainer's own package."""
     package = next(name for name in PACKAGES if comes_from(trainer, name))
     return import_module(f"{package}.{module}")
+
+
+def _silence_loggers(trainer: Any) -> None:
+    """Only the main learner reports. The loggers stay, since they name the checkpoints' folder."""
+    for logger in trainer.loggers:
+        for method in ("log_metrics", "log_hyperparams", "log_graph"):
+            setattr(logger, method, _ignore)
+
+
+def _ignore(*args: Any, **kwargs: Any) -> None:
+    pass
 
 
 def _automatic_schedulers(trainer: Any) -> Sequence[Any]:

@@ -14,7 +14,7 @@ class DividedSteps:
 
     def __init__(self) -> None:
         self.scale = 1.0  # all batches of the current step, over those that this learner trains
-        self.is_repeat = False  # it is ahead of the run, and has had this step's numbers before
+        self.is_repeat = False  # in a run that is longer than the script, steps share their numbers
         self._left_out = 0  # batches that it passes over after the first of this step
         self._reached = 0  # the most batches that it has counted
         self._owes_validation = False  # one was due after a batch of another learner
@@ -27,11 +27,10 @@ class DividedSteps:
         if (done := batches.current.ready) % size:
             done, self._left_out = done + self._left_out, 0
         else:
-            # Only the final model ends the last epoch, so the last step is put off.
-            step, steps = min(policy.steps_done, policy.run_steps - 2), math.ceil(length / size)
+            step = policy.clock.done
             if length:
-                step = min(step * policy.length.steps // policy.run_steps, policy.length.steps - 2)
-                step = min(step - epoch * steps, steps - 1)
+                steps = math.ceil(length / size)
+                step = min(_script_step(policy) - epoch * steps, steps - 1)
             done = max(0, step) * size
             count = min(size, length - done) if length else size
             own = policy.take_batches(count)
@@ -49,6 +48,14 @@ class DividedSteps:
     def take_validation(self) -> bool:
         is_owed, self._owes_validation = self._owes_validation, False
         return is_owed
+
+
+def _script_step(policy: SharedLength) -> int:
+    """The clock, scaled to the script's steps. Their last one ends the fit, so it comes once."""
+    clock, steps = policy.clock, policy.length.steps
+    if clock.done + 1 >= clock.total:
+        return steps - 1
+    return min(clock.done * steps // clock.total, steps - 2)
 
 
 def epoch_length(trainer: Any) -> int:

@@ -1,34 +1,30 @@
 """Makes a `transformers.Trainer` a learner: translates its hooks for the `TrainerDriver`.
 
-With a shared length, `epoch` and the schedule follow the run. So does `global_step` if the batch
-can be divided. Otherwise it counts this learner's steps, and `max_steps` is an estimate that it
-reaches with the final model.
+Its batches, its step numbers and its files have modules of their own.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import signal
 import sys
 from collections import ChainMap
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-import torch.distributed as dist
-from transformers import EarlyStoppingCallback, ProgressCallback, TrainerCallback
+from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
 from decodiloco.config import Config
 from decodiloco.integrations.driver import Phase, TrainerDriver, has_stopped
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
+from decodiloco.integrations.transformers_batches import StepBatches
+from decodiloco.integrations.transformers_files import TrainerFiles
+from decodiloco.integrations.transformers_numbers import TrainerNumbers
 from decodiloco.integrations.trl import Generations, run_defaults, state_of_trl
-from decodiloco.learner.step_hook import Loss
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
 from decodiloco.process.signals import handle_sigterm
@@ -61,12 +57,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     session: Session
     _at: TrainerCounters  # ours, since the trainer's own place begins anew at each start
-    _loss: Loss  # of the step that is not reported yet, like `_tokens`
-    _tokens: int
-    _script_epochs: int  # the trainer's own plan, like `_script_steps`, before we change it
-    _script_steps: int
-    _pace_from: tuple[int, float]  # a `global_step` of this incarnation, and the run's progress
-    _kept: set[str]  # the checkpoints of earlier starts, which are never overwritten
+    _script_epochs: int  # the trainer's own plan, before we change it
 
     def __init__(
         self,
@@ -80,25 +71,28 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         split_batches: bool = False,
     ) -> None:
         self._split_batches = split_batches
-        self._left_out = 0  # batches of the current step that are still to be passed over
-        self._scale = 1.0  # all batches of that step, over those that this learner trains
-        self._is_repeat = False  # the step or epoch that has just ended will end again, or did
+        self._epoch_goes_on = False  # beyond the loader's length, since the run is longer
         self.not_resumed: set[str] = set()
         self.state: dict[str, Any] = {}  # as for `decodiloco.join`
-        self._trainer, self._driver = trainer, TrainerDriver(config, learner)
-        self._data, self._use_state, self._count_tokens = data, use_state, count_tokens
+        self._trainer = trainer
+        self._driver = TrainerDriver(config, learner)
+        self._numbers = TrainerNumbers(trainer, self._driver)
+        self._files = TrainerFiles(trainer)
+        self._data = data
+        self._use_state = use_state
         self._starting = ExitStack()  # changes that last until the first epoch begins
-        self._first_step: int | None = None  # of this incarnation, if the trainer does not keep it
         self._metrics: list[Any] | None = None  # of evaluations, while they see the merged weights
         self._schedule: Schedule | None = None
         if self._driver.phase is Phase.ALONE:
             if data is not None:  # no hook or attribute takes a loader
                 self._wrap("get_batch_samples", partial(_read_from, endless(loader_of(data, 0))))
             return
-        is_shared, self._generations = self._driver.is_shared, Generations.of(trainer)
+        is_shared = self._driver.is_shared
+        self._generations = Generations.of(trainer)
         self._defaults = run_defaults(trainer) if is_shared else None
         if self._generations and count_tokens is tokens_in:
-            self._count_tokens = self._generations.limit if is_shared else self._generations.used
+            count_tokens = self._generations.limit if is_shared else self._generations.used
+        self._step = StepBatches(trainer, count_tokens, self._generations is not None)
         # No hook gets an error, or the checkpoint that training resumes from.
         self._wrap("train", self._train)
         # The number of epochs is a local variable, and its argument also stretches the schedule.
@@ -107,18 +101,19 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._wrap("create_scheduler", self._create_scheduler)
         # No hook can supply batches, and none sees a batch or its loss.
         self._wrap("get_batch_samples", self._get_batch_samples)
-        self._wrap("training_step", self._training_step)
+        self._wrap("training_step", self._step.training_step)
         # Hooks only follow an evaluation and a checkpoint, and none runs if neither is due.
         self._wrap("_maybe_log_save_evaluate", self._evaluate_and_report)
         # `should_save` cannot prevent one: save_strategy="best" sets it after the last hook.
         self._wrap("_save_checkpoint", self._save)
         if (launch := Launch.read()).stage_file:
             # No hook runs between the last evaluation and the loading of the best checkpoint.
-            self._wrap("_load_best_model", partial(self._load_best, Path(launch.stage_file)))
+            self._wrap("_load_best_model", partial(self._files.load_best, Path(launch.stage_file)))
         if is_shared and launch.role == "sibling":
             # Each deletes its older checkpoints. `args.output_dir` would move other files too.
             folder = Path(trainer.args.output_dir, f"learner-{launch.learner}")
             trainer._get_output_dir = lambda trial: str(folder)
+            _silence_trackers(trainer)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
         trainer, handler, driver = self._trainer, self._trainer.callback_handler, self._driver
@@ -134,28 +129,22 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         schedule = self._schedule or self._watch_scheduler(0)  # a subclass may create it elsewhere
         driver.prepare(trainer, TrainerProgress(schedule, parts, self.not_resumed))
         measure = partial(self._measure, loader)
-        self.session = driver.join(trained, measure, bool(self._checkpoint), self._defaults)
+        self.session = driver.join(trained, measure, bool(self._files.resumed), self._defaults)
         if trainer.accelerator.scaler is not None:
             driver.watch([optimizer.optimizer])
         if driver.policy:  # no hook runs before the gradient is clipped
             accelerator, backward = trainer.accelerator, trainer.accelerator.backward
-            accelerator.backward = partial(self._backward, backward)
+            accelerator.backward = partial(self._step.backward, backward)
             driver.exits.callback(setattr, accelerator, "backward", backward)
         self._resume(args, state, loader)
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
         for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
             waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
             control.should_training_stop |= has_stopped(each, waited, patience)
-        self._find_kept_checkpoints(args, state)
+        self._files.find_kept(args, state, driver.is_shared)
         if handle_sigterm(partial(setattr, driver, "leave", "preempted")):
             driver.exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
-        # The trainer divides its logged loss and speed by what it has done since these.
-        trainer._globalstep_last_logged = state.global_step
-        if hasattr(trainer, "_initial_global_step"):
-            trainer._initial_global_step = state.global_step
-            trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
-        else:
-            self._first_step = state.global_step
+        self._numbers.set_origins(state)
         if args.eval_on_start:
             self._starting.enter_context(self._merged_weights())
 
@@ -172,42 +161,35 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if accelerator.scaler is None and not accelerator.optimizer_step_was_skipped:
             driver.note_step()  # with a scaler, only the optimizer's hook can tell
         if driver.phase is not Phase.STEPPED:
-            self._tokens, self._loss = 0, 0.0
-            if driver.policy:
-                driver.policy.count_step()
+            self._step.clear()
+            driver.skip_step()
         if driver.reports_at_once:
             self._report()
         if driver.is_shared:
-            counted = state.global_step
-            self._follow_run(state)
-            self._move_origins(skipped := state.global_step - counted)
+            skipped = self._numbers.after_step(state)
             if args.logging_strategy == "steps":  # also for a number that it has skipped
                 control.should_log |= state.global_step % state.logging_steps <= skipped
-            self._is_repeat = skipped == -1 and not self.session.finished
             control.should_epoch_stop |= self.session.is_epoch_over(self._at.epochs)
             if self.session.finished and args.eval_strategy != "epoch":
                 control.should_evaluate = self._trainer.eval_dataset is not None
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **given: Any) -> None:
+        if control.should_training_stop:  # so its last evaluation and save have the final model
+            self._driver.finish()
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
-            # A learner that is ahead has had `len(loader)` batches before the run's epoch is over.
             is_over = control.should_training_stop or self.session.is_epoch_over(self._at.epochs)
             is_over |= self._at.batches != self._at.length  # a callback has ended it
-            self._is_repeat = self._driver.policy is not None and not is_over
-            self._at = self._at._replace(epochs=self._at.epochs + (not self._is_repeat), batches=0)
+            self._epoch_goes_on = self._driver.is_stretched and not is_over
+            self._at = self._at._replace(
+                epochs=self._at.epochs + (not self._epoch_goes_on), batches=0
+            )
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any, **given: Any) -> None:
         if self._metrics is not None:
             self._metrics.append(metrics)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = (), **given: Any) -> None:
-        """transformers 5.0 divides the final loss and speed by the steps of all incarnations."""
-        if self._first_step is not None and "train_loss" in logs:
-            steps = state.global_step - self._first_step
-            logs["train_loss"] *= state.global_step / max(1, steps)
-            for name in ("train_samples_per_second", "train_steps_per_second"):
-                logs[name] = logs.get(name, 0) * steps / state.max_steps
-            state.log_history[-1].update(logs)
+        self._numbers.correct_summary(state, logs)
 
     def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
         setattr(self._trainer, name, partial(wrapper, getattr(self._trainer, name)))
@@ -217,13 +199,13 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         return Schedule([self._trainer.optimizer], [self._trainer.lr_scheduler], steps)
 
     def _measure(self, loader: Any) -> ScriptLength:
-        self._script_steps = self._trainer.state.max_steps
+        steps = self._trainer.state.max_steps
         for schedule in self._driver.schedules.values():
-            schedule.total = self._script_steps
+            schedule.total = steps
         source = loader if self._data is None else self._data
-        data = measure_data(source, self._count_tokens, self._split_batches)
+        data = measure_data(source, self._step.count_tokens, self._split_batches)
         accumulated = self._trainer.args.gradient_accumulation_steps
-        length = data.for_steps(self._script_steps, accumulated, _length(loader))
+        length = data.for_steps(steps, accumulated, _length(loader))
         return length._replace(batch=ScriptBatch(limit="groups")) if self._generations else length
 
     def _resume(self, args: Any, state: Any, loader: Any) -> None:
@@ -238,7 +220,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         periods = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
         state.global_step = driver.resume_steps(steps, [n for by, n in periods if by == "steps"])
         self._set_place(state, at._replace(epochs=self.session.next_epoch(at.epochs)))
-        self._check_best(state)
+        self._files.check_best(state)
         data = loader if self._data is None else self._data
         repeats = self._generations.repeats if self._generations and self._data is None else 1
         self._batches = self.session.deal(data, progress.data, self._use_state, repeats)
@@ -248,60 +230,13 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             self._change(args, "eval_on_start", False)  # it would count against the patience
         if self._generations:
             self._generations.begin(self.session)
-        self._tokens, self._loss = 0, 0.0
+        self._step.clear()
         if driver.is_shared:
-            self._pace_from = steps, self.session.progress
-            self._follow_run(state)
-
-    def _check_best(self, state: Any) -> None:
-        if not Path(state.best_model_checkpoint or ".").is_dir():
-            warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
-            state.best_model_checkpoint = None
-
-    def _find_kept_checkpoints(self, args: Any, state: Any) -> None:
-        saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
-        is_overwritten = self._driver.is_shared and not self._checkpoint  # as by the script alone
-        self._kept = set() if is_overwritten else {each.parent.name for each in saved}
-        is_new = not (self._checkpoint or state.global_step)
-        if is_new and self._kept and args.load_best_model_at_end:
-            raise UsageError(
-                f"{self._output_dir()} has {min(self._kept)} from another training, which is never "
-                "overwritten and which load_best_model_at_end could load; use another output_dir, "
-                "or pass resume_from_checkpoint"
-            )
+            self._numbers.begin(state)
 
     def _set_place(self, state: Any, at: TrainerCounters) -> None:
         length = at.length or state.max_steps * self._trainer.args.gradient_accumulation_steps
         self._at, state.epoch = at, at.epochs + at.batches / length
-
-    def _follow_run(self, state: Any) -> None:
-        """Estimates `max_steps` from this learner's steps and the run's progress meanwhile."""
-        progress, (first_step, first_progress) = self.session.progress, self._pace_from
-        state.epoch = progress * self.session.length.epochs
-        if policy := self._driver.policy:
-            state.global_step, state.max_steps = policy.steps_done, policy.run_steps
-            return
-        steps, gained = state.global_step - first_step, progress - first_progress
-        if gained < 0:  # a later end turns the progress back
-            self._pace_from = state.global_step, progress
-        elif gained:
-            state.max_steps = state.global_step + math.ceil(steps * (1 - progress) / gained)
-        state.max_steps = max(state.max_steps, state.global_step + 1)
-        if self.session.finished:
-            state.max_steps = max(1, state.global_step)
-        # That estimate jumps, so the bar counts the script's own steps, as all learners make them.
-        for each in self._trainer.callback_handler.callbacks:
-            if isinstance(each, ProgressCallback) and each.training_bar is not None:
-                each.training_bar.update(int(progress * self._script_steps) - each.training_bar.n)
-                each.current_step = state.global_step  # so it adds no step itself
-
-    def _move_origins(self, skipped: int) -> None:
-        """The trainer divides its summed losses by the steps since these."""
-        self._trainer._globalstep_last_logged += skipped
-        if self._first_step is None:
-            self._trainer._initial_global_step += skipped
-        else:
-            self._first_step += skipped
 
     def _is_at_limit(self, state: Any) -> bool:
         is_over = state.global_step >= state.max_steps or self._at.epochs >= self._script_epochs
@@ -314,14 +249,14 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self not in self._trainer.callback_handler.callbacks:
             raise UsageError("pass the TransformersLearner to trainer.add_callback")
-        self._checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
+        self._files.resumed = args[0] if args else kwargs.get("resume_from_checkpoint")
         self._schedule, self._ignores_data_skip = None, self._trainer.args.ignore_data_skip
         with self._driver.exits, self._starting:
             output = train(*args, **kwargs)
         best = self._trainer.state.best_model_checkpoint
         if self._trainer.args.load_best_model_at_end and best and not self._driver.is_shared:
             warn(f"load_best_model_at_end: the model holds {best}, not the run's weights")
-        if self._first_step is not None:
+        if self._numbers.first_step is not None:
             output = output._replace(training_loss=output.metrics["train_loss"])
         return output
 
@@ -333,7 +268,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._script_epochs, *rest = plan(args, dataloader, *others)
         if self._driver.is_shared:  # only the run ends it
             return sys.maxsize, *rest
-        return self._script_epochs * (2 if self._checkpoint else 1), *rest
+        return self._script_epochs * (2 if self._files.resumed else 1), *rest
 
     def _create_scheduler(self, create: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if self._schedule is not None:
@@ -352,7 +287,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if self._driver.phase is Phase.RESUMED:
             # Within an epoch, the hooks for its start have run a second time.
             self._driver.begin(restores=bool(at.batches))
-            self._check_best(trainer.state)
+            self._files.check_best(trainer.state)
         self._driver.before_batch()
         if trainer.control.should_training_stop:  # it checks that only after a step
             count = 0
@@ -362,36 +297,14 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         self._at = at._replace(batches=at.batches + count)
         own = self._driver.policy.take_batches(count) if self._driver.policy and count else count
         batches, items = get(self._batches, own, device)
-        self._left_out, self._scale = count - own, count / own if own else 1.0
-        if not self._left_out:
-            return batches, items
-        # The trainer steps and normalizes by its accumulation, and so may a subclass. So it gets
-        # empty batches for the other learners', and each loss is what it would be alone.
-        inputs = batches[0] if isinstance(batches[0], Mapping) else {}
-        empty = {k: v[:0] for k, v in inputs.items() if torch.is_tensor(v) and v.ndim}
-        return [empty] * self._left_out + batches, None if items is None else items * self._scale
-
-    def _backward(self, backward: Callable[..., None], loss: Any, **kwargs: Any) -> None:
-        backward(loss if self._scale == 1 else loss * self._scale, **kwargs)
-
-    def _training_step(
-        self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        if self._left_out:
-            self._left_out -= 1
-            return torch.zeros((), device=self._trainer.args.device)
-        self._tokens += 0 if self._generations else self._count_tokens(inputs)
-        part = step(model, inputs, *args, **kwargs) * self._scale  # they add up to the mean loss
-        self._tokens += self._count_tokens(inputs) if self._generations else 0
-        self._loss = self._loss + part.detach().float()
-        return part
+        return self._step.fill(batches, items, len(batches) + count - own)
 
     def _evaluate_and_report(self, evaluate: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         """Follows each step, and then each epoch. So the cursor has what the step has caused."""
         control = self._trainer.control
-        if self._is_repeat:
+        if self._epoch_goes_on:
             control.should_log = control.should_evaluate = control.should_save = False
-            self._is_repeat = False
+            self._epoch_goes_on = False
         # One merge for both, so that the best checkpoint has the weights that were the best.
         is_needed = control.should_evaluate or control.should_save
         with self._merged_weights() if is_needed else nullcontext():
@@ -402,9 +315,12 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if control.should_epoch_stop:
             if self._at.batches:
                 return  # `on_epoch_end` and a second call are still to come
+            control.should_training_stop |= self._driver.has_had_all_epochs(self._at.epochs)
             self._at = self._at._replace(epochs=self.session.next_epoch(self._at.epochs))
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
         self._report()
+        if control.should_training_stop:  # before it loads its best model
+            self._driver.finish()
 
     @contextmanager
     def _merged_weights(self) -> Iterator[None]:
@@ -423,41 +339,22 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def _report(self) -> None:
         if self._driver.phase is Phase.STEPPED:
             steps = self._trainer.state.global_step
-            self._driver.report(self._tokens, self._loss, steps, self._batches.cursor, self._at)
-            self._tokens, self._loss = 0, 0.0
+            self._driver.report(
+                self._step.tokens, self._step.loss, steps, self._batches.cursor, self._at
+            )
+            self._step.clear()
         if self.session.finished or self.session.leave_reason:
             self._trainer.control.should_training_stop = True
 
     def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         self._report_loss()  # the run waits only so long for the final one
-        state = self._trainer.state
-        folder = self._output_dir() / f"checkpoint-{state.global_step}"
-        is_kept = [folder.name in self._kept and folder.is_dir()]
-        if dist.is_available() and dist.is_initialized():
-            # Saving is a collective. Without a device, NCCL would take the current one.
-            dist.broadcast_object_list(is_kept, device=self._trainer.args.device)
-        if not is_kept[0]:
-            save(*args, **kwargs)
-            return
-        warn(f"{folder} is from an earlier start and is kept; this step is not saved")
-        if state.best_global_step == state.global_step:
-            state.best_model_checkpoint = str(folder)
+        self._files.save(partial(save, *args, **kwargs))
 
-    def _load_best(self, stage_file: Path, load: Callable[[], None]) -> None:
-        """Of this machine's learners. They end in turn, so the last to save has the best of all."""
-        state, choose = self._trainer.state, max if self._trainer.args.greater_is_better else min
-        found = [own := [float(state.best_metric), state.best_model_checkpoint]]
-        for path in stage_file.parent.glob("*.best"):
-            with suppress(ValueError):  # it is being written
-                found.append(json.loads(path.read_bytes()))
-        with suppress(OSError):  # a script in a container may not have that folder
-            stage_file.with_suffix(".best").write_text(json.dumps(own))
-        kept = [each for each in found if Path(each[1]).is_dir()]
-        state.best_metric, state.best_model_checkpoint = choose(kept, default=own)
-        load()
 
-    def _output_dir(self) -> Path:
-        return Path(self._trainer._get_output_dir(None))
+def _silence_trackers(trainer: Any) -> None:
+    """Trackers and the Hub go by this flag, as they do on the further ranks of DDP."""
+    trainer.is_world_process_zero = lambda: False
+    trainer.state.is_world_process_zero = False
 
 
 def _read_from(batches: Any, get: Any, epoch_iterator: Any, num_batches: int, device: Any) -> Any:

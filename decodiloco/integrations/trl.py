@@ -8,8 +8,8 @@ from blake3 import blake3
 
 from decodiloco.fragments.part import local_tensor
 from decodiloco.integrations.progress import StatePart
-from decodiloco.learner.tensors.user_model import mark_kept
 from decodiloco.session import warn
+from decodiloco.session.outside import mark_kept
 from decodiloco.session.policy import reseed
 from decodiloco.session.session import Session
 
@@ -26,11 +26,14 @@ class Generations:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._args = trainer, trainer.args
-        self.repeats: int = self._args.steps_per_generation * self._args.num_iterations
+        # DistillationTrainer has neither argument, and generates once for each optimizer step.
+        accumulated = self._args.gradient_accumulation_steps
+        self._slices: int = getattr(self._args, "steps_per_generation", accumulated)
+        self.repeats: int = self._slices * getattr(self._args, "num_iterations", 1)
 
     @classmethod
     def of(cls, trainer: Any) -> Generations | None:
-        is_generating = hasattr(trainer.args, "steps_per_generation")
+        is_generating = hasattr(trainer.args, "max_completion_length")
         return cls(trainer) if is_generating and hasattr(trainer, "_buffered_inputs") else None
 
     def begin(self, session: Session) -> None:
@@ -49,7 +52,7 @@ class Generations:
         Training makes completions longer or shorter, so only this count tells when learners have
         trained the script's epochs or steps.
         """
-        completions = len(prompts) // self._args.steps_per_generation
+        completions = len(prompts) // self._slices
         return int(completions * (self._args.max_completion_length or 1))
 
     def forget_sent_weights(self) -> None:
@@ -59,8 +62,8 @@ class Generations:
 
 def run_defaults(trainer: Any) -> dict[str, Any]:
     """The settings with which the trainer creates a run. Call it before training."""
-    is_generating = Generations.of(trainer) is not None
-    return {"reference_digest": _reference_digest(trainer), "evaluates_reward": is_generating}
+    has_reward = Generations.of(trainer) is not None and hasattr(trainer, "reward_funcs")
+    return {"reference_digest": _reference_digest(trainer), "evaluates_reward": has_reward}
 
 
 def _reference_digest(trainer: Any) -> str | None:

@@ -18,7 +18,7 @@ from decodiloco.config.times import LEAVE_SECONDS_MAX, RANK_LOAD_SECONDS_MAX
 from decodiloco.connect.backends import Backends
 from decodiloco.learner.disk import open_disk
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.membership import Member, Membership, SessionView, StepReport
+from decodiloco.learner.membership import Ending, Member, Membership, SessionView, StepReport
 from decodiloco.learner.ranks.sharding import gather_untrained, send_untrained
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.ranks.wire import Channel, Wire, restart_warning
@@ -79,6 +79,10 @@ class RootMember:
     def hold(self, has_signal: bool) -> None:
         with self._with_peers("step") as signals:
             self._membership.hold(has_signal or any(signals))
+
+    def end_training(self, ending: Ending) -> None:
+        with self._with_peers("finish"):
+            self._membership.end_training(ending)
 
     def show_merged(self) -> None:
         with self._with_peers("evaluate"):
@@ -181,6 +185,9 @@ class PeerMember:
 
     def hold(self, has_signal: bool) -> None:
         self._call("step", has_signal)
+
+    def end_training(self, ending: Ending) -> None:
+        self._call("finish", None)
 
     def show_merged(self) -> None:
         self._call("evaluate", None)

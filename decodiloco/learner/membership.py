@@ -1,14 +1,11 @@
-"""A learner's membership in a run, from its join to its last message. `Session` wraps it.
-
-`Hold` keeps the training thread waiting while `machine.commands` says so, within limits.
-"""
+"""A learner's membership in a run, from its join to its last message. `Session` wraps it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import Values
@@ -18,6 +15,7 @@ from decodiloco.config.times import (
     LEAVE_SECONDS_MAX,
     REPORT_SECONDS_MAX,
 )
+from decodiloco.connect.close import may_steer
 from decodiloco.errors import (
     DeviceFailed,
     Disagreement,
@@ -29,25 +27,26 @@ from decodiloco.errors import (
 from decodiloco.health.batch_parts import part_text
 from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.learner.machine import checkpoints, commands
-from decodiloco.learner.machine.local_events import CaptureTimed
+from decodiloco.learner.machine.local_events import CaptureTimed, TrainingEnded
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
 from decodiloco.learner.merged_model import MergedView
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
+from decodiloco.learner.waiting import Hold, Idle
 from decodiloco.merge.gates import EXTREME_NORM
-from decodiloco.protocol.shares import stripe_of
+from decodiloco.protocol.shares import sharing_learners, stripe_of
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure
-from streams.event_parts import BatchPart, ScriptWork
+from streams.event_parts import IDLE_SPEED, ScriptWork
 
-# For a merge, while a learner pauses training; doubled each time that none comes; then: it trains
-# one step.
-HOLD_SECONDS = 10.0
-HOLD_POLL_SECONDS = 0.5  # for the same, between checks of signals and ranks; then: another check
 # A leaving learner gives its checkpoint this fraction of the time limit. The rest is kept for
 # `LearnerLeft`, in case the store hangs.
 CHECKPOINT_FRACTION = 0.6
+
+
+Ending = Literal["last step", "stop", "stop run", "exit"]
+"""Why a script trains no more. With `stop run`, the host's main learner ends the run for all."""
 
 
 class StepReport(NamedTuple):
@@ -87,7 +86,10 @@ class SessionView(NamedTuple):
     end_tokens: int | None = None
     stripe: tuple[float, float] | None = None  # see `stripe_of`; None under older rules
     last_step: tuple[int, float] = (0, 0.0)  # its tokens on all ranks, and its seconds
-    part: BatchPart | None = None  # as last reported; further ranks get it as a dict
+    script_step: int = 0  # as last reported, perhaps by an earlier incarnation
+    learners: int = 1  # that share the script's work
+    inner_steps: int = 1  # the current H
+    merges_left: int | None = None  # if the run ends after a number of merges
     is_restart: bool = False
 
 
@@ -105,6 +107,9 @@ class Member(Protocol):
 
     def hold(self, has_signal: bool) -> None:
         """Call it while `view.is_held`."""
+
+    def end_training(self, ending: Ending) -> None:
+        """Afterwards, `hold` waits for the final model."""
 
     def show_merged(self) -> None: ...
 
@@ -132,6 +137,8 @@ class Membership:
         self._leave_reason: LeaveReason | None = None
         self._has_logged_cooldown = self._owes_checkpoint = False
         self._logged_part = ""
+        self._idle: Idle | None = None  # after the script's last step
+        self._rate_share = 0.0  # of the last step
         self._ended = self._finished = self._has_left = self._stays = False
         self._unsent_digest = b""  # of the final model, while the learner stays
         try:
@@ -165,14 +172,17 @@ class Membership:
             has_ended=self._ended,
             has_left=self._has_left,
             changed=state.opening.changed + state.clock_values,
-            is_held=self._hold.is_active and not self._ended,
+            is_held=(self._idle or self._hold).is_active and not self._ended,
             run_tokens=self._run_tokens,
             progress=self._progress,
             skipped_tokens=state.opening.parent.skipped_tokens if state.opening.parent else 0,
             end_tokens=state.end.tokens,
             stripe=self._stripe if rules_of(state.rules).shares_by_speed else None,
             last_step=self._last_step,
-            part=state.work.part if state.work else None,
+            script_step=state.work.step if state.work else 0,
+            learners=self._learners,
+            inner_steps=state.settings.inner_steps,
+            merges_left=state.end.steps and max(0, state.end.steps - state.step),
             is_restart=bool(state.joined and state.joined.learner_step),
         )
 
@@ -181,6 +191,7 @@ class Membership:
         self._check()
         self._leave_reason = self._leave_reason or report.leave
         self._stays = report.stays
+        self._rate_share = report.rate_share
         now_seconds = self._runtime.host.monotonic()
         before = self._core.state
         self._runtime.waits.learning_rate = report.rate
@@ -225,11 +236,32 @@ class Membership:
 
     def hold(self, has_signal: bool) -> None:
         self._check_run()
-        self._hold.wait(has_signal)
+        if self._idle is None:
+            self._hold.wait(has_signal)
+        elif has_signal:
+            self._idle.is_active = False
+            self._leave_reason = "preempted"
+        else:
+            self._idle.wait()
         self._update_progress()
         self._stepped_seconds = self._runtime.host.monotonic()  # a wait is no part of a step
         if self._core.state.final:
             self._finish()
+
+    def end_training(self, ending: Ending) -> None:
+        self._check_run()
+        runtime = self._runtime
+        is_guest = runtime.waits.invitation is not None
+        is_parting = ending == "exit" or (is_guest and ending != "last step")
+        work = self._core.state.work or ScriptWork(speed=0.0, alone_seconds=0.0)
+        if not is_parting:
+            work = work.model_copy(update={"speed": IDLE_SPEED})
+        self._core.fold(TrainingEnded(work))
+        if ending == "stop run" and may_steer(runtime.here):
+            self._merged.ask_to_close()
+        self._stays = True
+        self._merged.has_stopped_early = ending != "last step"
+        self._idle = Idle(runtime, is_parting, self._last_step[0], self._rate_share)
 
     def show_merged(self) -> None:
         self._check_run()
@@ -277,6 +309,7 @@ class Membership:
         self._progress = 1.0 if state.closing else progress(state.end, state.step, self._run_tokens)
         slot = state.joined.slot if state.joined is not None else 0
         self._stripe = stripe_of(state.shares, slot, commands.learners_needed(state))
+        self._learners = sharing_learners(state.shares, slot, commands.learners_needed(state))
 
     def _check(self) -> None:
         self._check_run()
@@ -329,10 +362,9 @@ class Membership:
         """Reports the digest of the final model and waits until the tape has it."""
         digest, closed = self._core.digest(), self._core.state.closed
         # The syncer may exit once all learners have left, so `conclude` sends `LearnerLeft` after
-        # the final loss. The learner whose stripe begins at 0 has the lowest slot, and is the
-        # oldest.
+        # the final loss.
         if self._stays and closed is not None and digest == closed.digest:
-            self._merged.agree_on_statistics(is_oldest=not self._stripe[0])
+            self._merged.agree_on_statistics(is_oldest=self._is_oldest())
             self._runtime.waits.held_for = FINAL_EVALUATION
             self._unsent_digest, self._ended, self._finished = digest, True, True
             return
@@ -355,6 +387,11 @@ class Membership:
                 f"run {self._core.run.name}: the model is final, but no syncer recorded the last "
                 f"message of learner {self._core.state.learner} for {timeout_seconds:.0f} s"
             )
+
+    def _is_oldest(self) -> bool:
+        """Whether no learner with a lower slot takes part."""
+        shares, slot = self._core.state.shares, self.view.slot
+        return not (any(shares[:slot]) if shares else slot)
 
     def _check_digest(self, digest: bytes) -> None:
         closed = self._core.state.closed
@@ -440,49 +477,3 @@ def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
     if recorded_step == state.checkpointed_step:
         return f"its checkpoint of step {recorded_step} is on the tape"
     return f"its checkpoint of step {state.checkpointed_step} is stored, and not on the tape yet"
-
-
-class Hold:
-    """Pauses training while further steps would be wasted.
-
-    If no merge comes, the loop gets one step at doubling intervals. So it never hangs for good, and
-    a whole night of waiting costs only a dozen steps.
-    """
-
-    def __init__(self, runtime: LearnerRuntime) -> None:
-        self.is_active = False
-        self._runtime, self._core = runtime, runtime.core
-        self._since_seconds = 0.0
-        self._limit_seconds: float = HOLD_SECONDS
-        self._merge = -1
-        self._free_steps = 0
-
-    def after_step(self, is_leaving: bool) -> None:
-        state, runtime = self._core.state, self._runtime
-        self._free_steps = max(0, self._free_steps - 1)
-        awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
-        # These chained comparisons log each wait only when it begins.
-        if awaited == "other learners" != runtime.waits.held_for:
-            runtime.log.info(
-                f"waits until {commands.learners_needed(state)} learners have joined, as "
-                "run.learners_min or run.quorum demands"
-            )
-        elif awaited == "last merges" != runtime.waits.held_for:
-            runtime.log.info("waits for the last merges: the run has reached its length")
-        runtime.waits.held_for, self.is_active = awaited, bool(awaited)
-        self._since_seconds = runtime.host.monotonic()
-
-    def wait(self, has_signal: bool) -> None:
-        """Waits for one poll interval. After a signal, the loop gets H steps to act on it."""
-        core, runtime = self._core, self._runtime
-        if has_signal:
-            self.is_active, self._free_steps = False, core.run.inner_steps + 1
-            return
-        runtime.wait(lambda: core.hold_action() != "wait", HOLD_POLL_SECONDS)
-        self.is_active = core.hold() in ("wait", "copy")
-        runtime.notify()
-        if self._merge != core.state.step:
-            self._merge, self._limit_seconds = core.state.step, HOLD_SECONDS
-            self._since_seconds = runtime.host.monotonic()
-        elif runtime.host.monotonic() - self._since_seconds > self._limit_seconds:
-            self.is_active, self._limit_seconds = False, 2 * self._limit_seconds

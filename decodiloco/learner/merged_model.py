@@ -27,12 +27,14 @@ from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_buffers
 from streams.errors import Failure, PermissionDenied, TransientError
-from streams.events import BuffersStored, EvaluationReported
+from streams.events import BuffersStored, EvaluationReported, RunClosing
 
 T = TypeVar("T")
 
 # Time limits for the statistics grow with their size, assuming a slow connection of 8 Mbit/s.
 SLOW_ELEMENTS_PER_SECOND = 250_000
+DOWNLOAD_SECONDS_MIN = 5.0  # for the merge of a frequent evaluation; then: it uses own weights
+OWN_EVALUATIONS_TOLERATED = 3  # fewer come about at the start, or around the end of an epoch
 # A script's validation data is unknown here, so all scripts record this digest on the tape.
 SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
 
@@ -43,33 +45,78 @@ class MergedView:
     def __init__(self, runtime: LearnerRuntime) -> None:
         self._runtime, self._core = runtime, runtime.core
         self._shown: tuple[RunClock, tuple[int, ...]] | None = None
+        self.has_stopped_early = False  # then the script has evaluated all that it wants to
         self._messages = 0
         elements = sum(each.numel() for each in self._core.tensors.statistics(True).values())
         self._seconds_max = REPORT_SECONDS_MAX + elements // SLOW_ELEMENTS_PER_SECOND
         self._reported_step = -1
+        # The learner's step, and the newest merge, at its last evaluation or its join.
+        self._evaluated_step = self._core.state.learner_step
+        self._evaluated_merge = self._core.state.clock.step
+        self._own_evaluations = 0  # in a row, of its own weights
+        self._has_warned = False
+        self._waited_seconds = -math.inf  # when the last wait for a download ended
         self._in_order = asyncio.Lock()
         self._sending: Future[Any] | None = None
 
     def show(self) -> None:
-        """Puts the parameters of one merge into the model, until `hide`."""
-        core, runtime = self._core, self._runtime
+        """Puts the parameters of one merge into the model, until `hide`.
+
+        The model keeps its own if no merge has the recent training, or none can be downloaded.
+        """
+        core = self._core
         merge = core.pin_merged()
-        runtime.notify()
-        # While the store is unreachable, waiting for the versions would only delay training.
-        runtime.wait(
-            lambda: not missing_pinned(core.state) or runtime.waits.waits_for("store"),
-            REPORT_SECONDS_MAX,
-        )
-        if missing_pinned(core.state):
-            runtime.log.warning(
-                f"merge {merge[0].step} could not be downloaded in time; this evaluation is of the "
-                "learner's own weights, and is not recorded"
-            )
-        else:
+        if self._is_recent(merge[0].step) and self._download(merge[0].step):
             core.show_merged()
             self._shown = merge
         core.fold(VersionsPinned(()))
+        self._runtime.notify()
+
+    def _is_recent(self, merge: int) -> bool:
+        """Measuring one merge twice would look like a plateau to early stopping or a scheduler.
+
+        So would a better merged model between worse own ones. Hence evaluations return to merged
+        weights only when merges come faster than they do.
+        """
+        state = self._core.state
+        if state.work is not None and state.learner_step > self._evaluated_step:
+            needed = 2 if self._own_evaluations else 1
+            has_news = merge - self._evaluated_merge >= needed
+            self._own_evaluations = 0 if has_news else self._own_evaluations + 1
+            self._evaluated_step = state.learner_step
+            self._evaluated_merge = merge
+        if self._own_evaluations == OWN_EVALUATIONS_TOLERATED and not self._has_warned:
+            self._has_warned = True
+            self._runtime.log.warning(
+                "evaluations come faster than merges arrive, so they measure this learner's own "
+                "weights and are not recorded; to measure the merged model, evaluate at most "
+                f"every {state.settings.inner_steps} steps, or lower the setting inner_steps"
+            )
+        return not self._own_evaluations
+
+    def _download(self, merge: int) -> bool:
+        """Waits at most as long as it has trained since the last wait. Returns whether it came."""
+        core, runtime = self._core, self._runtime
         runtime.notify()
+        trained_seconds = runtime.host.monotonic() - self._waited_seconds
+        # While the store is unreachable, waiting for the versions would only delay training.
+        runtime.wait(
+            lambda: not missing_pinned(core.state) or runtime.waits.waits_for("store"),
+            min(REPORT_SECONDS_MAX, max(DOWNLOAD_SECONDS_MIN, trained_seconds)),
+        )
+        self._waited_seconds = runtime.host.monotonic()
+        if missing := missing_pinned(core.state):
+            runtime.log.warning(
+                f"merge {merge} could not be downloaded in time; this evaluation is of the "
+                "learner's own weights, and is not recorded"
+            )
+        return not missing
+
+    def ask_to_close(self) -> None:
+        """Makes the run's next merges its last."""
+        message = RunClosing(**self._next_number(), reason="asked")
+        send = partial(self._runtime.inbox.send, message)
+        self._sending = self._runtime.submit(self._try("closing the run", send))
 
     def report(self, loss: float) -> None:
         """Reports the validation loss of the merge that is shown, once for each merge."""
@@ -91,7 +138,7 @@ class MergedView:
         assert closed is not None
         if loss is not None:
             self._send_loss(RunClock(closed.step, closed.tokens), closed.versions, loss)
-        elif 0 <= self._reported_step < closed.step:
+        elif 0 <= self._reported_step < closed.step and not self.has_stopped_early:
             self._runtime.log.warning(
                 f"the script last evaluated merge {self._reported_step}, not the final model of "
                 f"merge {closed.step}; evaluate, and save, once more after the loop"

@@ -64,6 +64,7 @@ class LearnerRuntime:
 
     def __init__(self, config: Config, learner: str, backends: Backends | None) -> None:
         self.host = REAL_HOST if backends is None else backends.host
+        self.here = config.here
         self._config = config
         self._learner = learner
         self.waits = WaitLog(config.run.name, learner, self.host, invitation_of(config))

@@ -6,13 +6,14 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from streams.errors import Failure
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+WATCHED_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)  # schedulers warn with these
 
 
 def handled_signals() -> list[signal.Signals]:
@@ -63,11 +64,11 @@ def interrupting_signals() -> Iterator[None]:
 
 
 @contextmanager
-def watching_signals() -> Iterator[list[int]]:
+def watching_signals(numbers: Iterable[int] = WATCHED_SIGNALS) -> Iterator[list[int]]:
     """Lists the signals that the program's own handlers get meanwhile; only on the main thread."""
     received: list[int] = []
     is_main = threading.current_thread() is threading.main_thread()
-    numbers = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2) if is_main else ()
+    numbers = numbers if is_main else ()
     handlers: dict[int, Any] = {n: each for n in numbers if callable(each := signal.getsignal(n))}
 
     def watch(number: int, frame: Any) -> None:

@@ -21,6 +21,7 @@ from decodiloco.protocol.bandwidth import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
 from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine
+from decodiloco.protocol.shares import has_script_steps_left, have_scripts_ended
 from decodiloco.protocol.state import FragmentVersion, PendingOffer, Round, RunState
 from decodiloco.protocol.stored_versions import holds_up_next_round
 from decodiloco.store.keys import key_of_offer
@@ -275,7 +276,9 @@ def _pace_commands(state: RunState) -> Iterator[Command]:
     if end.steps is not None and state.step >= end.steps:
         yield BeginClosing("steps")
         return
-    if end.tokens is not None and state.tokens >= end.tokens:
+    # A script's tokens are an estimate, so its last step may come a little before or after them.
+    has_tokens = end.tokens is not None and state.tokens >= end.tokens
+    if (has_tokens and not has_script_steps_left(state)) or have_scripts_ended(state):
         yield BeginClosing("tokens")
         return
     # Counts ids that ever joined: `learners_min` delays the start, and a later loss does not stop

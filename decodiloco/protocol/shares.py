@@ -18,6 +18,7 @@ from streams.event_parts import PARTICIPATION_MIN, SHARE_MAX, Shares
 FASTER_MAX = 16
 # A learner that is further behind hangs or has its deltas refused, so no work is expected from it.
 EXPECTED_VERSIONS_MAX = 8
+IDLE_SHARE = 1  # what the speed of a learner after its last step is rounded up to
 
 
 def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Shares:
@@ -43,12 +44,37 @@ def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
 
     Without `shares`, the first `learners` slots get equal parts.
     """
-    weights = {each: share for each, share in enumerate(shares) if share}
+    weights = _weights(shares, slot, learners)
+    before = sum(weights[each] for each in weights if each < slot)
+    total = sum(weights.values())
+    return before / total, (before + weights[slot]) / total
+
+
+def sharing_learners(shares: Shares, slot: int, learners: int) -> int:
+    """Between how many learners `stripe_of` divides the work."""
+    return len(_weights(shares, slot, learners))
+
+
+def _weights(shares: Shares, slot: int, learners: int) -> dict[int, int]:
+    weights = {each: share for each, share in enumerate(shares) if share > IDLE_SHARE}
     weights = weights or dict.fromkeys(range(learners), SHARE_MAX)
     # A learner that was declared lost has no entry but still trains, so it assumes an average one.
-    own = weights.setdefault(slot, sum(weights.values()) // len(weights))
-    before, total = sum(weights[each] for each in weights if each < slot), sum(weights.values())
-    return before / total, (before + own) / total
+    weights.setdefault(slot, sum(weights.values()) // len(weights))
+    return weights
+
+
+def have_scripts_ended(state: RunState) -> bool:
+    """Whether every learner from which work is expected has made its script's last step."""
+    if not any(each.work for each in state.live_learners):
+        return False
+    expected = _expected(state, 0)
+    return bool(expected) and all(each.work and each.work.is_idle for each in expected)
+
+
+def has_script_steps_left(state: RunState) -> bool:
+    """Whether a learner that answers its rounds has yet to make its script's last step."""
+    present = (each.work for each in _expected(state, 0) if not each.is_absent)
+    return any(work and work.step and not work.is_idle for work in present)
 
 
 def participation_of(state: RunState, fragment: int, present: Collection[str]) -> float:

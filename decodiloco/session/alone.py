@@ -20,7 +20,7 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import SessionView, StepReport
 from decodiloco.process.launch import Launch
-from decodiloco.session.handed_loader import EpochBatches
+from decodiloco.session.handed_loader import LoaderProxy
 from decodiloco.session.length import ScriptLength
 from decodiloco.session.loop import NO_BATCH_TAKEN
 from streams.errors import UsageError
@@ -65,19 +65,20 @@ class AloneMember:
     def _ignore(self, *_: object) -> None:
         """There is nobody to wait for or report to, and the model's weights are the merged ones."""
 
-    hold = show_merged = report_loss = hide_merged = conclude = fail = _ignore
+    hold = end_training = show_merged = report_loss = hide_merged = conclude = fail = _ignore
 
 
 class AloneLoop:
     """Hands a plain loop all of its epochs or steps, and estimates its progress by its reports."""
 
     tokens = 0  # of the next step: no batch is looked at
-    owes_step = has_batch = False
+    has_batch = uses_every = False
 
     def __init__(self, member: AloneMember, length: ScriptLength, loader: Any) -> None:
         self.has_data = loader is not None
         self._member, self._length, self._loader = member, length, loader
         self._total = length.steps
+        self._steps = 0
         self._part = range(0)  # the batches of the current epoch or step
         self._reports = 0  # in that part
         self._epoch_reports = 0  # the most in an epoch so far; with accumulation, not its batches
@@ -86,15 +87,19 @@ class AloneLoop:
         loader, whole = self._loader, self._length.pass_batches
         for epoch, batches in enumerate(self._parts(whole or self._total), start):
             first = islice(endless(loader), batches)
-            yield epoch, loader if batches == whole else EpochBatches(loader, first)
+            yield epoch, loader if batches == whole else _FirstBatches(loader, first)
             self._epoch_reports = max(self._epoch_reports, self._reports)
 
     def steps(self) -> Iterator[int]:
         return (step for step, _ in enumerate(self._parts(1)))
 
+    def global_steps(self) -> tuple[int, int]:
+        return max(0, self._steps - 1), self._steps
+
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         if not self._part:
             raise UsageError(NO_BATCH_TAKEN)
+        self._steps += 1
         self._reports += 1
         batches = self._reports
         if self._epoch_reports:
@@ -110,6 +115,21 @@ class AloneLoop:
             self._part, self._reports = range(first, min(first + size, self._total)), 0
             yield len(self._part)
             self._member.advance(self._part.stop / self._total)
+
+
+class _FirstBatches(LoaderProxy):
+    """An epoch that `steps` ends early. A pass after those batches is the loader's own."""
+
+    __slots__ = ("_batches", "_is_used_up")
+
+    def __init__(self, loader: Any, batches: Iterator[Any]) -> None:
+        super().__init__(loader)
+        self._batches = batches
+        self._is_used_up = False
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._loader if self._is_used_up else self._batches
+        self._is_used_up = True
 
 
 class LateLoader:

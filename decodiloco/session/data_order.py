@@ -86,6 +86,11 @@ class ResumableBatches:
         """Completed passes over the data, including those of earlier incarnations."""
         return self._at.passes
 
+    @property
+    def has_own_loader(self) -> bool:
+        """Whether it reads through a copy of the script's loader."""
+        return self._passes.can_choose
+
     def seeded(self, seed: int) -> ResumableBatches:
         """Call it before the first batch. A loader with a generator keeps the seed of that."""
         self._passes.script_seed = seed

@@ -6,7 +6,8 @@ training goes on. After the run's end, the model holds the final weights.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -38,15 +39,45 @@ class ShownWeights:
         self._is_shown = False
         self._marked: list[object] = []  # fingerprints, as the script got the weights
         self._copies: Pairs = []  # live tensors and their values, if the script may train them
+        self._own: Pairs = []  # see `set_aside`
+        self._writes: list[int] = []  # torch's count for each parameter, as the script got them
         self._steps = self._stale_steps = 0
 
+    @property
+    def are_loaded(self) -> bool:
+        """Whether the model holds weights that the script has put there, such as its best."""
+        counts = zip(self._trained.state.trained, self._writes, strict=False)
+        are_overwritten = self._writes and all(each._version != old for each, old in counts)
+        return bool(are_overwritten or self.changed())
+
+    def mark(self, is_training: bool = False) -> None:
+        """From here on, a write to all parameters is a load, unless the script `is_training`."""
+        parameters = () if is_training else self._trained.state.trained
+        self._writes = [each._version for each in parameters]
+
     def show(self) -> None:
-        if self.changed():
-            self.hide()
         self.turns.end(AFTER_EVALUATION)
         if not self._is_shown:
             self._member.show_merged()
             self._is_shown = True
+
+    def set_aside(self) -> None:
+        """When the loop is left: keeps its work for the last merge, in case the script loads."""
+        if not self.are_loaded:
+            self.mark()
+            self._own = _copies_of(self._parameters())
+
+    @contextmanager
+    def own(self) -> Iterator[None]:
+        """For the last merges. Weights that the script has loaded come back afterwards."""
+        statistics = running_statistics(self._trained.module).values()
+        loaded = _copies_of([*self._parameters(), *statistics]) if self.are_loaded else []
+        _write(self._own if loaded else [])
+        self._marked = []
+        self.hide()
+        yield
+        self.mark()
+        _write(loaded)
 
     def keep(self, has_batch: bool) -> None:
         """Until `hide`. A loop that `has_batch` makes its next step from the merged weights."""
@@ -56,25 +87,28 @@ class ShownWeights:
             return
         self._marked = [*map(fingerprint, parameters := self._parameters())]
         self._copies = _copies_of(parameters if has_batch else [])
+        self.mark(is_training=has_batch)
 
     def hide(self, has_stepped: bool = False) -> None:
         """Gives the learner its own weights back, with what the script has done since `keep`."""
         self._steps += has_stepped
+        self._own = []
         if not self._is_shown or self._member.view.has_ended:
             return
         replaced = [] if has_stepped else _copies_of(self.changed())
-        moves = [(live, old.sub_(live.cpu())) for live, old in self._copies if has_stepped]
-        self._is_shown, self._marked, self._copies = False, [], []
+        moves = [(live, _take_back(live, old)) for live, old in self._copies if has_stepped]
+        self._is_shown = False
+        self._marked = []
+        self._copies = []
         self._stale_steps += has_stepped
         self.turns.end(AFTER_EVALUATION)
         self._member.hide_merged()
-        for live, back in moves:
-            live.sub_(back.to(live.device))
-        for live, values in replaced:
-            live.copy_(values)
+        for live, move in moves:
+            live.add_(move.to(live.device))
+        _write(replaced)
         if replaced:
             warn(
-                "the script changed the weights after the merged weights were evaluated; to "
+                "training goes on from weights that the script changed after an evaluation; to "
                 "evaluate other weights, such as an EMA, swap them in and out within that function"
             )
 
@@ -121,6 +155,18 @@ class ShownWeights:
 
 def _copies_of(tensors: list[torch.Tensor]) -> Pairs:
     return [(each, each.to("cpu", copy=True)) for each in tensors]
+
+
+def _write(pairs: Pairs) -> None:
+    for live, values in pairs:
+        live.copy_(values)
+
+
+def _take_back(live: torch.Tensor, old: torch.Tensor) -> torch.Tensor:
+    """Restores `live`, and returns how far it had moved, in the memory of `old`."""
+    move = live.cpu() - old
+    live.copy_(old)
+    return old.copy_(move)
 
 
 class ValidationResults:

@@ -1,54 +1,155 @@
-"""What `session.epochs` hands out in place of the script's loader.
-
-Where steps are divided, `len(loader)` has two meanings. In `total / len(loader)` it counts this
-learner's batches, and in `epoch * len(loader)` the steps of the script alone, on which a schedule
-depends. Only the calling instructions tell them apart, and a `for` from a `next`.
-"""
+"""What `session.epochs` hands out in place of the script's loader."""
 
 from __future__ import annotations
 
-import dis
-import re
-import sys
 from collections.abc import Callable, Iterator
-from functools import lru_cache
-from itertools import islice
-from traceback import walk_stack
-from types import CodeType, FrameType
-from typing import Any
+from copy import copy, deepcopy
+from typing import Any, Protocol
+from weakref import WeakSet
 
-SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
+from decodiloco.session import released, warn
 
 
-class EpochBatches:
-    """Stands in for the loader. A second pass, or one in an evaluation, is the loader's own.
+class EpochSource(Protocol):
+    is_evaluating: Callable[[], bool]
 
-    Its `length` is of this learner's batches: an estimate that follows the run, and exact after the
-    last one. A loop that calls `next` gets as many as it was `promised` at the start.
-    """
+    @property
+    def is_within_step(self) -> bool: ...
 
-    def __init__(
-        self, loader: Any, source: Iterator[Any], is_evaluating: Callable[[], bool] = bool
-    ) -> None:
-        self._loader, self.source, self._is_evaluating = loader, source, is_evaluating
-        self.length = self.taken = self.promised = 0
-        self.step_size = 0  # in batches; only in the last epoch of a loop that stops at the length
-        self.is_used_up = self.is_counted = False
+    @property
+    def is_divided(self) -> bool:
+        """Whether other learners take some of the data."""
 
-    def __iter__(self) -> Iterator[Any]:
-        if self.is_used_up or self._is_evaluating():
-            self.length = 0 if self.is_used_up else self.length
-            return iter(self._loader)
-        return _EpochIterator(self)
+    def batches_left(self) -> int:
+        """For this learner in this epoch. It may change, and is below 1 once the epoch is over."""
+
+    def next_batch(self) -> Any: ...
+
+    def end_epoch(self) -> None: ...
+
+    def reopen(self) -> None:
+        """Reads on with the loader's new attributes."""
+
+
+class LoaderProxy:
+    """Reads and assigns the attributes of a loader, except those that a subclass has slots for."""
+
+    __slots__ = ("__weakref__", "_loader")
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
 
     def __len__(self) -> int:
-        if self._is_evaluating() or not self.length or _is_for_schedule(sys._getframe(1)):
-            return len(self._loader)
-        self.promised = self.promised if self.taken else self.length
-        return self.length
+        return len(self._loader)
 
     def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or hasattr(type(self), name):
+            raise AttributeError(name)
         return getattr(self._loader, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if hasattr(type(self), name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._loader, name, value)
+            self._on_assignment()
+
+    def __copy__(self) -> Any:
+        return copy(self._loader)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return deepcopy(self._loader, memo)
+
+    def _on_assignment(self) -> None:
+        pass
+
+
+class EpochBatches(LoaderProxy):
+    """One epoch of a learner. A second pass, or one in an evaluation, is the loader's own.
+
+    If the learner takes all `whole` batches of the script's epoch, its length is the loader's.
+    Otherwise it counts those that it takes: an estimate, which is exact after the last one.
+    """
+
+    __slots__ = (
+        "_has_own_length",
+        "_iterators",
+        "_length",
+        "_promised",
+        "_source",
+        "_whole",
+        "is_used_up",
+        "taken",
+    )
+
+    def __init__(self, loader: Any, source: EpochSource, whole: int, has_own_length: bool) -> None:
+        super().__init__(loader)
+        self.taken = 0
+        self.is_used_up = False
+        self._source = source
+        self._whole = whole
+        self._has_own_length = has_own_length
+        self._length = max(1, source.batches_left())
+        self._promised = 0  # the length, if the script has asked for it before the first batch
+        self._iterators: WeakSet[_EpochIterator] = WeakSet()
+
+    @property
+    def is_short(self) -> bool:
+        return self._length != self._whole
+
+    @property
+    def has_all(self) -> bool:
+        """Whether no further batch comes, or the script has stopped at the promised length."""
+        has_stopped = 0 < self.taken == self._promised and not self._iterators
+        return has_stopped or self.taken >= self._length
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.is_used_up:
+            self._has_own_length = False
+        if self.is_used_up or self._source.is_evaluating():
+            return iter(self._loader)
+        self._iterators.add(iterator := _EpochIterator(self))
+        return iterator
+
+    def __len__(self) -> int:
+        if self._source.is_evaluating() or not self._has_own_length:
+            return len(self._loader)
+        if self.is_short and released.wants_whole_length():
+            return len(self._loader)
+        if not self.taken:
+            self._promised = self._length
+        return self._length if self.is_short else len(self._loader)
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "dataset" and self.is_used_up and self._has_own_length:
+            self._warn_of_mean()
+        return super().__getattr__(name)
+
+    def _warn_of_mean(self) -> None:
+        if self._source.is_divided and not self._source.is_evaluating():
+            warn(
+                "this learner has seen only its part of loader.dataset, so a sum over the epoch "
+                "must not be divided by that length; count the rows that the loop gets"
+            )
+
+    def _on_assignment(self) -> None:
+        self._source.reopen()
+
+    def _batches_left(self) -> int:
+        """An epoch has at least one, and a short one does not end within a step."""
+        left = 0 if self.taken >= self._length else self._source.batches_left()
+        must_go_on = not self.taken or (self.is_short and self._source.is_within_step)
+        return max(left, int(must_go_on))
+
+    def _take(self, left: int) -> Any:
+        self._length = self.taken + left
+        if not left:
+            self.is_used_up = True
+            self._source.end_epoch()
+            raise StopIteration
+        batch = self._source.next_batch()
+        self.taken += 1
+        return batch
 
 
 class _EpochIterator(Iterator[Any]):
@@ -59,39 +160,11 @@ class _EpochIterator(Iterator[Any]):
         return len(self._batches)
 
     def __next__(self) -> Any:
-        # A progress bar asks for the length too, and must not keep a learner in its epoch.
-        batches, caller = self._batches, sys._getframe(1)
-        batches.is_counted = "CALL" in dis.opname[caller.f_code.co_code[caller.f_lasti]]
-        for batch in batches.source:
-            batches.taken += 1
-            return batch
-        batches.is_used_up = True
-        raise StopIteration("this learner has finished its shard of the epoch")
-
-
-def _is_for_schedule(caller: FrameType) -> bool:
-    frames = (each for each, _ in islice(walk_stack(caller), SCHEDULER_DEPTH_MAX))
-    in_scheduler = any(each.f_code.co_filename.endswith("lr_scheduler.py") for each in frames)
-    return in_scheduler or _is_multiplied(caller.f_code, caller.f_lasti)
-
-
-@lru_cache
-def _is_multiplied(code: CodeType, offset: int) -> bool:
-    """Whether the result of the call at `offset` is a factor, at once or through a variable."""
-    ops = [*_single_instructions(code)]
-    call = sum(each.offset <= offset for each in ops) - 1
-    uses = [call + (ops[call].opname == "PRECALL")]
-    if (stored := ops[uses[0] + 1]).opname.startswith("STORE"):
-        uses = [at for at, x in enumerate(ops) if "LOAD" in x.opname and x.argval == stored.argval]
-    following = (ops[at + 1 + ("LOAD" in ops[at + 1].opname)] for at in uses if ops[at + 2 :])
-    return any(each.argrepr == "*" for each in following)
-
-
-def _single_instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    """From Python 3.13 on, one instruction such as STORE_FAST_LOAD_FAST may stand for two."""
-    for each in dis.get_instructions(code):
-        if len(names := re.findall("(?:LOAD|STORE)_FAST", each.opname)) == 2:
-            for name, variable in zip(names, each.argval, strict=True):
-                yield each._replace(opname=name, argval=variable)
-        elif each.opname not in ("LOAD_ATTR", "EXTENDED_ARG"):
-            yield each
+        batches = self._batches
+        if batches.is_used_up:
+            raise StopIteration
+        left = batches._batches_left()
+        owed = batches._promised - batches.taken
+        if 0 < owed != left and released.wants_promised_length():
+            left = owed
+        return batches._take(left)

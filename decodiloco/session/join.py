@@ -11,12 +11,13 @@ for epoch, loader in session.epochs():
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import torch
 import torch.distributed as dist
@@ -28,7 +29,7 @@ from decodiloco.config.changes import changed_settings
 from decodiloco.config.resolving import with_defaults
 from decodiloco.config.settings import EndConfig
 from decodiloco.connect.backends import Backends
-from decodiloco.connect.close import random_incarnation
+from decodiloco.connect.close import may_steer, random_incarnation
 from decodiloco.connect.guest import await_host
 from decodiloco.connect.run_connection import RunAddress, connect_run
 from decodiloco.errors import ConfigDiffers
@@ -47,7 +48,6 @@ from decodiloco.learner.tensors.user_model import (
     OnAdopt,
     UserModel,
     as_optimizers,
-    mark_kept,
 )
 from decodiloco.open_run import ensure_run, open_run
 from decodiloco.process.host import REAL_HOST
@@ -56,6 +56,7 @@ from decodiloco.process.threads import run_blocking
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
 from decodiloco.session.data_order import DataSource, loader_of
+from decodiloco.session.epoch_loop import EpochLoop
 from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.length import (
     SAME_LENGTH_SHARE,
@@ -64,13 +65,14 @@ from decodiloco.session.length import (
     size_data,
     tokens_in,
 )
-from decodiloco.session.loop import SharedLoop
+from decodiloco.session.loop_schedules import Interval, LoopSchedules
+from decodiloco.session.outside import mark_kept
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.schedules import FollowedSchedule, PlateauState, followable, step_count
 from decodiloco.session.session import Session
+from decodiloco.session.step_loop import StepLoop
 from decodiloco.store.run.opening import Opening
-from streams.access.key_file import read_key
 from streams.errors import UsageError
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
@@ -107,6 +109,9 @@ def join(
     split_batches: bool = False,
     state: dict[str, Any] | None = None,
     greater_is_better: bool = False,
+    scheduler_interval: Interval | None = None,
+    accumulation_steps: int = 1,
+    averages: Collection[str] | None = None,
 ) -> Session:
     """Joins a run as a learner, and overwrites the model with the run's newest weights.
 
@@ -117,6 +122,8 @@ def join(
     - `optimizer`: one or a list; leave it out if you update the weights by hand. Its state comes
       from this learner's last checkpoint, or else from the newest one of any learner, if any.
     - `scheduler`: one or a list. It is stepped so that it follows the progress of the whole run.
+    - `scheduler_interval`: "step" or "epoch", after each of which the script steps its schedulers.
+    - `accumulation_steps`: the batches of one optimizer step, for that and `session.global_step`.
     - `data`: the training loader, or a function from `session.slot` to this learner's own loader.
     - `epochs`, `steps`: the length of the script when it runs alone, in passes over `data` or in
       batches. Loop over `session.epochs()`, or without `data` over `session.steps()`.
@@ -124,6 +131,7 @@ def join(
     - `count_tokens`: returns the size of a batch; by default its token ids, or else its samples.
     - `split_batches`: lets the learners split the rows of each batch and keep the number of steps.
     - `state`: a dict of what else must survive a restart, such as an EMA or the best loss so far.
+    - `averages`: the keys of `state` that follow the weights, such as an EMA; by default by shape.
     - `greater_is_better`: set it if your evaluation returns a score, such as an accuracy.
     - `config`: a run's TOML file, an invitation, or the result of `load_config`.
     - `learner`: this learner's id; by default the launcher's, the invitation's or `here.id`. A
@@ -142,34 +150,72 @@ def join(
     """
     numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
     _check_length(data, scheduler or split_batches, **numbers)
-    trained = _user_model(model, optimizer, masters or {}, on_adopt, {} if state is None else state)
+    stepping = _Stepping(scheduler, scheduler_interval, accumulation_steps)
+    trained = _user_model(model, optimizer, masters or {}, on_adopt, state, averages)
     if config is not None and not (epochs or steps):
-        config = as_config(config)
-        learner, ranks = _meet_ranks(config, learner, trained, places, group)
-        member = _join_member(config, learner, trained, places, ranks)
-        host = REAL_HOST if places is None else places.host
-        return Session(trained, OwnLength(member), None, host, greater_is_better)
+        return _own_session(as_config(config), learner, trained, places, group, greater_is_better)
     batch = ScriptBatch(limit="rows" if split_batches else "script")
     length = ScriptLength(steps or 0, batch_tokens=tokens_per_step or 0, batch=batch)
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
     if data is not None:
         length = _length_over(measure_data(data, count_tokens, split_batches), epochs, steps)
+    length = length._replace(accumulation_steps=accumulation_steps)
     enter = partial(join_script, config, learner, trained, length, places, group)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
-    return _shared_session(trained, enter, data, count, scheduler, greater_is_better)
+    return _shared_session(trained, enter, data, count, stepping, greater_is_better)
+
+
+@dataclass(frozen=True)
+class _Stepping:
+    """How the script says that it steps. Raises UsageError."""
+
+    scheduler: Any
+    interval: Interval | None
+    accumulation_steps: int
+
+    def __post_init__(self) -> None:
+        if self.interval not in (None, *get_args(Interval)):
+            raise UsageError(
+                f'decodiloco.join: scheduler_interval is "step" or "epoch", not {self.interval!r}'
+            )
+        if not isinstance(batches := self.accumulation_steps, int) or batches < 1:
+            raise UsageError(
+                f"decodiloco.join: accumulation_steps is a whole number above 0, not {batches!r}"
+            )
 
 
 def _user_model(
-    model: Any, optimizer: Any, masters: Masters, on_adopt: OnAdopt | None, state: Any
+    model: Any,
+    optimizer: Any,
+    masters: Masters,
+    on_adopt: OnAdopt | None,
+    state: Any,
+    averages: Any,
 ) -> UserModel:
     if not hasattr(model, "parameters"):
         raise UsageError("decodiloco.join needs model=...; put several in an nn.ModuleList")
+    state = {} if state is None else state
     if not isinstance(state, dict):
         raise UsageError('decodiloco.join: `state` must be a dict, such as {"ema": ema}')
     if optimizer is None:  # the script updates its weights by hand
         optimizer = torch.optim.Optimizer(model.parameters(), {})
-    return UserModel(model, as_optimizers(optimizer), masters, on_adopt, state)
+    averages = [averages] if isinstance(averages, str) else averages
+    return UserModel(model, as_optimizers(optimizer), masters, on_adopt, state, averages)
+
+
+def _own_session(
+    config: Config,
+    learner: str | None,
+    trained: UserModel,
+    places: Backends | None,
+    group: dist.ProcessGroup | None,
+    is_score: bool,
+) -> Session:
+    learner, ranks = _meet_ranks(config, learner, trained, places, group)
+    member = _join_member(config, learner, trained, places, ranks)
+    host = REAL_HOST if places is None else places.host
+    return Session(trained, OwnLength(member), None, host, is_score)
 
 
 def _shared_session(
@@ -177,23 +223,41 @@ def _shared_session(
     enter: Callable[..., SharedLength],
     data: DataSource | None,
     count_tokens: Callable[[Any], int],
-    scheduler: Any,
+    stepping: _Stepping,
     is_score: bool,
 ) -> Session:
+    scheduler = stepping.scheduler
     given = [*filter(None, scheduler if isinstance(scheduler, list | tuple) else [scheduler])]
     trained.state.plateaus = [
         PlateauState(each) for each in given if isinstance(each, ReduceLROnPlateau)
     ]
-    schedules = [*map(FollowedSchedule, followed := followable(given))]
+    followed = followable(given)
+    passed = None if scheduler is None else [*map(FollowedSchedule, followed)]
     counts = [*map(step_count, followed)]
     policy = enter(defaults={"script.schedules": counts, "evaluates_reward": is_score})
     if not policy.length.batches:  # a launched loop that counts its own tokens, until the run's end
         return Session(trained, policy, greater_is_better=is_score)
-    loop = SharedLoop(policy, count_tokens, None if scheduler is None else schedules)
+    if policy.member.view.is_restart:
+        _warn_of_restart(trained)
+    schedules = LoopSchedules(policy, passed, stepping.interval)
+    if data is None:
+        policy.report.draws_batches = True
+        numbers = StepLoop(policy, count_tokens, schedules)
+        return Session(trained, policy, numbers, greater_is_better=is_score)
+    loop = EpochLoop(policy, count_tokens, schedules)
     session = Session(trained, policy, loop, greater_is_better=is_score)
-    if data is not None:  # only now, so that the session leaves the run if this is refused
-        loop.open(data, session.cursor)
+    loop.open(data, session.cursor)  # only now, so that the session leaves if this is refused
     return session
+
+
+def _warn_of_restart(trained: UserModel) -> None:
+    keys = ", ".join(map(str, trained.registered)) or "it is empty"
+    if trained.registered and not trained.state.is_restored:
+        keys = "it had no checkpoint yet"
+    warn(
+        f"after this restart, of the script's own variables only `state` comes back ({keys}). "
+        "Others start over, so keep a best loss in it, and count with session.global_step"
+    )
 
 
 def _run_alone(
@@ -334,10 +398,20 @@ def join_script(
             "here.batch_size_max is ignored, since this script's batches stay whole; pass "
             "split_batches=True, or give the script a smaller batch"
         )
+    if member.view.learners > 1 and any(map(_is_sparse, trained.module.modules())):
+        warn(
+            "a sparse embedding may learn less than alone, since each learner updates a row only "
+            "for its own samples; compare with the script alone, and try a higher learning rate"
+        )
     rank_share = rank_tokens / (length.batch_tokens or 1)
     return SharedLength(
         member, length._replace(batch=batch), trained.optimizers, rows_max, rank_share
     )
+
+
+def _is_sparse(module: nn.Module) -> bool:
+    is_table = isinstance(module, nn.Embedding | nn.EmbeddingBag)
+    return is_table and bool(module.sparse and module.weight.requires_grad)
 
 
 def _with_resumed_epochs(length: ScriptLength, member: Member) -> ScriptLength:
@@ -355,9 +429,10 @@ def _allowed(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> ScriptBa
     if run.divide == "steps":
         return ScriptBatch(limit="setting")
     inner = [getattr(each, "optimizer", each) for each in trained.optimizers]  # of Accelerate
-    if run.merge.rule == "radial" and all(isinstance(x, torch.optim.SGD) for x in inner):
+    is_scaled = run.scale_optimizer and run.merge.rule == "radial"
+    if is_scaled and all(isinstance(x, torch.optim.SGD) for x in inner):
         batch = batch._replace(optimizer="SGD")
-    elif run.merge.rule == "radial" and all(isinstance(x, ADAMS) for x in inner):
+    elif is_scaled and all(isinstance(x, ADAMS) for x in inner):
         batch = batch._replace(optimizer="Adam")
     if batch.may_split and any("BatchNorm" in type(x).__name__ for x in trained.module.modules()):
         return batch._replace(rows_min=NORM_ROWS_MIN, limit="norm")
@@ -397,12 +472,12 @@ def _fitted_inner_steps(run: RunConfig, trained: UserModel, length: ScriptLength
 
 def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:
     end, tokens, opened_rate = run.end, length.tokens, run.training.script_lr
-    if end == EndConfig():
+    if end == EndConfig() and not tokens:
         warn(
             f"run {run.name} has no end, so this script trains until `decodiloco close`; give it "
-            f"one with `decodiloco set RUN end.tokens={tokens or 'N'}`"
+            "one with `decodiloco set RUN end.tokens=N`"
         )
-    elif tokens and (end.steps or abs((end.tokens or 0) / tokens - 1) > SAME_LENGTH_SHARE):
+    elif tokens and (end.steps or abs((end.tokens or tokens) / tokens - 1) > SAME_LENGTH_SHARE):
         ends = {"merges": end.steps, "tokens": end.tokens}
         stated = " or ".join(f"{count:,} {unit}" for unit, count in ends.items() if count)
         warn(
@@ -424,7 +499,7 @@ def _compare(run: RunConfig, length: ScriptLength, rate: float) -> None:
 async def _propose_end(config: Config, tokens: int) -> bool:
     """For a run that was created by hand. Returns False if this machine's key may not steer it."""
     here = config.here
-    if (key := here.nats_key) is not None and read_key(key).identity.role != "operator":
+    if not may_steer(here):
         return False
     address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
     async with connect_run(address, "script") as connection:

@@ -38,6 +38,7 @@ class ScriptLength(NamedTuple):
     batch: ScriptBatch = ScriptBatch()
     trainer_steps: int = 0
     resumed_epochs: int = 0  # that the script had left out, as after loading its own checkpoint
+    accumulation_steps: int = 1  # of a plain loop, as declared
     seed: int = 0
     data: DataFingerprint = ()
 

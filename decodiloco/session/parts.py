@@ -1,30 +1,33 @@
-"""Chooses a learner's part of the script's global batch, from its share and its step times.
+"""Chooses a learner's part of the script's global batch, among a few fixed sizes.
 
-Gradient accumulation is divided first, since that costs no efficiency. Rows are divided next, as
-long as half of them take about half the time. What is left comes out of the steps. Nothing here
-reads a clock, so all ranks of a learner choose alike.
+Gradient accumulation is divided first, since that costs no efficiency, and then the rows. Only what
+cannot be divided so comes out of the steps.
+
+Learners begin with equal parts, and noise in their step times changes nothing. A part changes when
+learners come or go, or when this one has drifted from the run's step. It then takes a larger or a
+smaller size until it is level again, so no step has to be repeated or skipped.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
-from statistics import fmean, median
 from typing import Literal, NamedTuple
 
-from streams.event_parts import SPEED_MAX, BatchPart, PartLimit
+from streams.event_parts import BatchPart, PartLimit
 
-EFFICIENCY_MIN = 0.75  # of a step, against one with twice the rows
-TIMED_STEPS, RETIMED_STEPS = 3, 12  # noise only adds time, so a size that fails gets more steps
+# Of the batch. Each size may compile the model, and torch keeps eight graphs.
+FRACTIONS = (1, 3 / 4, 1 / 2, 1 / 3, 1 / 4, 1 / 6, *(2**-power for power in range(3, 11)))
+EQUAL_RATIO = 1.5  # a learner within this factor of the others' mean speed counts as their equal
+MARGIN = 1.05  # a size within this factor of a learner's share does not change its lead
+# A share that has changed by these factors is followed: while a learner lags, and in the report
+# of divided steps. On a device that is not full, a new size alone stays below the first.
+NEW_SIZE_RATIO, NEW_REPORT_RATIO = 1.8, 1.2
 # Adam shortens its steps as gradients get noisier, and the outer step counts on that. SGD does not.
 SGD_RATE_POWER = 2 / 3  # of the fraction of the batch; see docs/explanation/global-batch.md
 # The outer step amplifies the mean of many learners, so their momentum overshoots. From a fifth of
 # the batch to an eighth, its power rises from 1 to this.
 MOMENTUM_POWER_MAX = 4.0
-SPEED_STEPS = 48
-PAUSE_STEPS = 10  # a step that takes as long as so many compiles, evaluates or saves
-# A part changes when it has cost about so many steps of drift, beyond this much in each step.
-DRIFT_MAX, TOLERANCE = 4.0, 0.1
+TOLERANCE = 0.1  # of the rounding of rows and batches
 
 
 class ScriptBatch(NamedTuple):
@@ -47,122 +50,126 @@ class ScriptBatch(NamedTuple):
         return self.limit in ("rows", "norm")
 
 
-class BatchDivision:
-    """`batches` and `rows` are what the next step takes. `earlier` is the last incarnation's."""
+class Size(NamedTuple):
+    fraction: float  # of the script's step
+    batches: float
+    rows: int
 
-    part: BatchPart | None  # None while step times are still compared
+
+class BatchDivision:
+    """`size` is what the next step takes, and `part` what it takes while it is level with the run.
+
+    A `share` is this learner's fraction of the throughput of all `learners`.
+    """
+
+    size: Size
+    part: BatchPart
 
     def __init__(
-        self,
-        script: ScriptBatch,
-        share: float,
-        is_timed: bool = True,
-        rows_max: int | None = None,
-        earlier: BatchPart | None = None,
+        self, script: ScriptBatch, share: float, learners: int, rows_max: int | None = None
     ) -> None:
-        self.script, self._share = script, earlier.share if earlier else share
+        self.script = script
+        self.direction = 0  # 1 while it is ahead of the run, and -1 while it is behind
         self._rows_max = min(script.rows, rows_max or script.rows)
-        self._efficient_rows = self._rows_max if is_timed else 0  # from here on, all are
-        self._timed_rows_min = 0  # fewer were not efficient
-        if is_timed and earlier and earlier.script_rows == script.rows:
-            self._efficient_rows = min(earlier.rows, self._rows_max)
-            self._timed_rows_min = earlier.rows if earlier.limit == "device" else 0
-        # By rows: the seconds that the script's whole step would take at that efficiency.
-        self._times: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=SPEED_STEPS))
-        self._steps: deque[tuple[int, float]] = deque(maxlen=SPEED_STEPS)  # tokens and seconds
-        self._last_rows, self._drift, self._owed_batches = -1, 0.0, 0.5
-        self._choose()
+        nearest = min(FRACTIONS, key=lambda fraction: _ratio(fraction, 1 / learners))
+        fractions = [1 / learners if each == nearest else each for each in FRACTIONS]
+        self._sizes = sorted({*map(self._size_for, fractions)})
+        # A learner whose share does not fit into `rows_max` makes so many steps for each one.
+        self.steps_factor = max(1.0, _evened(share, learners) / self._sizes[-1].fraction)
+        self._owed_batches = 0.5
+        self._choose(share, learners)
 
     @property
-    def speed(self) -> float:
-        """Tokens per second; 0 at first."""
-        if len(self._steps) < TIMED_STEPS:
-            return 0.0
-        longest = PAUSE_STEPS * median(seconds for _, seconds in self._steps)
-        tokens, seconds = zip(*(each for each in self._steps if each[1] <= longest), strict=True)
-        return float(min(SPEED_MAX, sum(tokens) / max(sum(seconds), 1e-9)))
+    def divides_steps(self) -> bool:
+        return self.part.share * MARGIN < self._sizes[0].fraction * self.steps_factor
 
     @property
-    def whole_seconds(self) -> float:
-        """An estimate of the script's step on this machine alone; 0 at first.
+    def lr_factor(self) -> float:
+        return self._lr_factor(self.size)
 
-        It is a lower quartile, since merges delay some steps.
-        """
-        return min((sorted(x)[len(x) // 4] for x in self._times.values() if x), default=0.0)
+    @property
+    def momentum_power(self) -> float:
+        return self._momentum_power(self.size)
+
+    @property
+    def can_double(self) -> bool:
+        return 0 < 2 * self.size.rows <= self._rows_max
 
     def take_batches(self) -> int:
         """For the next step. A part of 1.5 batches takes 2 and 1 in turn, which have one shape."""
-        count, self._owed_batches = divmod(self._owed_batches + self.batches, 1)
+        count, self._owed_batches = divmod(self._owed_batches + self.size.batches, 1)
         return int(count)
 
-    def note_step(self, rows: int, batches: int, tokens: int, seconds: float) -> None:
-        """`rows` are those that it has got, since a loader reads ahead."""
-        if rows == self._last_rows:  # a new shape may compile
-            self._times[rows].append(seconds / self._fraction(rows, batches))
-            self._steps.append((tokens, seconds))
-        self._last_rows = rows
+    def follow(self, share: float, learners: int, lead: float) -> None:
+        """Call it after each step. A `lead` over the run from -1 to 1 is tolerated."""
+        before = self.direction
+        if abs(lead) > 1:
+            self.direction = 1 if lead > 0 else -1
+        elif lead * self.direction <= 0:
+            self.direction = 0
+        is_outdated = learners != self._learners or self.direction != before
+        if self.divides_steps:
+            is_outdated |= _ratio(_evened(share, learners), self.part.share) > NEW_REPORT_RATIO
+        elif self.direction > 0:
+            is_outdated |= share / self.steps_factor * MARGIN > self.size.fraction
+        elif self.direction < 0:
+            is_outdated |= _ratio(share, self._share) > NEW_SIZE_RATIO
+        if is_outdated:
+            self._choose(share, learners)
 
-    def follow(self, share: float) -> None:
-        """Call it after each step, with this learner's share of the speed of all."""
-        self._drift = max(0.0, self._drift + abs(math.log(share / self._share)) - TOLERANCE)
-        if self._drift > DRIFT_MAX:
-            self._share, self._drift, self.part = share, 0.0, None
-        if self.part is None:
-            self._choose()
-
-    def _choose(self) -> None:
-        script, batches = self.script, self._share * self.script.batches
-        wanted = batches * script.rows / script.batches_min
-        # Rather too many than too few, which would take more steps than the script has.
-        rows = max(round(wanted), math.ceil(wanted * (1 - TOLERANCE)))
-        if script.batches > script.batches_min:  # a further batch now and then makes up the rest
-            rows = min(round(wanted), math.floor(wanted * (1 + TOLERANCE)))
-        self.rows = rows = min(self._rows_max, max(rows, script.rows_min, self._timed_rows_min))
-        batches = min(
-            script.batches, max(script.batches_min, batches * (script.rows / rows if rows else 1))
-        )
-        is_near = abs(round(batches) - batches) <= TOLERANCE * batches
-        self.batches = float(round(batches, 0 if is_near else 2))
-        fraction = self._fraction(rows, self.batches) if script.optimizer else 1.0
-        self.lr_factor = float(
-            f"{fraction**SGD_RATE_POWER:.2g}" if script.optimizer == "SGD" else 1
-        )
-        self.momentum_power = min(MOMENTUM_POWER_MAX, max(1.0, 1 / fraction - MOMENTUM_POWER_MAX))
-        self.part = None
-        if rows < self._efficient_rows:
-            self._compare(rows, min(2 * rows, self._rows_max))
-            return
+    def _choose(self, share: float, learners: int) -> None:
+        self._share = share
+        self._learners = learners
+        sizes = self._sizes
+        wanted = _evened(share, learners) / self.steps_factor
+        level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
+        keeps_steps = wanted >= sizes[0].fraction
         self.part = BatchPart(
-            share=self._share,
-            batches=self.batches,
-            rows=rows,
-            script_batches=script.batches,
-            script_rows=script.rows,
-            limit="device" if self._timed_rows_min else script.limit,
-            lr_factor=self.lr_factor,
-            momentum_power=self.momentum_power,
+            share=min(1.0, (level.fraction if keeps_steps else wanted) * self.steps_factor),
+            batches=level.batches,
+            rows=level.rows,
+            script_batches=self.script.batches,
+            script_rows=self.script.rows,
+            limit=self.script.limit,
+            lr_factor=self._lr_factor(level),
+            momentum_power=self._momentum_power(level),
         )
+        steady = share / self.steps_factor
+        self.size = level
+        if self.direction > 0:
+            self.size = min((x for x in sizes if x.fraction > steady * MARGIN), default=sizes[-1])
+        elif self.direction < 0:
+            self.size = max((x for x in sizes if x.fraction * MARGIN < steady), default=sizes[0])
 
-    def _fraction(self, rows: int, batches: float) -> float:
-        return batches / self.script.batches * (rows / self.script.rows if rows else 1)
+    def _size_for(self, fraction: float) -> Size:
+        script = self.script
+        batches = fraction * script.batches
+        wanted = batches * script.rows / script.batches_min
+        rows = round(wanted)
+        if script.batches > script.batches_min:  # a further batch now and then makes up the rest
+            rows = min(rows, math.floor(wanted * (1 + TOLERANCE)))
+        rows = min(self._rows_max, max(rows, script.rows_min))
+        of_rows = rows / script.rows if rows else 1
+        batches = min(script.batches, max(script.batches_min, batches / of_rows))
+        is_near = abs(round(batches) - batches) <= TOLERANCE * batches
+        batches = float(round(batches, 0 if is_near else 2))
+        return Size(batches / script.batches * of_rows, batches, rows)
 
-    def _compare(self, rows: int, more: int) -> None:
-        few, many = self._times[rows], self._times[more]
-        if len(few) < TIMED_STEPS or len(many) < TIMED_STEPS:
-            self.rows = rows if len(few) < TIMED_STEPS else more
-        elif min(many) / max(min(few), 1e-9) >= EFFICIENCY_MIN ** math.log2(more / rows):
-            self._efficient_rows = rows
-            self._choose()
-        elif len(few) >= RETIMED_STEPS:
-            self._timed_rows_min = more
-            self._choose()
+    def _lr_factor(self, size: Size) -> float:
+        if self.script.optimizer != "SGD":
+            return 1.0
+        return float(f"{size.fraction**SGD_RATE_POWER:.2g}")
+
+    def _momentum_power(self, size: Size) -> float:
+        if not self.script.optimizer:
+            return 1.0
+        return min(MOMENTUM_POWER_MAX, max(1.0, 1 / size.fraction - MOMENTUM_POWER_MAX))
 
 
-def is_summed(steps: list[tuple[int, float]]) -> bool:
-    """From the rows and loss of consecutive steps: whether the loss doubled as the rows did."""
-    rows, losses = zip(*steps, strict=True)
-    half = len(steps) // 2
-    if half < TIMED_STEPS or rows != (rows[0],) * half + (2 * rows[0],) * half:
-        return False
-    few, many = losses[:half], losses[half:]
-    return 0 < max(few) < min(many) and 1.6 < fmean(many) / fmean(few) < 2.4
+def _evened(share: float, learners: int) -> float:
+    is_equal = learners == 1 or _ratio(share, (1 - share) / (learners - 1)) <= EQUAL_RATIO
+    return 1 / learners if is_equal else share
+
+
+def _ratio(one: float, other: float) -> float:
+    return max(one / other, other / one)

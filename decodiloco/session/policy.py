@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import math
 import random
-import signal
-from bdb import BdbQuit
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import numpy as np
@@ -21,13 +19,12 @@ from blake3 import blake3
 
 from decodiloco.config.changes import changed_settings
 from decodiloco.learner.device_link import compute_device, is_capturing, is_gpu, synchronize
-from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
-from decodiloco.process.launch import Launch
-from decodiloco.process.signals import handle_sigterm
+from decodiloco.process.host import REAL_HOST
 from decodiloco.session import warn
+from decodiloco.session.clock import StepClock
 from decodiloco.session.data_order import (
     DataShard,
     DataSource,
@@ -36,28 +33,31 @@ from decodiloco.session.data_order import (
     ShardedBatches,
 )
 from decodiloco.session.length import SAME_LENGTH_SHARE, ScriptLength
-from decodiloco.session.parts import TIMED_STEPS, BatchDivision, ScriptBatch, is_summed
-from decodiloco.session.schedules import MISSED_CALLS_MAX, scale_rates
-from decodiloco.session.step_numbers import StepCounter
+from decodiloco.session.parts import BatchDivision, ScriptBatch
+from decodiloco.session.scaling import ScaledSteps
+from decodiloco.session.schedules import MISSED_CALLS_MAX, FollowedSchedule
+from decodiloco.session.stages import ScriptStages
+from decodiloco.session.step_times import SizeProbe, TimedStep
 from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
-from streams.errors import RunForked, UsageError
-from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork
+from decodiloco.session.work_report import WorkReport
+from streams.errors import UsageError
+from streams.event_parts import ScriptWork
 
 # Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
 OBSERVED_STEPS, OBSERVED_RATE_SHARE = 2, 0.01
-SAME_STEPS_SHARE = 0.15  # rounded rows leave about this much
-SLACK_CYCLES = 2  # times H: a learner may begin H steps ahead, and hears of the others late
+# A learner may begin H steps ahead, and hears of the others late. So it may drift from the run by H
+# steps, or this many, before its part changes, and by SLACK_CYCLES times that before it skips.
+DRIFT_STEPS_MIN, SLACK_CYCLES = 8, 2
+SLACK_SHARE = 0.25  # of the remaining steps, so that a learner that skips ends with the others
 
 
 class OwnLength:
     """The policy of a loop that keeps its own length, schedule and data: it changes nothing.
 
-    Its methods are all that a `Session` asks of a policy. `SharedLength` describes them.
+    `SharedLength` describes its methods.
     """
 
     scales_rates = False  # whether the optimizers follow a change of `training.lr`
-    handles_sigterm = False  # or else the script has a handler, or is left without one
-    is_hooked = False  # whether the last step has called an optimizer's hooks
 
     def __init__(self, member: Member, length: ScriptLength | None = None) -> None:
         self.member, self.length = member, length or ScriptLength()
@@ -80,24 +80,9 @@ class OwnLength:
     def rate_factor(self) -> float:
         return 1.0
 
-    def work(self, tokens: int, loss: float, draws: int) -> tuple[int, ScriptWork | None]:
-        return tokens, None
-
-    def stepping(self, leave: LeaveReason | None) -> AbstractContextManager[LeaveReason | None]:
-        return nullcontext(leave)
-
-    def leaving(self, reason: LeaveReason) -> AbstractContextManager[Any]:
-        return nullcontext()
-
-    def note_hold(self) -> None:
-        pass
-
-    def note_error(self, error: BaseException | None) -> None:
-        pass
-
 
 class SharedLength(OwnLength):
-    """The policy of a script whose length the learners share. It tells the launcher each stage."""
+    """The policy of a script whose length the learners share."""
 
     def __init__(
         self,
@@ -113,97 +98,83 @@ class SharedLength(OwnLength):
         self.steps = 0  # of this incarnation
         self.slowed_steps = 0  # its first ones have only OBSERVED_RATE_SHARE of the learning rate
         self.hooks = ExitStack()  # of the optimizers, until the learner leaves
-        self._launch = Launch.read()
-        self._has_sigterm = False  # the next step leaves
-        self._was_extended = False  # a later end has put the run back into an earlier epoch
-        self._has_marked_end = False  # the launcher counts ranks, and a session may leave twice
-        self.rows_max, self._rank_share = rows_max, rank_share
+        self.is_hooked = False  # whether the last step has called an optimizer's hooks
+        self.schedules: Iterable[FollowedSchedule] = ()
+        self.rows_max = rows_max
         self.taken_batches = length.batch.batches  # for the current step
         self.taken_rows: list[int] = []  # of each of them, if rows are divided
+        self._rank_share = rank_share
         self._owed_tokens = 0.5  # what rounding has left over
-        self._losses: deque[tuple[int, float]] = deque(maxlen=2 * TIMED_STEPS + 2)  # with rows
-        self._rate, self._rates = InnerRate(optimizers), (-1, 0.0, 0.0)  # a section, and its range
         self._is_seeded = False
-        self.counter: StepCounter | None = None  # where the batch can be divided
-        self.divide(length.batch)
-        if length.steps and length.batch.is_divisible:
-            self.counter = StepCounter(SLACK_CYCLES * member.opened.inner_steps)
-            self.counter.resume(0, self.run_step)
+        self._hooked_step = 0  # the last one whose rates the hooks could scale
+        self._scaled: list[ScaledSteps] = []
         held = (x for each in optimizers for group in each.param_groups for x in group["params"])
         self._device = compute_device(next(held))
-        self._hooked_step = 0  # the last one whose rates the hooks could scale
-        self._launch.mark("joined", _identity_of(self._device))
+        self.stages = ScriptStages(member, self._device)
+        self.report = WorkReport(length, optimizers, bool(self.stages.launch.shares_device))
+        self.clock = StepClock(length.steps)
+        self._read_shares()
+        self.divide(length.batch)
         if member.view.is_finished:
-            self._launch.mark("finished")
             return
         with suppress(UsageError):  # without hooks, a changed rate gets a warning instead
-            for optimizer in [with_hooks(each) for each in optimizers]:
-                scale_rates(optimizer, self._scaling, self.hooks)
+            hooked = [with_hooks(each) for each in optimizers]
+            self._scaled = [ScaledSteps(each, self._scaling, self.hooks) for each in hooked]
             has_rates = "lr" in optimizers[0].param_groups[0]
             self.scales_rates = member.opened.training.script_lr is not None and has_rates
-        self.handles_sigterm = handle_sigterm(self._on_sigterm)
 
     @property
     def progress(self) -> float:
-        """By the counter while that is near the run, so that schedules and epochs are exact."""
-        counter, progress = self.counter, self._run_progress
-        if counter and progress < 1 and abs(self.run_step - counter.done) <= counter.slack:
-            return counter.done / self.run_steps
-        return progress
+        if self.member.view.is_finished or not self.clock.total:
+            return self._run_progress
+        return min(1.0, self.clock.done / self.clock.total)
 
     @property
-    def run_steps(self) -> int:
-        """The script's steps, or those of another end. A loop by steps keeps its numbers."""
-        length = self.length
-        is_kept = not (length.trainer_steps or length.pass_batches)
-        is_kept |= abs(self._stretch - 1) <= SAME_LENGTH_SHARE
-        return length.steps if is_kept else math.ceil(length.steps * self._stretch)
+    def rows(self) -> int:
+        """Of the next batch."""
+        probe = self.report.probe
+        return 2 * probe.rows if probe and probe.wants_double else self.division.size.rows
 
     @property
-    def run_step(self) -> int:
-        return int(self._run_progress * self.run_steps + 1e-6)
-
-    @property
-    def steps_done(self) -> int:
-        """A trainer's `global_step`."""
-        assert self.counter is not None
-        return self.run_steps if self.member.view.is_finished else self.counter.done
-
-    @property
-    def _run_progress(self) -> float:
-        """From 0 to 1. Without an end: of the script's length."""
-        view = self.member.view
-        if view.progress is None and self.length.tokens:
-            return min(1.0, view.run_tokens / self.length.tokens)
-        return view.progress or 0.0
+    def divides_steps(self) -> bool:
+        """Also for a trainer whose number of steps is only an estimate."""
+        return self.division.divides_steps or self.length.batch.limit == "groups"
 
     @property
     def own_steps(self) -> float:
-        """This learner's steps for each one of the script."""
-        part, (low, high) = self.division.part, self._stripe
-        if not self.counter:
-            return high - low
-        return part.steps if part and abs(part.steps - 1) > SAME_STEPS_SHARE else 1.0
+        """This learner's steps for each one of its clock."""
+        if not self.divides_steps:
+            return 1.0
+        return min(1.0, self._share / self.division.size.fraction / self.division.steps_factor)
 
-    def batches_left(self, epoch: int) -> int:
-        """An estimate of this learner's, after its last step."""
-        epochs = epoch + 1 - self.progress * self.length.epochs
-        stretch = self.run_steps / self.length.steps
-        return math.ceil(epochs * self.length.pass_batches * stretch * self.own_steps - 1e-6)
+    def resume_clock(self) -> None:
+        """Before the first step."""
+        own = round(self.member.view.script_step * self.division.steps_factor)
+        self.clock.total = self._total_steps()
+        self.clock.resume(own, self._run_step)
+        if self.member.view.is_finished:
+            self.clock.done = self.clock.total
+
+    def epoch_start(self, epoch: int) -> int:
+        """The clock's step at which an epoch begins."""
+        length, total = self.length, self.clock.total
+        if epoch >= length.epochs:
+            return total
+        epoch_steps = (length.trainer_steps or length.batches) / length.epochs
+        return math.ceil(epoch * epoch_steps * total / length.steps - 1e-6)
 
     def epochs_beyond(self, epoch: int) -> int:
         """How many later ones the run had begun H steps ago. Any learner may lag that much."""
-        progress = self.progress - self.member.opened.inner_steps / self.run_steps
-        return int(progress * self.length.epochs) - epoch
+        return self._epoch_at(self.clock.done - self.member.opened.inner_steps) - epoch
 
     def next_epoch(self, done: int) -> int:
         """The script's epoch, from 0, for a learner that has ended `done` epochs itself."""
-        was_extended, self._was_extended = self._was_extended, False
-        return self._epoch_from(0 if was_extended else done) if self.length.batches else done
+        if not self.length.batches:
+            return done
+        return min(max(done, self._epoch_at(self.clock.done)), math.ceil(self.length.epochs) - 1)
 
     def is_epoch_over(self, epoch: int) -> bool:
-        """Also when a later end has put the run back into an earlier one."""
-        return self._was_extended or self._epoch_from(epoch) > epoch
+        return self.next_epoch(epoch) > epoch
 
     def deal(
         self, data: DataSource, cursor: Any, use_state: bool, repeats: int
@@ -220,8 +191,8 @@ class SharedLength(OwnLength):
 
         def stripe() -> Stripe:
             if not is_shared:
-                return Stripe(0.0, 1.0, self.division.rows, 0.0)
-            return Stripe(*self._stripe, self.division.rows, run_passes())
+                return Stripe(0.0, 1.0, self.rows, 0.0)
+            return Stripe(*self._stripe, self.rows, run_passes())
 
         if self.length.batch.rows or (view.stripe and is_shared and LoaderPasses(data).can_choose):
             steps = SLACK_CYCLES * self.member.opened.inner_steps
@@ -235,51 +206,80 @@ class SharedLength(OwnLength):
         return ShardedBatches(data, shard, cursor, use_state).seeded(seed)
 
     def divide(self, batch: ScriptBatch) -> None:
-        """Chooses the part anew, from that of the last incarnation if there is one."""
-        (low, high), part = self._stripe, self.member.view.part
-        is_timed = self.member.opened.divide == "auto"
-        earlier = part and BatchPart.model_validate(part)
-        self.division = BatchDivision(batch, high - low, is_timed, self.rows_max, earlier)
+        """Chooses the part. A loop that draws its batches tells their size in its first step."""
+        view = self.member.view
+        self.division = BatchDivision(batch, self._share, self._learners, self.rows_max)
+        if not self.steps:
+            self.resume_clock()
+        if self.division.can_double and not (view.slot or view.run_tokens):
+            self.report.probe = SizeProbe(self.division.size.rows)
 
     def take_batches(self, count: int) -> int:
         """How many of the `count` batches that a trainer accumulates next are this learner's."""
         self.taken_batches = min(count, self.division.take_batches())
         return self.taken_batches
 
-    def work(self, tokens: int, loss: float, draws: int) -> tuple[int, ScriptWork | None]:
+    def begin_report(self, tokens: int) -> tuple[int, ScriptWork | None]:
         """What to report for a step. Fewer rows have less padding, so they count as alone."""
         length, division = self.length, self.division
+        self.seed_apart()
+        self.steps += 1
+        self.is_hooked = self._hooked_step == self.steps
+        self._warn_of_fixed_rate()
+        self.stages.note_step(self.steps)
         if self.taken_rows:
             mean_rows = length.pass_rows / length.pass_batches if length.pass_rows else 0
             batches = sum(self.taken_rows) / (mean_rows or division.script.rows)
             self._owed_tokens += batches * length.batch_tokens * self._rank_share
-            tokens, self._owed_tokens = int(self._owed_tokens), self._owed_tokens % 1
-            if division.part is None:
-                self._finish_timed_step(loss)
+            tokens = int(self._owed_tokens)
+            self._owed_tokens %= 1
+        if self.report.probe and self.report.probe.is_running:
+            synchronize(self._device)  # the CPU runs ahead of it
         if not length.steps:
             return tokens, None
-        seconds = division.whole_seconds * length.steps * self._stretch
-        section, rate = int(self.progress * RATE_SECTIONS), self._rate.current
-        rates = [rate, *self._rates[1:]] if section == self._rates[0] else [rate]
-        is_placed = self.steps > OBSERVED_STEPS  # its scheduler
-        self._rates = section if is_placed else -1, min(rates), max(rates)
-        return tokens, ScriptWork(
-            speed=division.speed,
-            alone_seconds=seconds,
-            part=division.part,
-            data=length.data,
-            draws=draws,
-            section=section if is_placed else 0,
-            rate_min=min(rates),
-            rate_max=max(rates),
-        )
+        self.report.note_rate(self.progress, is_placed=self.steps > OBSERVED_STEPS)
+        step = math.ceil((self.clock.done + self._step_count) / division.steps_factor)
+        return tokens, self.report.work(division.part, step, self.member.view.end_tokens)
+
+    def end_report(self, loss: float) -> None:
+        rows = max(self.taken_rows, default=0)
+        self.report.note_step(TimedStep(rows, *self.member.view.last_step), loss)
+        self.count_step()
 
     def count_step(self) -> None:
-        """Also for one that a gradient scaler has skipped."""
-        if self.counter:
-            count = 1 if self.length.trainer_steps else self.taken_batches
-            self.counter.advance(count, self.run_step, self.run_steps)
+        """Moves clock and part on. Also for a step that a gradient scaler has skipped."""
+        clock, view = self.clock, self.member.view
         self.taken_rows.clear()
+        if clock.total:
+            clock.total = max(clock.done + 1, self._total_steps())
+        # The first step of a loop that accumulates may be short, and shows no `unit` to skip by.
+        clock.advance(self._step_count, self._run_step - self._slack if self.steps > 1 else 0)
+        *_, is_closing = view.clock
+        if is_closing:
+            clock.skip_to_last()
+        if view.is_finished:
+            clock.done = max(clock.done, clock.total)
+        # Near the end, learners drop out of the shares because they have trained their part.
+        is_ending = clock.total and clock.total - self._run_step <= self._drift_max
+        if not is_ending:
+            self._read_shares()
+            self._follow_run()
+
+    def leaving(self, reason: LeaveReason) -> ExitStack:
+        """Put it around the leave. It removes the hooks, also if that fails."""
+        if reason == "asked" and not (self.member.view.has_ended or self.stages.launch.check):
+            warn(
+                f"the script stops at {self.progress:.0%} of the run, so its model does not have "
+                "the run's final weights; `decodiloco export` writes those"
+            )
+        self.stages.note_leave(reason)
+        return self.hooks
+
+    def recover_rates(self) -> None:
+        """Call it between two steps, in case the script has caught an error of an optimizer."""
+        failures = [each.recover() for each in self._scaled]
+        for schedule in self.schedules if any(failures) else ():
+            schedule.recompute()
 
     def rate_factor(self) -> float:
         """What the script's learning rates are multiplied by during a step."""
@@ -297,63 +297,73 @@ class SharedLength(OwnLength):
         if not was_seeded and (view.slot or view.run_tokens):
             reseed(view.incarnation, view.clock[0], self._device)
 
-    @contextmanager
-    def stepping(self, leave: LeaveReason | None) -> Iterator[LeaveReason | None]:
-        """Put it around the report of a step. Its value is the reason to leave, if any."""
-        self.seed_apart()
-        self.steps += 1
-        self.is_hooked = self._hooked_step == self.steps
-        self._warn_of_fixed_rate()
-        if self.steps == 1:
-            self._launch.mark("stepped")
-        if self.steps == self.member.opened.inner_steps:
-            self._launch.mark("steady")
-        epoch, progress = self._epoch_from(0), self._run_progress
-        try:
-            yield "preempted" if self._has_sigterm else leave
-        except RunForked:
-            if not self._launch.stage_file:
-                raise
-            self._launch.mark("steady")  # so the launcher restarts it, however early this came
-            raise SystemExit("the host has moved to a fork; the next start joins it") from None
-        rows, (low, high) = max(self.taken_rows, default=0), self._stripe
-        self.division.note_step(rows, self.taken_batches, *self.member.view.last_step)
-        self.division.follow(high - low)
-        self.count_step()
-        self._was_extended |= self._run_progress < progress and self._epoch_from(0) < epoch
-        if self.member.view.is_finished:
-            self._launch.mark("finished")
+    @property
+    def _run_progress(self) -> float:
+        """From 0 to 1. Without an end: of the script's length."""
+        view = self.member.view
+        if view.progress is None and self.length.tokens:
+            return min(1.0, view.run_tokens / self.length.tokens)
+        return view.progress or 0.0
 
-    def leaving(self, reason: LeaveReason) -> AbstractContextManager[Any]:
-        """Put it around the leave. It removes the hooks, also if that fails."""
-        if reason == "asked" and not self.member.view.has_ended:
-            warn(
-                f"the script stops at {self.progress:.0%} of the run, so its model does not have "
-                "the run's final weights; `decodiloco export` writes those"
+    @property
+    def _run_step(self) -> int:
+        """The step that the tokens of all learners amount to."""
+        return int(self._run_progress * self.clock.total + 1e-6)
+
+    @property
+    def _step_count(self) -> int:
+        return 1 if self.length.trainer_steps else self.taken_batches
+
+    @property
+    def _drift_max(self) -> int:
+        return max(DRIFT_STEPS_MIN, self.member.view.inner_steps) * self._step_count
+
+    @property
+    def _slack(self) -> int:
+        """How far this learner may be behind the run before it skips steps."""
+        if self.divides_steps:
+            return 0
+        slack = SLACK_CYCLES * self._drift_max
+        if self.clock.has_skipped:
+            return min(slack, int(SLACK_SHARE * (self.clock.total - self._run_step)))
+        return slack
+
+    def _total_steps(self) -> int:
+        """The script's, unless the run was given another end."""
+        view, length = self.member.view, self.length
+        if not length.steps:
+            return 0
+        stretch = (view.end_tokens or length.tokens) / (length.tokens or 1)
+        if view.merges_left is not None:
+            left = view.merges_left * view.inner_steps / self.member.opened.fragments
+            by_merges = view.run_tokens / (length.tokens or 1)
+            by_merges += left * self._step_count / self.own_steps / length.steps
+            stretch = min(stretch, by_merges) if view.end_tokens else by_merges
+        if abs(stretch - 1) <= SAME_LENGTH_SHARE:
+            stretch = 1
+        return max(1, math.ceil(length.steps * stretch * self.division.steps_factor - 1e-6))
+
+    def _epoch_at(self, step: int) -> int:
+        epochs = range(1, math.ceil(self.length.epochs))
+        return bisect_right(epochs, step, key=self.epoch_start)
+
+    def _read_shares(self) -> None:
+        view = self.member.view
+        self._learners = view.learners
+        self._stripe = view.stripe or (0.0, 1 / view.learners)
+        self._share = self._stripe[1] - self._stripe[0]
+
+    def _follow_run(self) -> None:
+        lead = self.clock.done - self._run_step if self.clock.total else 0
+        # At first the others' tokens are not reported yet, so every learner seems to be ahead.
+        if self.steps <= SLACK_CYCLES * self.member.view.inner_steps:
+            lead = min(0, lead)
+        before = self.division.size
+        self.division.follow(self._share, self._learners, lead / self._drift_max)
+        if (size := self.division.size) != before and self.division.direction:
+            REAL_HOST.logger("learner").info(
+                f"takes {size.fraction:.0%} of the batch until it is level with the run", lead=lead
             )
-        elif reason == "preempted":
-            self._launch.mark("preempted")
-        if not self._has_marked_end:
-            self._has_marked_end = True
-            self._launch.mark("left")
-        return self.hooks
-
-    def note_hold(self) -> None:
-        """In a short run it waits before its H-th step, perhaps for a learner that has failed."""
-        self._launch.mark("steady")
-
-    def note_error(self, error: BaseException | None) -> None:
-        """A restart helps neither after a usage error nor when the user has quit the debugger."""
-        if isinstance(error, UsageError | BdbQuit):
-            self._launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
-
-    @property
-    def _stretch(self) -> float:
-        return (self.member.view.end_tokens or self.length.tokens) / (self.length.tokens or 1)
-
-    @property
-    def _stripe(self) -> tuple[float, float]:
-        return self.member.view.stripe or (0.0, 1 / self.member.opened.learners_min)
 
     def _scaling(self) -> tuple[float, float]:
         """For `scale_rates`. A CUDA graph would replay this step's scaling for good."""
@@ -371,33 +381,6 @@ class SharedLength(OwnLength):
                 "steps call no optimizer hook, as in a CUDA graph, so it cannot; call "
                 "optimizer.step() outside the graph"
             )
-
-    def _finish_timed_step(self, loss: float) -> None:
-        synchronize(self._device)  # the CPU runs ahead of it
-        self._losses.append((self.taken_rows[0], loss))
-        is_sgd = self.length.batch.optimizer == "SGD"  # others ignore the gradient's scale
-        if is_sgd and len(self._losses) == self._losses.maxlen and is_summed([*self._losses]):
-            warn(
-                "the loss seems to be a sum over the batch, so SGD takes shorter steps on a part "
-                "of it; use the mean times the script's batch size, or remove split_batches"
-            )
-
-    def _epoch_from(self, first: int) -> int:
-        reached = int(self.progress * self.length.epochs + 1e-9)
-        return min(max(first, reached), math.ceil(self.length.epochs) - 1)
-
-    def _on_sigterm(self, *_: object) -> None:
-        if self.member.view.has_ended:
-            raise SystemExit(128 + signal.SIGTERM)
-        self._has_sigterm = True
-
-
-def _identity_of(device: torch.device) -> str:
-    """The same word in all processes on one GPU; empty if that cannot be told."""
-    ask = getattr(getattr(torch, device.type, None), "get_device_properties", None)
-    if not ask or not hasattr(gpu := ask(device), "uuid") or "MIG" in gpu.name:
-        return ""  # the instances of a divided GPU may have its UUID
-    return f"{gpu.uuid}/{getattr(gpu, 'pci_bus_id', '')}"  # some of AMD's have no UUID of their own
 
 
 def reseed(incarnation: int, merges: int, device: torch.device) -> None:

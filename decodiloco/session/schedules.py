@@ -1,4 +1,4 @@
-"""Makes a script's learning rate follow the run: its progress, and changes of `training.lr`.
+"""Makes a script's scheduler follow the progress of the run.
 
 The script steps its schedulers as it would alone. They are stepped further here, for what the
 other learners have trained.
@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median_high
 from typing import Any, NamedTuple
@@ -77,6 +76,13 @@ class FollowedSchedule:
         due = first + int(progress * self.total + 1e-6)
         count = self._count() if 0 <= self._count() - due <= LEAD_SHARE * self.total else due
         self._move_to(min(count, first + math.ceil(self.total) - 1))
+
+    def recompute(self) -> None:
+        """Steps it anew from its last saved state, in case it has built on a wrong rate."""
+        count = self._count()
+        if count > self._last.steps and not self._is_given_time:
+            self._load(self._last)
+            self._advance(count - self._count())
 
     def stay_within_total(self) -> None:
         """Before a step without a new batch. OneCycleLR fails beyond its end."""
@@ -234,37 +240,3 @@ def _copied(value: Any) -> Any:
     if type(value) is list:
         return [_copied(each) for each in value]
     return value.clone() if isinstance(value, torch.Tensor) else value
-
-
-def scale_rates(
-    optimizer: Any, scaling: Callable[[], tuple[float, float]], hooks: ExitStack
-) -> None:
-    """Changes rates and momentum only during each step, so that no scheduler builds on that.
-
-    `scaling` gives the factor of the rates and the power of the momentum.
-    """
-    saved: list[tuple[dict[str, Any], dict[str, Any]]] = []
-
-    def before(*_: object) -> None:
-        times, power = scaling()
-        if saved or times == power == 1:  # `super().step()` calls the hooks again
-            return
-        for group in (each for each in optimizer.param_groups if each.get("lr") is not None):
-            new = {"lr": group["lr"] * times}
-            if power != 1 and "betas" in group:
-                new["betas"] = group["betas"][0] ** power, group["betas"][1]
-            elif power != 1 and group["momentum"] < 1:
-                new["momentum"] = group["momentum"] ** power
-                # SGD sums its gradients, and each shall move the weights as far in the end.
-                new["lr"] *= (1 - new["momentum"]) / (1 - group["momentum"])
-            saved.append((group, {key: group[key] for key in new}))
-            group.update(new)
-
-    def after(*_: object) -> None:
-        while saved:
-            group, values = saved.pop()
-            group.update(values)
-
-    pre, post = map(torch.compiler.disable, (before, after))
-    hooks.enter_context(optimizer.register_step_pre_hook(pre))
-    hooks.enter_context(optimizer.register_step_post_hook(post))

@@ -1,12 +1,5 @@
 """The public API of a learner: join a run from any training loop.
 
-    with decodiloco.join("run.toml", learner="a", model=model, optimizer=optimizer) as session:
-        for batch in batches_from(session.cursor):
-            loss = train_one_step(model, optimizer, batch)
-            session.step(tokens=batch.numel(), loss=loss, cursor=batches.state())
-            if session.finished:
-                break
-
 The training thread only copies fragments, applies merged weights and reads small state. Everything
 else runs in the background, and the next `step` raises its errors.
 
@@ -20,36 +13,36 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, TypeVar, get_args
+from typing import Any, TypeVar
 
 import torch
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import changed_settings
-from decodiloco.config.rate_schedule import SCHEDULE_KEYS, learning_rate
+from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.config.times import LEAVE_SECONDS_MAX
-from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
-from decodiloco.learner.membership import StepReport
-from decodiloco.learner.step_hook import Loss, LossReader, MicroBatches, StepHook
-from decodiloco.learner.tensors.user_model import OutsideWatch, UserModel
+from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.launch import Launch
-from decodiloco.process.signals import watching_signals
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.ending import ScriptEnd, State
+from decodiloco.session.epoch_loop import EpochLoop
 from decodiloco.session.evaluation import ShownWeights, ValidationResults
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
-from decodiloco.session.variables import VariableWatch
-from streams.codec import pack, unpack
+from decodiloco.session.step_loop import StepLoop
+from decodiloco.session.stepping import StepReporter, check_reason, pack_cursor
+from streams.codec import unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
@@ -85,42 +78,67 @@ class Session:
         self,
         trained: UserModel,
         policy: OwnLength,
-        loop: SharedLoop | AloneLoop | None = None,
+        loop: EpochLoop | StepLoop | AloneLoop | None = None,
         host: Host = REAL_HOST,
         greater_is_better: bool = False,
     ) -> None:
         self.length = policy.length
-        self._model, self._policy, self._host = trained.module, policy, host
+        self._model = trained.module
+        self._policy = policy
+        self._shared = policy if isinstance(policy, SharedLength) else None
+        self._host = host
         self._member = policy.member
         self._loop = loop  # hands out batches or steps; None if the caller draws its own
         self._is_alone = isinstance(self._member, AloneMember)
-        self._losses = LossReader()
-        self._rate = InnerRate(trained.optimizers)
-        is_watched = host is REAL_HOST and not self._is_alone  # a simulation has many learners here
-        self._outside = OutsideWatch(trained) if is_watched else None
-        self._trained, is_restart = trained, self._member.view.is_restart
-        self._variables = VariableWatch(trained, is_restart) if is_watched else None
         self._results = ValidationResults(greater_is_better, policy.progress)
-        self._weights, self._averages = ShownWeights(trained, self._member), AverageHorizon(trained)
-        self._best = LostBestWatch(trained.state, self._weights.turns.stage_file, is_restart)
-        self._numbers, self._has_paused = list[float](), False  # see `_has_new_state`
+        self._reporter = StepReporter(trained, policy, host, self._results)
+        self._weights = ShownWeights(trained, self._member)
+        self._averages = AverageHorizon(trained)
+        stage_file, is_restart = self._weights.turns.stage_file, self._member.view.is_restart
+        self._best = LostBestWatch(trained.state, stage_file, is_restart)
         self._hook: StepHook | None = None
-        self._knows_settings = policy.scales_rates  # or the loop reads them, or was told to
         self._report: Callable[[float], None] | None = None  # within `merged_weights`
-        self._stays = False  # in the run after its end, to evaluate the final model
-        if isinstance(policy, SharedLength):
+        self._end: ScriptEnd | None = None
+        shared_loop = loop if isinstance(loop, SharedLoop) else None
+        if shared_loop is not None:
+            shared_loop.on_resume = self.resume_training
+            shared_loop.on_end = self.finish
+            shared_loop.is_evaluating = lambda: self._report is not None
+        if self._shared is not None:
             self._stay()
-        if isinstance(loop, SharedLoop):
-            loop.on_resume = self.resume_training
-            loop.is_evaluating = lambda: self._report is not None
+            self._end = ScriptEnd(self._shared, self._weights, shared_loop)
         if self.finished:
-            self._weights.finish(may_train=False)
+            self._on_finished()
 
     @property
     def is_main(self) -> bool:
-        """Whether this is the first rank of this folder's main learner: the one to save files."""
-        self._best.may_save = is_main = self._weights.turns.is_main
-        return is_main
+        """Whether this is the first rank of this folder's main learner: the one to save files.
+
+        After a `break`, it first calls `finish`.
+        """
+        self._finish_if_due()
+        turns = self._weights.turns
+        turns.is_guarded = True
+        self._best.may_save = turns.is_main
+        return turns.is_main
+
+    @property
+    def global_step(self) -> int:
+        """How many optimizer steps the script alone would have made. Each `step` raises it.
+
+        It goes on after a restart, and jumps over the steps that this learner does not take.
+        """
+        return self._counting_loop("global_step").global_steps()[1]
+
+    @property
+    def lr_factor(self) -> float:
+        """What the script's learning rates are multiplied by inside the next optimizer step."""
+        return self._policy.rate_factor()
+
+    @property
+    def momentum_power(self) -> float:
+        """The power to which the momentum, or Adam's first beta, is raised inside that step."""
+        return self._shared.division.momentum_power if self._shared else 1.0
 
     @property
     def finished(self) -> bool:
@@ -174,7 +192,7 @@ class Session:
 
         Like `clock`, it is as of the newest merge in this model, and the same on every rank.
         """
-        self._knows_settings = True
+        self._reporter.knows_settings = True
         opened, changed = self._member.opened, self._member.view.changed
         return changed_settings(opened, changed) if changed else opened
 
@@ -187,22 +205,46 @@ class Session:
         """Yields the number of each epoch, from `start`, and this learner's batches of it.
 
         Epochs that the run has already finished are skipped. After the loop, the model has the
-        final weights. The batches behave like the loader, but `len` counts only this learner's.
+        final weights. The batches behave like the loader. If this learner takes only some steps of
+        an epoch, `len` counts those.
         """
-        if self._loop is None or not self._loop.has_data:
+        if self._loop is None or isinstance(self._loop, StepLoop) or not self._loop.has_data:
             raise UsageError("session.epochs: pass `data` and `epochs` to decodiloco.join")
-        return self._loop.epochs(start)
+        return self._through(self._loop.epochs(start))
 
     def steps(self) -> Iterator[int]:
-        """Yields the step at which the script alone would be, until the model is the final one.
+        """Yields the script's steps, from 0. After the last one, the model is the final one.
 
-        To keep up with the run, it skips or repeats numbers. Tests of `step` or `step + 1` for a
-        multiple of 50 still hold; with a divided batch, for one of 5 or 8. The last number may come
-        several times.
+        A learner that is late, or cannot split the batch, skips numbers; see `every`.
         """
-        if self._loop is None or self._loop.has_data:
+        if self._loop is None or isinstance(self._loop, EpochLoop) or self._loop.has_data:
             raise UsageError("session.steps: pass `steps` and `tokens_per_step` to join")
-        return self._loop.steps()
+        return self._through(self._loop.steps())
+
+    def every(self, steps: int) -> bool:
+        """Whether the last `step` has brought `global_step` to or past a multiple of `steps`."""
+        if not hasattr(steps, "__index__") or steps < 1:
+            raise UsageError(f"session.every: pass a whole number above 0, not {steps!r}")
+        loop = self._counting_loop("every")
+        loop.uses_every = True
+        before, done = loop.global_steps()
+        return bool(before // steps < done // steps)
+
+    def finish(self) -> None:
+        """Ends the training of a script that stops early, and waits for the final model.
+
+        In the host's main learner, it ends the run. Weights that the script has loaded stay in the
+        model. After a `break`, `evaluate`, `merged_weights`, `is_main` and `close` call it too. It
+        does nothing after a signal or `leave=`, or while an exception is handled.
+        """
+        if self._report is not None:
+            raise UsageError("session.finish: call it after the evaluation")
+        if self._end is not None:
+            self._end_trial()
+            self._end.finish()
+            self._exit_if_preempted()
+        elif not self._is_alone:
+            raise UsageError("session.finish: state a length in `join`, or use session.leave")
 
     def batch_size(self, whole: int) -> int:
         """The rows to draw for a step of `steps`, if the script alone draws `whole`.
@@ -214,7 +256,7 @@ class Session:
         if self._loop is None or self._loop.has_data:
             raise UsageError("session.batch_size: pass `steps` and `tokens_per_step` to join")
         is_training = self._report is None and not self._member.view.has_ended
-        if is_training and isinstance(self._loop, SharedLoop):
+        if is_training and isinstance(self._loop, StepLoop):
             return self._loop.batch_size(int(whole))
         return whole
 
@@ -231,7 +273,8 @@ class Session:
         fragments into the live parameters. `loss` is in nats per token; `cursor` is any msgpack
         value up to 1 KiB that says where to resume in the data. At the end of the run it waits
         until `LearnerLeft` is on the tape, and `finished` becomes true. It also waits where more
-        steps would be wasted: after H steps while `learners_min` is not met, and at `end.tokens`.
+        steps would be wasted: after H steps while `learners_min` is not met, and at `end.tokens`
+        or the script's last step.
 
         If `join` was given a length, the session knows `tokens` and `cursor`; leave them out.
 
@@ -251,6 +294,7 @@ class Session:
             self._weights.hide(has_stepped=True)
             if self.finished:
                 self._weights.restore_final()
+            self._weights.mark()
             return
         if tokens is None:
             if self._loop is None:
@@ -259,7 +303,7 @@ class Session:
         self._check_report("step", tokens, leave)
         if self._hook is not None:
             raise UsageError("session.step: the attached optimizer calls it; use session.record")
-        self._step(int(tokens), loss, _pack_cursor("step", cursor), leave)
+        self._step(int(tokens), loss, pack_cursor("step", cursor), leave)
 
     def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Calls `function` while the model holds the merged weights, and records its loss.
@@ -268,10 +312,13 @@ class Session:
         `val` or `loss` of a dict; under several ranks, that of rank 0. It runs in evaluation mode
         and without gradients. Meanwhile the host holds a copy of the learner's own weights.
 
-        In `epochs` or `steps`, the merged weights stay until training goes on, to be saved.
+        In `epochs` or `steps`, the merged weights stay until training goes on, to be saved. If no
+        merge has come since the last evaluation, it measures this learner's own weights, and if the
+        script has loaded weights, those. Neither result is recorded.
         """
         if self._is_alone:
             return function(*args, **kwargs)
+        self._finish_if_due()
         modes = {module: module.training for module in self._model.modules()}
         try:
             self._model.eval()
@@ -298,21 +345,25 @@ class Session:
         if self._report is not None:  # within another such block
             yield self._report
             return
+        self._finish_if_due()
         if self.has_left_early:
             raise UsageError("this learner has left the run, and has no merged weights")
-        if not self.finished:
+        is_loaded = bool(self._weights.changed()) if self.finished else self._weights.are_loaded
+        is_shown = not (self.finished or is_loaded)
+        if is_shown:
             self._stay()
             self._weights.show()
-            self._has_paused = True
-        is_replaced = self.finished and self._weights.changed()  # as by the script's best weights
-        self._report = _ignore if is_replaced else self._report_loss
+        elif self._end and self._end.state is State.TRAINING:
+            warn("the script has replaced the weights, so those are evaluated, but not recorded")
+        self._reporter.has_paused = True
+        self._report = _ignore if is_loaded else self._report_loss
         try:
             yield self._report
         finally:
             self._report = None
             if not self.length.batches:  # the session cannot tell when training goes on
                 self._weights.hide()
-            elif not self.finished:
+            elif is_shown:
                 self._weights.keep(bool(self._loop and self._loop.has_batch))
                 if self._loop is not None:  # trainers have folders of their own
                     self._weights.turns.take(AFTER_EVALUATION)
@@ -341,7 +392,7 @@ class Session:
         the sum of the tokens, their mean loss, and the last cursor.
         """
         self._check_report("record", tokens, leave)
-        packed = _pack_cursor("record", cursor)
+        packed = pack_cursor("record", cursor)
         if self._is_alone:  # no hook sees the optimizer, so each batch counts as progress
             self._step(int(tokens), loss, packed, leave)
         elif self._hook is None:
@@ -361,12 +412,12 @@ class Session:
         is given up. Do not call it from a signal handler: set a flag there, and call this between
         two steps.
         """
-        _check_reason(reason)
+        check_reason(reason)
         self._detach()
-        with self._policy.leaving(reason):
+        with self._shared.leaving(reason) if self._shared else nullcontext():
             if not self._member.view.has_ended:
                 self._member.leave(reason, within_seconds)
-            elif self._stays:
+            elif self._reporter.stays:
                 self._member.conclude(None)
         self._weights.turns.end(AFTER_EVALUATION)
         self._best.warn_if_replaced(self._results.sign)
@@ -375,7 +426,8 @@ class Session:
         return self._member.view.has_left
 
     def close(self) -> None:
-        """Leaves, if the session has not ended yet."""
+        """Leaves, if the session has not ended yet. After a `break`, it first calls `finish`."""
+        self._finish_if_due()
         self.leave(self.leave_reason or "asked")
 
     # What a trainer's driver asks. Scripts of 0.4 could call these too, so they keep their names.
@@ -388,10 +440,13 @@ class Session:
         # The learner gets its own weights back, and its averages what the others' steps add.
         if self.finished and not self._weights.changed():
             self._weights.restore_final()  # the loop has updated its averages once more
-        elif isinstance(self._policy, SharedLength) and not self.finished:
-            self._has_paused |= begins_epoch
-            self._averages.look(self._policy.own_steps, begins_epoch)
+        elif self._shared and self._end and not self.finished:
+            self._end.resume()
+            self._shared.recover_rates()
+            self._reporter.has_paused |= begins_epoch
+            self._averages.look(self._shared.own_steps, begins_epoch)
             self._weights.hide()
+            self._weights.mark(is_training=True)
 
     def next_epoch(self, done: int) -> int:
         return self._policy.next_epoch(done)
@@ -420,10 +475,13 @@ class Session:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self._policy.note_error(error)
+        if self._shared:
+            self._shared.stages.note_error(error)
         if isinstance(error, Exception) and not self._member.view.has_ended:
             self._member.fail(error)
-        self.close()
+        if error is None:
+            self._finish_if_due()
+        self.leave(self.leave_reason or "asked")
 
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
         if self._member.view.has_ended:
@@ -433,14 +491,14 @@ class Session:
         if tokens < 0:
             raise UsageError(f"session.{call}: tokens must be >= 0, got {tokens}")
         if leave is not None:
-            _check_reason(leave)
+            check_reason(leave)
 
     def _report_loss(self, value: float) -> None:
         loss = self._results.sign * float(value)
         self._best.note(loss)
         if not self.finished:
             self._member.report_loss(loss)
-        elif self._stays:
+        elif self._reporter.stays:
             self._member.conclude(loss)
         else:
             self._host.logger("learner").warning(
@@ -448,49 +506,63 @@ class Session:
                 "the final evaluation if it has evaluated before"
             )
 
-    def _has_new_state(self) -> bool:
-        """Whether an evaluation or an epoch has changed a registered number, such as the best."""
-        before, has_paused, self._has_paused = self._numbers, self._has_paused, False
-        self._numbers = self._trained.state.numbers() if has_paused else before
-        return self._numbers != before
-
     def _stay(self) -> None:
-        if not self._stays and threading.current_thread() is threading.main_thread():
+        if not self._reporter.stays and threading.current_thread() is threading.main_thread():
             _STAYING[self] = os.getpid()
             # Unlike `atexit`, this runs while threads can still be started.
             threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]  # private
-        self._stays = True
+        self._reporter.stays = True
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
-        member, rate = self._member, self._rate
         if self._loop is not None:
             cursor = self._loop.end_step(tokens, cursor)
         self._weights.hide(has_stepped=True)
         self.resume_training()
-        with self._policy.stepping(leave) as leave:
-            factor = self._policy.rate_factor()
-            rates = rate.share_of_peak(), rate.current * factor, rate.of_adam * factor
-            self._results.note_step(loss := self._losses.read(loss))
-            draws = self._variables.after_step(loss) if self._variables else 0
-            is_drawing = self._loop and not self._loop.has_data
-            tokens, work = self._policy.work(tokens, loss, draws if is_drawing else 0)
-            more = self._stays, work, self._has_new_state()
-            member.step(StepReport(tokens, loss, cursor, leave, *rates, *more))
-            self._warn_of_unread_rate()
-            if self._outside is not None:
-                self._outside.after_step()
-            owes_step = self._loop and self._loop.owes_step and member.view.progress == 1
-            if member.view.is_held and not owes_step:
-                self._policy.note_hold()
-                with watching_signals() as signals:
-                    while member.view.is_held:
-                        member.hold(bool(signals))
-        if self.finished and self._stays:
-            is_done = isinstance(self._loop, SharedLoop) and not self._loop.may_train_on
-            self._weights.finish(self._loop is not None, is_done and self._policy.is_hooked)
-        if self._policy.handles_sigterm and self.leave_reason == "preempted" and not self.finished:
-            self.leave("preempted")
-            raise SystemExit(128 + signal.SIGTERM)
+        self._reporter.report(tokens, loss, cursor, leave)
+        if self.finished or (self._reporter.trial and self._reporter.trial.is_over):
+            self._end_trial()
+        if self.finished and self._reporter.stays:
+            self._on_finished()
+        self._exit_if_preempted()
+        if self._shared and self.length.batches:
+            self._weights.mark()
+            self._finish_if_due()
+
+    def _counting_loop(self, call: str) -> SharedLoop | AloneLoop:
+        if self._loop is None:
+            raise UsageError(f"session.{call}: pass `epochs` or `steps` to decodiloco.join")
+        return self._loop
+
+    def _through(self, items: Iterator[T]) -> Iterator[T]:
+        yield from self._end.through(items) if self._end else items
+        self._end_trial()
+        self._exit_if_preempted()
+
+    def _finish_if_due(self) -> None:
+        if self._end and self._report is None and self._end.is_due:
+            self.finish()
+
+    def _on_finished(self) -> None:
+        if self._end:
+            self._end.on_finished()
+        else:
+            self._weights.finish(may_train=False)
+
+    def _exit_if_preempted(self) -> None:
+        """Also for a script with a handler of its own, if that has no further step to leave at."""
+        if self._shared and self._end and self.leave_reason == "preempted":
+            is_ours = self._shared.stages.handles_sigterm or self._end.state is State.PARTED
+            if is_ours and not self._member.view.has_ended:
+                self.leave("preempted")
+                raise SystemExit(128 + signal.SIGTERM)
+
+    def _end_trial(self) -> None:
+        """Under `up --check`, exits before the script can save its model."""
+        if self._reporter.trial is not None:
+            self._reporter.trial = None
+            Launch.read().mark("checked")
+            self.leave()
+            raise SystemExit(0)
 
     def _report_step(self, done: MicroBatches) -> None:
         try:
@@ -498,15 +570,6 @@ class Session:
         finally:
             if self._member.view.has_ended:
                 self._detach()
-
-    def _warn_of_unread_rate(self) -> None:
-        changed = () if self._knows_settings else self._member.view.changed
-        if any(key in ("training.lr", *SCHEDULE_KEYS) for key, _ in changed):
-            self._knows_settings = True
-            self._host.logger("learner").warning(
-                "the run's learning rate or end was changed, but this loop keeps its own schedule; "
-                "to follow the run, read session.lr or session.settings in every step"
-            )
 
     def _detach(self) -> None:
         if self._hook is not None:
@@ -520,30 +583,13 @@ _STAYING: dict[Session, int] = {}  # with their pids, since a loader's forked wo
 def _close_at_exit() -> None:
     error = getattr(sys, "last_value", None)
     for session in [each for each, pid in _STAYING.items() if pid == os.getpid()]:
+        if session._end and session._loop and error is None:
+            session._end.finish(is_exiting=True)
         session.__exit__(error and type(error), error, None)
-        if session.finished and session._weights.changed():
-            Launch.read().mark("replaced")
+        if session.finished:
+            Launch.read().mark("replaced" if session._weights.changed() else "kept")
         session._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
 
 
 def _ignore(loss: float) -> None:
     pass
-
-
-def _check_reason(reason: str) -> None:
-    if reason not in get_args(LeaveReason):
-        raise UsageError(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
-
-
-def _pack_cursor(call: str, cursor: Any) -> bytes:
-    if cursor is None:
-        return b""
-    try:
-        packed = pack(cursor)
-    except (TypeError, ValueError, OverflowError) as error:
-        raise UsageError(f"session.{call}: cursor is not a msgpack value: {error}") from None
-    if len(packed) > CURSOR_BYTES_MAX:
-        raise UsageError(
-            f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
-        )
-    return packed

@@ -30,6 +30,7 @@ class FileTurns:
         launch = Launch.read()
         is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
         self.is_main = is_first_rank and launch.role != "sibling"
+        self.is_guarded = False  # the script asks for `is_main`, and so needs no turns to save
         path = Path(launch.stage_file).parent / "turns.lock"
         # A script in a container may not have the launcher's folder.
         has_turns = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
@@ -39,6 +40,8 @@ class FileTurns:
             self.take(LAST_LINES)
 
     def take(self, turn: int) -> None:
+        if turn == AFTER_EVALUATION and self.is_guarded:
+            return
         seconds = LAST_LINES_SECONDS_MAX if turn == LAST_LINES else SAVE_SECONDS_MAX
         for look in range(int(seconds / TURN_POLL_SECONDS)):
             try:

@@ -1,6 +1,6 @@
 """Time, loss and traffic of `tests/parity/scripts.py` under the launcher, against each one alone.
 
-python -m tests.bench.bench_sooner [cores] [paced] [ddp] [scripts]
+python -m tests.bench.bench_sooner [cores] [halves] [starts] [paced] [ddp] [scripts]
 
 Times are from the command to its exit, so this needs two idle cores. `paced` also needs root.
 """
@@ -69,6 +69,28 @@ def cores(root):
             timed(Folder(root), *TORCHRUN, *ranks, "--local-addr", "127.0.0.1", SCRIPT[1], *words),
         )
         show("divide=steps", up(Folder(root), ("--learners", 2, "--set", "divide=steps"), words))
+
+
+def halves(root):
+    """Two learners, against two unconnected scripts with half the batch each."""
+    words = *GPT, "--length", 2
+    with ThreadPoolExecutor() as pool:
+        both = [pool.submit(timed, Folder(root), *SCRIPT, *words, "--batch", 6) for _ in range(2)]
+    slower = max(each.result() for each in both)
+    compare("half of gpt", slower, "two learners", up(Folder(root), ("--learners", 2), words))
+
+
+def starts(root):
+    """The parts of five starts beside a busy core."""
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
+        try:
+            for _ in range(5):
+                folder = Folder(root)
+                result = up(folder, ("--learners", 4), ("conv", "--length", 0.5))
+                logs = "".join(map(Path.read_text, folder.folder.glob("runs/*/logs/*.log")))
+                print(f"{logs.count('until it is level')} corrections{result.detail}", flush=True)
+        finally:
+            busy.kill()
 
 
 def paced(root):
@@ -199,6 +221,7 @@ def compare(title, alone, name, result):
 
 if __name__ == "__main__":
     parts = {"cores": cores, "paced": paced, "ddp": paced_ddp, "scripts": six_scripts}
+    parts |= {"halves": halves, "starts": starts}
     for part in sys.argv[1:] or parts:
         with tempfile.TemporaryDirectory() as folder:
             parts[part](Path(folder))

@@ -9,24 +9,14 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from decodiloco.health.batch_parts import part_lines
 from decodiloco.protocol.shares import stripe_of
-from decodiloco.session.length import measure_data
+from decodiloco.session.clock import StepClock
+from decodiloco.session.length import ScriptLength, measure_data
 from decodiloco.session.parts import BatchDivision, ScriptBatch
-from decodiloco.session.schedules import scale_rates
-from decodiloco.session.step_numbers import StepCounter
+from decodiloco.session.scaling import ScaledSteps
+from decodiloco.session.step_times import StepTimes, TimedStep
 from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
-
-
-def parts_over(division, shares, seconds_of=float):
-    """The different parts that it settles on."""
-    parts = []
-    for share in shares:
-        rows, batches = division.rows, division.take_batches()
-        division.note_step(rows, batches, rows * batches, seconds_of(rows) * batches)
-        division.follow(share)
-        parts += [division.part] if division.part not in (None, *parts[-1:]) else []
-    return parts
+from decodiloco.session.work_report import WorkReport
 
 
 @pytest.mark.parametrize(
@@ -45,59 +35,98 @@ def parts_over(division, shares, seconds_of=float):
 def test_accumulation_is_divided_before_rows_and_rows_before_steps(
     script, share, rows_max, expected
 ):
-    [part] = parts_over(BatchDivision(script, share, rows_max=rows_max), [share] * 50)
+    part = BatchDivision(script, share, round(1 / share), rows_max).part
 
     assert (part.batches, part.rows, round(part.steps, 2)) == expected
 
 
-@pytest.mark.parametrize(("is_timed", "rows"), [(True, 16), (False, 4)])
-def test_rows_are_divided_only_while_the_device_is_full_unless_forced(is_timed, rows):
-    division = BatchDivision(ScriptBatch(1, 64), 1 / 16, is_timed)
+def test_a_part_ignores_noise_and_follows_a_guest_whatever_the_step_times():
+    random, division, rows = Random(0), BatchDivision(ScriptBatch(1, 64), 1 / 2, 2), []
 
-    [part] = parts_over(division, [1 / 16] * 60, lambda rows: max(16, rows))
+    for learners in [2] * 500 + [4] * 500:
+        noise = random.uniform(0.5, 1.5) if len(rows) != 500 else 1.25
+        division.follow(noise / learners, learners, lead=random.uniform(-1, 1))
+        rows.append(division.size.rows)
 
-    assert part.rows == rows
-    assert ("--set divide=batch" in part_lines({"a": part})[0]) == is_timed
-    assert BatchDivision(ScriptBatch(1, 64), 1 / 2, is_timed, earlier=part).part == part
+    assert rows == [32] * 500 + [16] * 500
 
 
-def test_a_part_ignores_noise_and_follows_a_guest():
-    random = Random(0)
-    shares = [each * random.uniform(0.85, 1.15) for each in [1 / 2] * 2000 + [1 / 4] * 2000]
+@pytest.mark.parametrize(("lead", "rows"), [(1.1, 36), (-1.1, 16)])
+def test_a_learner_that_has_drifted_takes_another_size_until_it_is_level(lead, rows):
+    division, taken = BatchDivision(ScriptBatch(1, 48), 1 / 2, 2), []
 
-    parts = parts_over(BatchDivision(ScriptBatch(1, 12), 1 / 2), shares)
+    for now in (lead, lead / 2, 0):
+        division.follow(1 / 2, 2, now)
+        taken.append((division.size.rows, division.part.rows))
 
-    assert [each.rows for each in parts] == [6, 3]
+    assert taken == [(rows, 24), (rows, 24), (24, 24)]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_joins_and_leaves_of_unequal_learners_leave_a_compiled_model_a_graph_to_evaluate(seed):
+    random, division, rows = Random(seed), BatchDivision(ScriptBatch(1, 256), 1 / 4, 4), set()
+    own, *others = (random.uniform(1, 2) for _ in range(4))
+
+    for _ in range(100):
+        present = random.sample(others, random.randint(0, 3))
+        division.follow(own / (own + sum(present)), 1 + len(present), random.uniform(-2, 2))
+        rows.add(division.size.rows)
+
+    assert len(rows) < 8
+
+
+@pytest.mark.parametrize(("period", "speed"), [(8, 800), (100, 3200)])
+def test_a_loaders_stalls_count_for_the_speed_and_a_rare_pause_does_not(period, speed):
+    times = StepTimes()
+
+    for step in range(200):
+        times.note(TimedStep(32, 32, 0.01 if step % period else 0.25))
+
+    assert times.speed == pytest.approx(speed)
+
+
+@pytest.mark.parametrize(
+    ("rows", "shares_device", "seconds"), [(0, False, 50), (0, True, 0), (8, False, 0)]
+)
+def test_the_time_alone_is_estimated_only_from_a_throughput_as_alone(rows, shares_device, seconds):
+    length = ScriptLength(batches=100, batch_tokens=8, batch=ScriptBatch(1, rows))
+    report = WorkReport(length, [torch.optim.SGD([torch.zeros(1)])], shares_device)
+    report.note_rate(0, is_placed=True)
+    for _ in range(9):
+        report.note_step(TimedStep(rows, 8, 0.5), loss=1.0)
+
+    work = report.work(BatchDivision(length.batch, 1 / 2, 2).part, 9, None)
+
+    assert work.alone_seconds == seconds
 
 
 def test_a_fraction_of_a_batch_is_taken_in_turns():
-    division = BatchDivision(ScriptBatch(3), 1 / 2)
+    division = BatchDivision(ScriptBatch(3), 1 / 2, 2)
 
     assert [division.take_batches() for _ in range(4)] == [2, 1, 2, 1]
 
 
 @pytest.mark.parametrize("pace", [0.3, 0.9, 1, 1.1, 4])
-def test_a_counter_stays_near_the_run_and_meets_each_mark_once(pace):
-    counter, numbers = StepCounter(slack=10), []
-    counter.periods = 37, 100
-    for step in range(1, int(990 / pace) + 1):
-        counter.advance(1, int(step * pace), 990)
-        numbers.append(counter.done)
-        assert abs(counter.done - step * pace) < 18
+def test_a_clock_rises_keeps_up_with_the_run_and_meets_each_mark_once(pace):
+    clock, numbers = StepClock(990), []
+    clock.periods = 37, 100
+    while not clock.is_over:
+        clock.advance(1, target := int((len(numbers) + 1) * pace) - 10)
+        numbers.append(clock.done)
+        assert clock.done > min(990, target) - 8
 
-    marks = sorted({*range(37, 990, 37), *range(100, 990, 100)})
-    assert [each for each in numbers if each in marks] == marks
-    assert pace != 1 or numbers == [*range(1, 990), 989]
+    assert numbers == sorted({*numbers, *range(37, 990, 37), *range(100, 990, 100), 989, 990})
+    assert pace > 1 or len(numbers) == 990
 
 
-@pytest.mark.parametrize(("own", "done"), [(0, 250), (245, 245), (210, 250), (190, 199)])
+@pytest.mark.parametrize(("own", "done"), [(0, 250), (255, 255), (210, 250), (190, 199)])
 def test_a_late_learner_takes_the_runs_step_after_a_save_that_it_has_missed(own, done):
-    counter = StepCounter(slack=10)
-    counter.periods = (100,)
+    clock = StepClock(990)
+    clock.periods = (100,)
 
-    counter.resume(own, 250)
+    clock.resume(own, 250)
 
-    assert counter.done == done
+    assert clock.done == done
 
 
 def striped(loader, stripe, cursor=None):
@@ -161,12 +190,12 @@ def test_the_batches_of_a_scripts_own_sampler_stay_whole():
 )
 def test_an_eighth_of_the_batch_has_less_momentum_only_during_a_step(kind, own, lowered):
     division, build = (
-        BatchDivision(ScriptBatch(8, optimizer=kind), 1 / 8),
+        BatchDivision(ScriptBatch(8, optimizer=kind), 1 / 8, 8),
         getattr(torch.optim, kind),
     )
     ours, theirs = torch.zeros(1), torch.zeros(1)
     optimizer, expected = build([ours], lr=1, **own), build([theirs], **lowered)
-    scale_rates(optimizer, lambda: (division.lr_factor, division.momentum_power), ExitStack())
+    ScaledSteps(optimizer, lambda: (division.lr_factor, division.momentum_power), ExitStack())
 
     for gradient in torch.tensor([[1.0], [-3.0], [2.0]]):
         ours.grad = theirs.grad = gradient

@@ -1,5 +1,6 @@
 """Plain loops that divide their batch, beside a real syncer in virtual time."""
 
+import warnings
 from collections import defaultdict
 from contextlib import nullcontext
 from functools import partial
@@ -115,7 +116,7 @@ def test_the_host_takes_the_whole_batch_again_when_its_capped_guest_is_killed():
     run.play()
 
     assert parts_of(run, "a") == [24, 12, 24]
-    assert {len(each.rows) for each in loop.steps["b"]} == {10}
+    assert max(len(each.rows) for each in loop.steps["b"]) == 10
     assert loop.seen > 0.95
 
 
@@ -125,7 +126,8 @@ def test_a_restarted_learner_has_its_part_from_its_first_step():
     run.scheduler.call_later(100, run.start("b", first, 1, slowness=3).kill)
     run.start("b", second, 103, slowness=3)
 
-    run.play()
+    with pytest.warns(RuntimeWarning, match="after this restart"):
+        run.play()
 
     assert {len(each.rows) for each in second.steps["b"]} == {6}
 
@@ -157,17 +159,22 @@ def by_steps(whole, accumulated, process):
 
 
 @pytest.mark.parametrize(
-    ("whole", "period", "end"), [(5, 5, {}), (13, 8, {}), (1, 50, {}), (12, 5, {"tokens": 50_000})]
+    ("whole", "period", "end"), [(5, 5, {}), (13, 8, {}), (1, 50, {}), (12, 50, {"tokens": 50_000})]
 )
 def test_a_loop_by_steps_meets_each_evaluation_once_and_ends_at_its_last_number(whole, period, end):
-    with pytest.warns(RuntimeWarning, match="would train") if end else nullcontext():
+    with warnings.catch_warnings(record=True, action="always") as caught:
         run = VirtualRun(3, end=end).play(partial(by_steps, whole, 1))
 
+    assert any("use session.every(n)" in str(each.message) for each in caught) == (period == 50)
     for numbers in run.results.values():
         assert [each for each in numbers if each % period == 0] == [*range(0, 303, period)]
-        assert numbers[-1] == 302 > numbers[-12]
+        assert numbers[-1] == 302 > numbers[-2]
 
 
-def test_a_loop_that_accumulates_by_its_numbers_gets_whole_groups():
-    for numbers in VirtualRun(3).play(partial(by_steps, 5, 4)).results.values():
-        assert [each % 4 for each in numbers] == [0, 1, 2, 3] * (len(numbers) // 4)
+@pytest.mark.parametrize("whole", [1, 5])
+def test_a_loop_that_accumulates_by_its_numbers_gets_whole_groups(whole):
+    with pytest.warns(RuntimeWarning, match="session.every") if whole == 1 else nullcontext():
+        run = VirtualRun(3).play(partial(by_steps, whole, 4))
+
+    for numbers in run.results.values():
+        assert [each % 4 for each in numbers] == [each % 4 for each in range(len(numbers))]

@@ -4,8 +4,8 @@ It stands in for the launcher only: the script creates the run, and chooses its 
 """
 
 import random
-from collections import Counter
-from contextlib import ExitStack
+from collections import Counter, defaultdict
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -21,8 +21,10 @@ from decodiloco.connect.backends import Backends
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import append_opening
 from decodiloco.process import kernel_loading
+from decodiloco.process.launch import Launch
 from decodiloco.session.join import join_script
 from decodiloco.session.lost_best import LostBestWatch
+from decodiloco.session.outside import OutsideWatch
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from replay.world import ports
@@ -48,6 +50,8 @@ class VirtualRun:
         self._store = WorldStore(self.blobs, self._network, set())
         self._run, self._seed, self._processes, self._disks = run, seed, [], {}
         self._starting = None  # a script does not block before it joins
+        self.launches = {}  # by learner, what its launcher would tell it
+        self.signals = defaultdict(list)  # by learner, those that its handlers have got
         self._is_created = False
         self._names = {}  # of the learners, by their scripts' threads
         self._generators, self._drawing = {}, None  # states by script, and whose are in place
@@ -58,6 +62,7 @@ class VirtualRun:
 
         def main():
             self._starting = process, backends, self._config(**here)
+            self._names[getcurrent()] = name
             self._hand_generators_to(getcurrent())
             self.results[name] = script(process)
 
@@ -78,8 +83,11 @@ class VirtualRun:
                 patch.setattr(module, "is_alone", lambda _: False)
             patch.setattr(module, "ensure_run", self._create)
             # These are for a process with one learner.
-            patch.setattr("decodiloco.session.policy.handle_sigterm", lambda _: False)
-            patch.setattr("decodiloco.session.session.OutsideWatch", lambda _: None)
+            patch.setattr("decodiloco.session.stages.handle_sigterm", lambda _: False)
+            for name in ("stages", "stepping", "ending"):
+                patch.setattr(f"decodiloco.session.{name}.watching_signals", self._watch_signals)
+            patch.setattr("decodiloco.session.check.trial.HeapWatch", OutsideWatch)
+            patch.setattr(Launch, "read", partial(self._launch, Launch.read))
             patch.setattr("decodiloco.session.session._STAYING", {})
             watch = partial(self._watch_best, stack.enter_context(TemporaryDirectory()))
             patch.setattr("decodiloco.session.session.LostBestWatch", watch)
@@ -119,8 +127,13 @@ class VirtualRun:
 
     def _join(self, config, learner, trained, length, *_, **options):
         process, backends, config = self._starting
-        self._names[getcurrent()] = name = process.machine.name
-        return join_script(config, name, trained, length, backends, **options)
+        return join_script(config, process.machine.name, trained, length, backends, **options)
+
+    def _launch(self, read):
+        return replace(read(), **self.launches.get(self._names.get(getcurrent()), {}))
+
+    def _watch_signals(self, *_):
+        return nullcontext(self.signals[self._names[getcurrent()]])
 
     def _watch_best(self, folder, state, _, is_restart):
         return LostBestWatch(state, f"{folder}/{self._names[getcurrent()]}.stage", is_restart)

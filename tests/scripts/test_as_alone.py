@@ -104,6 +104,7 @@ def by_steps(process, draws=np.random, result=lambda _: 1.0, **options):
         seen.append(draws.random())
         process.compute("step", 1)
         session.step(loss=seen[-1])
+        session.every(10)
     session.evaluate(result, process.machine.name)
     return seen
 
@@ -140,7 +141,10 @@ def test_a_step_after_an_evaluation_counts_and_other_weights_are_not_reported_as
         for step in session.steps():
             own = model[0].item()
             if is_first := (process.machine.name, step) == ("a", 1):
-                assert session.evaluate(model[0].item) == model[0].item() != own
+                assert session.evaluate(model[0].item) == model[0].item() == own
+            if not merged and process.machine.name == "a" and session.clock.step > 2:
+                merged.append(session.evaluate(model[0].item))
+                assert merged == [model[0].item()] != [own]
             model[0].data += 1
             process.compute("step", 1)
             session.step(loss=1.0)
@@ -149,13 +153,13 @@ def test_a_step_after_an_evaluation_counts_and_other_weights_are_not_reported_as
         session.evaluate(lambda: 7.0)
         session.close()
 
-    run = VirtualRun(2)  # so nothing is merged during the first steps
+    run, merged = VirtualRun(2), []  # so nothing is merged during the first steps
     run.start("a", script)
     run.start("b", script, 20)
 
     run.play()
 
-    assert [each.step for each in run.events_of(EvaluationReported)] == [0]
+    assert [each.loss for each in run.events_of(EvaluationReported)] == merged != []
 
 
 def test_registered_objects_come_back_in_place_and_the_model_is_left_alone():
@@ -272,7 +276,7 @@ def rates_of_counted_loops(has_swa):
     return run.play().results
 
 
-def test_a_slow_learner_takes_the_runs_rate_and_a_repeated_epoch_keeps_its_own():
+def test_a_slow_learner_takes_the_runs_rate():
     rates = rates_of_counted_loops(has_swa=False)
 
     assert {*rates["a"]} == {(0, 1), (1, 0.5), (2, 0.25)}
@@ -307,9 +311,11 @@ def test_a_loop_that_stops_at_the_length_has_each_epoch_once_and_the_final_model
     assert [*VirtualRun(2).play(script).results.values()] == [([0, 1, 2, 3], True)] * 2
 
 
+@pytest.mark.filterwarnings("ignore:.*compute schedules from")
 def test_the_length_is_the_learners_for_a_mean_and_the_scripts_for_a_schedule():
-    loader, args = EpochBatches(range(100), iter(())), SimpleNamespace(epochs=3)
-    loader.length, optimizer = 40, torch.optim.SGD([torch.zeros(1)], 1)
+    source = SimpleNamespace(batches_left=lambda: 40, is_evaluating=bool)
+    loader, args = EpochBatches(range(100), source, 100, True), SimpleNamespace(epochs=3)
+    optimizer = torch.optim.SGD([torch.zeros(1)], 1)
 
     for _ in range(100):  # Python changes instructions that run often
         steps = len(loader)

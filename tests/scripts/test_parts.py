@@ -1,6 +1,6 @@
 """Dealing, length, schedules, output, GPUs and folders of a script, without a run."""
 
-from contextlib import ExitStack
+import warnings
 from itertools import accumulate, cycle, islice
 from pathlib import Path
 
@@ -15,10 +15,11 @@ import decodiloco
 from decodiloco.launch.earlier_run import script_tables
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import share_gpus
+from decodiloco.session.clock import StepClock
 from decodiloco.session.data_order import DataShard, ShardedBatches, sharded_order
 from decodiloco.session.length import measure_data, tokens_in
-from decodiloco.session.schedules import FollowedSchedule, scale_rates
-from decodiloco.session.step_numbers import next_step
+from decodiloco.session.released import RoundNumbers
+from decodiloco.session.schedules import FollowedSchedule
 from streams.errors import UsageError
 from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
 
@@ -150,22 +151,15 @@ def test_a_schedule_follows_only_while_the_script_steps_it(stepped, count):
 
 @given(st.lists(st.integers(0, 16), min_size=1, max_size=9).filter(any))
 def test_step_numbers_rise_and_keep_each_fiftieth_with_the_one_before(strides):
-    numbers, places = [0], accumulate(cycle([*strides, len(strides) + 1]))
-    while numbers[-1] < 999:
-        numbers.append(next_step(numbers[-1], next(places), 1000))
+    places = accumulate(cycle([*strides, len(strides) + 1]))
+    rounded, numbers = RoundNumbers(clock := StepClock(1000), 1000), []
+    with warnings.catch_warnings(action="ignore"):
+        while not clock.is_over:
+            numbers.append(rounded.at(clock.done, uses_every=False))
+            clock.advance(1, next(places))
 
     assert numbers == sorted({*numbers})
     assert {*range(0, 1000, 50), *range(49, 1000, 50)} <= {*numbers}
-
-
-def test_a_scaled_rate_moves_the_weights_and_is_hidden_from_the_scheduler():
-    [group] = (optimizer := sgd()).param_groups
-    group["params"][0].grad = torch.ones(1)
-
-    scale_rates(optimizer, lambda: (0.25, 1.0), ExitStack())
-    optimizer.step()
-
-    assert (group["params"][0].item(), group["lr"]) == (-0.25, 1.0)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections import deque
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Collection, Iterator, Mapping, MutableMapping
 from enum import Enum
 from logging import Logger
 from pathlib import Path
@@ -42,7 +42,10 @@ Pairs = list[tuple[torch.Tensor, torch.Tensor]]  # each a copy, and the model's 
 class RegisteredState:
     """Tensors and objects are restored in place; a number is replaced in the script's dict."""
 
-    def __init__(self, model: nn.Module, entries: dict[str, Any]) -> None:
+    def __init__(
+        self, model: nn.Module, entries: dict[str, Any], averages: Collection[str] | None = None
+    ) -> None:
+        self._declared = averages
         self.entries, self.is_restored = entries, False
         self.plateaus: list[Any] = []  # schedulers, which the session registers itself
         self.lowest_loss = math.inf  # of the evaluations that these entries have seen
@@ -55,6 +58,12 @@ class RegisteredState:
         for name, each in entries.items():
             if self._read(each) is None and hasattr(each, "__slots__"):
                 raise UsageError(f"join: state[{name!r}] cannot be read; give it a state_dict")
+        for name in averages or ():
+            if name not in entries or not self._pairs(name):
+                raise UsageError(
+                    f"join: `averages` names {name!r}, which is no entry of `state` with tensors "
+                    'like the model\'s; pass a list of such keys, as in averages=["ema"]'
+                )
 
     def get_extra_state(self) -> Any:
         return [self._read(self.entries), self._read(self.plateaus), self.lowest_loss]
@@ -80,8 +89,9 @@ class RegisteredState:
         return len(others) < len([*leaves(read)]) or abs(self.lowest_loss) in values
 
     def copies(self) -> dict[str, Pairs]:
-        """By entry. Best weights are left out: they belong to this learner's best loss."""
-        return {name: pairs for name in self.entries if (pairs := self._pairs(name))}
+        """By entry: the declared averages, or else all but best weights, which stay its own."""
+        names = self.entries if self._declared is None else self._declared
+        return {name: pairs for name in names if (pairs := self._pairs(name))}
 
     def averages(self) -> dict[str, torch.Tensor]:
         """The `copies` and the counters beside them, which all learners agree on at the end."""
@@ -104,7 +114,8 @@ class RegisteredState:
         return []
 
     def _leaves(self, name: str) -> list[Any]:
-        return [*leaves(self._read({name: self.entries[name]}), without=BEST_NAME)]
+        without = BEST_NAME if self._declared is None else None
+        return [*leaves(self._read({name: self.entries[name]}), without)]
 
     def _read(self, value: Any, depth: int = 0) -> Any:
         """The value as lists and dicts of live tensors and numbers, with None for anything else."""

@@ -5,7 +5,7 @@ commands work on host copies while the next step runs.
 
 `learners_needed`, `awaited` and `next_action` decide when training waits, because further steps
 would only use up the run's tokens. That is before the first round, while the run lacks learners,
-and once it has trained all its tokens.
+and once it has trained all its tokens, or the script all its steps.
 
 `due_offers` says which fragments a learner submits next, and for which rounds. With enough
 bandwidth, these are the open rounds. On a slower connection, uploads that queue would all be late.
@@ -288,12 +288,20 @@ def awaited(state: LearnerState) -> Awaited:
     """What training waits for; empty if it may go on."""
     if not state.is_active or state.final or state.refresh == "heal":
         return ""
-    has_all_tokens = state.end.tokens is not None and state.run_tokens >= state.end.tokens
+    is_done = state.end.tokens is not None and state.run_tokens >= state.end.tokens
+    if state.is_idle or (state.work and state.work.step):  # a script ends by its steps
+        is_done = state.is_idle
     if not (state.round or state.closing) and learners_needed(state) > 1:
         # The first H steps are not wasted, since they make up the first deltas.
         has_period = state.learner_step >= state.settings.inner_steps
-        return "other learners" if has_period or has_all_tokens else ""
-    return "last merges" if has_all_tokens else ""
+        return "other learners" if has_period or is_done else ""
+    return "last merges" if is_done else ""
+
+
+def has_nothing_to_offer(state: LearnerState) -> bool:
+    """Whether a round asks for a fragment in which all of this learner's tokens are merged."""
+    asked = filter(unanswered_round, state.fragments)
+    return any(each.anchor.tokens_trained == state.tokens_trained for each in asked)
 
 
 def next_action(state: LearnerState, adopted: Collection[int]) -> HoldAction:

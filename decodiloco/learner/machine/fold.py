@@ -57,6 +57,8 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return residuals.restore(state, event.residuals)
         case local.StepTrained():
             return checkpoints.drop_unwritten(_on_step_trained(state, event))
+        case local.TrainingEnded():
+            return replace(state, is_idle=True, work=event.work)
         case local.FragmentsCopied():
             return _count_copies(rounds.on_fragments_copied(state, event))
         case local.OfferStarted() | local.OfferStored() | local.OfferFailed():
@@ -245,6 +247,9 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
 
 def _on_learner_left(state: LearnerState, event: events.LearnerLeft) -> LearnerState:
     if not state.incarnation:
+        if state.work and state.work.step:  # only offers have it, and the script has trained on
+            step = state.work.step + event.learner_step - state.learner_step
+            state = replace(state, work=state.work.model_copy(update={"step": step}))
         return _continue_counters(state, event)
     if event.incarnation != state.incarnation:
         return state

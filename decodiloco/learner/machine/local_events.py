@@ -46,6 +46,12 @@ class StepTrained(Value):
     work: ScriptWork | None = None
 
 
+class TrainingEnded(Value):
+    """The script has made its last step. Further offers report this `work`."""
+
+    work: ScriptWork
+
+
 class FragmentsCopied(Value):
     """These fragments were copied to host memory, and all earlier copies dropped."""
 
@@ -206,6 +212,7 @@ LocalEvent = (
     ModelLoaded
     | ResidualsRestored
     | StepTrained
+    | TrainingEnded
     | FragmentsCopied
     | VersionsAdopted
     | VersionsPinned

@@ -14,7 +14,7 @@ from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
 from decodiloco.learner.machine.state import DraftCheckpoint, DraftOffer, LearnerState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import LOW_RATE_MIN, Adoption, Moments
+from streams.event_parts import LOW_RATE_MIN, Adoption, Moments, ScriptWork
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -123,8 +123,18 @@ def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
         line=traffic.bandwidth_to_report(state),
         cooldown=state.cooldown,
         low_rate=_low_rate(state, draft.movement, copy.inner_steps),
-        work=state.work if rules_of(state.rules).shares_by_speed else None,
+        work=_work_to_report(state),
     )
+
+
+def _work_to_report(state: LearnerState) -> ScriptWork | None:
+    """Without what the release that created the run cannot read."""
+    rules = rules_of(state.rules)
+    if state.work is None or not rules.shares_by_speed:
+        return None
+    if rules.counts_script_steps:
+        return state.work
+    return state.work.model_copy(update={"step": 0, "split_speedup": 0.0})
 
 
 def _checkpoint_message(state: LearnerState, draft: DraftCheckpoint) -> LearnerMessage:

@@ -296,6 +296,7 @@ class LearnerState(Value):
     buffers: BuffersStored | None = None  # the first of the newest merge that has any
     # One version of each fragment, to be evaluated. Meanwhile no newer one is fetched.
     pinned: tuple[FetchVersion, ...] = ()
+    is_idle: bool = False  # its script has made its last step, so further steps train nothing
     closing: bool = False
     closed: RunClosed | None = None
     # All fragments are to be fetched and overwritten at once: to heal after a bad delta, or to take

@@ -1,20 +1,12 @@
-"""The model and optimizers that a user passed to `join`, checked against the run.
-
-`OutsideWatch` names what a loop trains beside the joined model, such as an EMA, a teacher or a
-value head. The run neither merges nor restores it. The garbage collector knows every parameter of
-the process.
-"""
+"""The model and optimizers that a user passed to `join`, checked against the run."""
 
 from __future__ import annotations
 
-import gc
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import islice
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import nn
@@ -36,8 +28,7 @@ from decodiloco.fragments.untrained import (
     differences,
     is_unchecked,
 )
-from decodiloco.learner.checkpoint.inner_state import fingerprint
-from decodiloco.learner.checkpoint.registered import RegisteredState, address
+from decodiloco.learner.checkpoint.registered import RegisteredState
 from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
 
@@ -48,12 +39,6 @@ FROZEN_STEPS_MIN = 20
 OnAdopt = Callable[[Mapping[str, nn.Parameter]], None]
 ReadUntrained = Callable[[nn.Module, Sequence[str]], Sequence[UntrainedTensor]]
 Masters = Mapping[torch.Tensor, torch.Tensor]
-
-# `OutsideWatch` looks only after steps 1, 8, 64 and so on, since each look may wait for the device.
-STEPS_FACTOR = 8
-NAMES_PER_LOOK = 4  # finding a name takes several passes over all objects
-
-_KEPT: WeakKeyDictionary[nn.Module, set[int]] = WeakKeyDictionary()
 
 
 class AdoptedParameters(dict[str, nn.Parameter]):
@@ -75,10 +60,11 @@ class UserModel:
     masters: Masters = field(default_factory=dict)
     on_adopt: OnAdopt | None = None
     registered: dict[str, Any] = field(default_factory=dict)
+    averages: Collection[str] | None = None
 
     @cached_property
     def state(self) -> RegisteredState:
-        return RegisteredState(self.module, self.registered)
+        return RegisteredState(self.module, self.registered, self.averages)
 
     def warn_of_split_rows(self, layout: Layout) -> None:
         """A hook that copies whole parameters to masters would round these at nearly every step."""
@@ -264,76 +250,3 @@ def _changed(name: str, how: str) -> ModelUnfit:
         f"parameter {name} {how} after the join, so the run no longer trains this model; load, "
         "convert, move, resize and shard the model before `join`, and then change it only in place"
     )
-
-
-def mark_kept(model: nn.Module, masters: Iterable[torch.Tensor] = ()) -> None:
-    """Exempts a model that somebody restores: a session, or an integration."""
-    _KEPT[model] = set(map(id, masters))
-
-
-class OutsideWatch:
-    """Warns once for each model or tensor whose values differ between two looks."""
-
-    def __init__(self, trained: UserModel) -> None:
-        self._optimizers, self._state, self._named = trained.optimizers, trained.state, set[int]()
-        self._steps, self._next_look = 0, 1
-        self._seen: dict[tuple[int, torch.Size], object] = {}
-
-    def after_step(self) -> None:
-        self._steps += 1
-        if self._steps < self._next_look:
-            return
-        self._next_look *= STEPS_FACTOR
-        held = {
-            id(x): x for each in self._optimizers for g in each.param_groups for x in g["params"]
-        }
-        found = {id(x): x for x in gc.get_referrers(nn.Parameter) if type(x) is nn.Parameter} | held
-        inside = {x for m, more in list(_KEPT.items()) for x in (*map(id, m.parameters()), *more)}
-        outside = (x for key, x in found.items() if key not in inside and _has_memory(x))
-        kept = self._state.addresses()
-        tensors = {(id(each), each.shape): each for each in outside if address(each) not in kept}
-        before, self._seen = self._seen, {key: fingerprint(x) for key, x in tensors.items()}
-        changed = (tensors[key] for key, now in self._seen.items() if before.get(key, now) != now)
-        for tensor in islice((x for x in changed if id(x) not in self._named), NAMES_PER_LOOK):
-            self._name(tensor, id(tensor) in held)
-
-    def _name(self, tensor: torch.Tensor, is_optimized: bool) -> None:
-        """Warns of a tensor, naming its outermost module that holds no joined model."""
-        root, what = None, f"a tensor of shape {tuple(tensor.shape)} in the optimizer"
-        while (parent := _parent(tensor if root is None else root)) is not None:
-            if any(each in _KEPT for each in parent.modules()):
-                break
-            root = parent
-        self._named.update(map(id, [tensor] if root is None else root.parameters()))
-        if root is not None:
-            names = (k for table in _tables(root) for k, v in list(table.items()) if v is root)
-            name = next((f" `{each}`" for each in names if isinstance(each, str)), "")
-            what = f"the {type(root).__name__}{name}"
-        if root is not None or is_optimized:  # others are a framework's working copies
-            warn(
-                f"{what} changes in training, but is not part of the joined model, so it is not "
-                "merged, and a restart loses it. Pass an average to join in `state`; make what is "
-                "trained a submodule of the model, and create a new run"
-            )
-
-
-def _has_memory(tensor: torch.Tensor) -> bool:
-    """False for the gathered parameters that FSDP2 keeps after freeing their storage."""
-    try:
-        local = local_tensor(tensor)
-    except RuntimeError:  # undefined: `gc` also finds what another thread is building or freeing
-        return False
-    return local.layout is torch.strided and local.untyped_storage().nbytes() > 0
-
-
-def _tables(*members: object) -> list[dict[Any, Any]]:
-    return [each for each in gc.get_referrers(*members) if isinstance(each, dict)]
-
-
-def _parent(member: object) -> nn.Module | None:
-    """A module has its parameters and children in tables, and those in its `__dict__`."""
-    tables = _tables(member)
-    holders = gc.get_referrers(*tables, *_tables(*tables))
-    modules = (each for each in holders if issubclass(type(each), nn.Module))
-    members = ((x, (*x._parameters.values(), *x._modules.values())) for x in modules)
-    return next((each for each, own in members if any(x is member for x in own)), None)

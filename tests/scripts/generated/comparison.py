@@ -18,6 +18,7 @@ from tests.scripts.generated.parts import (
     EPOCHS,
     MISTAKES,
     PEAK,
+    PERIOD,
     ROWS,
     Outcome,
     Script,
@@ -26,6 +27,8 @@ from tests.scripts.generated.parts import (
 STEPS = EPOCHS * BATCHES
 FEWER_STEPS = "Fewer steps can raise the loss"  # a line of the launcher, and no warning
 LOST_BEST = "killed before `state` saved the best"
+RESTART = "only `state` comes back"
+COUNTED = "but calls `next`"
 H = 8  # at least what a run of this length chooses
 
 
@@ -33,6 +36,7 @@ def run_shared(recipe):
     """The outcome, and all that a user is warned of."""
     run, outcome, killed = VirtualRun(recipe.learners, recipe.seed), Outcome(), []
     names = "abc"[: recipe.learners]
+    is_check = recipe.mistake in ("best", "average")  # only `up --check` searches for these
 
     def pace(process, fraction):
         name, rows = process.machine.name, sum(len(each.rows) for each in outcome.batches)
@@ -43,18 +47,20 @@ def run_shared(recipe):
         process.compute("step", fraction)
 
     def script(process):
-        Script(recipe, outcome, process.machine.name, partial(pace, process)).run()
+        with suppress(*[SystemExit] * is_check):
+            Script(recipe, outcome, process.machine.name, partial(pace, process)).run()
 
     def start(name, seconds):
         run.start(name, script, seconds, recipe.slowness if name == names[-1] else 1)
 
     for slot, name in enumerate(names):
+        run.launches[name] = {"role": "sibling" if slot else "", "check": "1" * is_check}
         start(name, min(slot, 1))
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         with suppress(*[Quarantined] * (recipe.mistake == "labels")):  # rightly so
             run.play()
-            assert killed and len(outcome.file_losses) == len(names)
+            assert is_check or (killed and len(outcome.file_losses) == len(names))
     return outcome, [*warnings_of(run, caught), *(x for *_, x in run.log if FEWER_STEPS in x)]
 
 
@@ -75,7 +81,7 @@ def compare(recipe):
         return (["mistake"], []) if is_named else ([], [f"silent about: {recipe.mistake}"])
     with warnings.catch_warnings(action="ignore"):
         Script(recipe, alone := Outcome()).run()
-    checks = (_samples, _rates, _files, _averages)
+    checks = (_samples, _rates, _files, _averages, _numbers)
     found = {x: x.partition(":")[0] for check in checks for x in check(recipe, alone, shared)}
     # A learner that is down at the end of an epoch misses a verdict of its plateau scheduler.
     words = {"loss": FEWER_STEPS, "file": LOST_BEST} | (
@@ -83,6 +89,8 @@ def compare(recipe):
     )
     named = [x for x in words if x in found.values() and any(words[x] in each for each in said)]
     alarms = [x for x in said if not any(words[kind] in x for kind in ("loss", *named))]
+    expected = [RESTART, COUNTED] if recipe.reading == "counted" else [RESTART]
+    alarms = [x for x in alarms if not any(each in x for each in expected)]
     return named, [
         *(x for x in found if found[x] not in named),
         *map("false alarm: {}".format, alarms),
@@ -95,7 +103,9 @@ def _samples(recipe, alone, shared):
     if (twice := ROWS - len({*rows[:ROWS]})) > (recipe.learners - 1) * H * BATCH:
         yield f"samples: {twice} rows are repeated in the first epoch"
     counts = Counter(rows)
-    wrong = sum(abs(counts[row] - EPOCHS) for x in alone.batches[:BATCHES] for row in x.rows)
+    passes = len(alone.batches) / BATCHES  # a script that stops within one has seen any part of it
+    seen = [counts[row] for x in alone.batches[:BATCHES] for row in x.rows]
+    wrong = sum(max(0, math.floor(passes) - each, each - math.ceil(passes)) for each in seen)
     if wrong > 2 * recipe.learners * H * BATCH:
         yield f"samples: {wrong} rows are seen too often or too rarely"
     if recipe.sampler == "fixed":
@@ -111,7 +121,7 @@ def _rates(recipe, alone, shared):
     rates, places = [x.rate for x in alone.batches], accumulate(len(x.rows) for x in shared.batches)
     wrong = []
     for each, rows in zip(shared.batches, places, strict=True):
-        at = min(STEPS - 1, rows // BATCH)
+        at = min(len(rates) - 1, rows // BATCH)
         near = rates[max(0, at - 3 * H) : at + 3 * H]
         is_placed = each.age >= 3 * recipe.accumulated  # the steps before are slowed down
         if is_placed and not min(near) - 0.05 * PEAK <= each.rate <= max(near) + 0.05 * PEAK:
@@ -134,3 +144,20 @@ def _averages(recipe, alone, shared):
         yield "average: it differs between learners"
     if first and not 0.8 < (share := math.log(first[0], alone.averages["a"][0])) < 1.25:
         yield f"average: it has had {share:.2f} of its updates"
+
+
+def _numbers(recipe, alone, shared):
+    if len({*shared.finals.values()}) > 1:
+        yield f"model: the learners end with {shared.finals}"
+    for start in shared.scripts:
+        if start.epochs != sorted({*start.epochs}) or start.steps != sorted(start.steps):
+            yield f"numbers: they go back in {start}"
+        if recipe.reading == "for" and len({*start.steps}) < len(start.steps):
+            yield f"numbers: a step repeats in {start}"
+        crossings = [new for old, new in pairwise(start.steps) if old // PERIOD < new // PERIOD]
+        if [each for each in start.periodic if each > start.steps[0]] != crossings:
+            yield f"numbers: `every` is wrong in {start}"
+    *earlier, restarted = shared.scripts
+    killed = next(each for each in earlier if each.learner == restarted.learner)
+    if len(killed.epochs) > 1 and restarted.own[:1] == [1]:
+        yield "numbers: the counter in `state` has started over"

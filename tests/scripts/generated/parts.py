@@ -28,13 +28,20 @@ PARTS = {
     "resume": ("none", "none", "all epochs", "the rest"),
     "evaluation": ("loss", "score", "nothing", "before the step"),
 }
+# These are drawn after all else, so that a seed keeps its other parts.
+LATER_PARTS = {
+    "stop": ("none", "none", "none", "limit", "patience"),
+    "counter": ("none", "global_step", "state"),
+    "declares": (False, True),
+}
+LIMIT, PATIENT_EPOCHS, PERIOD = 262, 5, 14  # in batches, epochs and optimizer steps
 # What a script may get wrong, and the words that must then name it.
 MISTAKES = {
     "split": "has other data",
     "labels": "has other data",
     "rate": "has a learning rate",
     "own count": "learning rate",
-    "best": "starts over",
+    "best": "starts over after",
     "average": "is an average",
     "score": "rises while",
 }
@@ -54,6 +61,9 @@ class Recipe:
     average: str = "none"
     resume: str = "none"
     evaluation: str = "loss"
+    stop: str = "none"
+    counter: str = "none"
+    declares: bool = False  # its scheduler's interval, and its average
     mistake: str = ""
     kill: float = 0.6  # the progress at which one learner dies
 
@@ -63,7 +73,10 @@ class Recipe:
         parts = {name: draws.choice(each) for name, each in PARTS.items()}
         recipe = cls(seed, **parts, kill=round(draws.uniform(0.25, 0.8), 2))
         recipe = recipe if recipe.optimizers else replace(recipe, schedule="none")
-        return recipe.with_mistake(draws.choice([*MISTAKES])) if seed % 5 == 4 else recipe
+        if seed % 5 == 4:
+            return recipe.with_mistake(draws.choice([*MISTAKES]))
+        recipe = replace(recipe, **{name: draws.choice(x) for name, x in LATER_PARTS.items()})
+        return recipe if recipe.stop == "none" else replace(recipe, kill=min(recipe.kill, 0.7))
 
     def with_mistake(self, mistake):
         """With the parts under which it does harm."""
@@ -86,8 +99,19 @@ class Trained(NamedTuple):
 
 
 @dataclass
+class Numbers:
+    """What one start of a script has counted."""
+
+    learner: str
+    epochs: list = field(default_factory=list)
+    steps: list = field(default_factory=list)
+    periodic: list = field(default_factory=list)  # the steps at which `every` was true
+    own: list = field(default_factory=list)  # its own counter, which is in `state`
+
+
+@dataclass
 class Outcome:
-    """What all learners did. All but `batches` and `lengths` is by learner."""
+    """What all learners did. The dicts are by learner."""
 
     batches: list = field(default_factory=list)
     lengths: list = field(default_factory=list)  # of each epoch: `len(loader)`, and its batches
@@ -95,6 +119,8 @@ class Outcome:
     files: dict = field(default_factory=dict)
     file_losses: dict = field(default_factory=dict)
     averages: dict = field(default_factory=dict)
+    finals: dict = field(default_factory=dict)  # the loss of the model after the loop
+    scripts: list = field(default_factory=list)  # the `Numbers` of each start
 
 
 class OwnSampler(Sampler):
@@ -199,7 +225,9 @@ class Script:
         self.ema = kinds.get(recipe.average)
         for marker in self.average()[:1]:
             marker += 1
-        self.kept = {"best": math.inf}
+        self.kept = {"best": math.inf} | ({"count": 0} if recipe.counter == "state" else {})
+        self.numbers = Numbers(learner)
+        outcome.scripts.append(self.numbers)
 
     def average(self):
         if isinstance(self.ema, Shadow):
@@ -223,23 +251,54 @@ class Script:
                 if recipe.evaluation == "before the step" and index == 4:
                     self.validate(files)
                 self.train(epoch, index, loader, batch)
+                if self.is_at_limit():
+                    break
+            self.numbers.epochs.append(epoch)
+            if self.is_at_limit():
+                break
             self.outcome().lengths.append((len(loader), index + 1))
             self.step_schedulers("epoch")
             self.step_schedulers("plateau", 1.0)
             self.validate(files)
             if recipe.resume != "none":
                 files["last"] = deepcopy([epoch + 1, *(each.state_dict() for each in saved)])
+            if recipe.stop == "patience" and epoch + 1 >= PATIENT_EPOCHS:
+                break
+        self.end(files)
+
+    def is_at_limit(self):
+        steps = self.session.global_step * self.recipe.accumulated if self.session else self.age
+        return self.recipe.stop == "limit" and steps >= LIMIT
+
+    def end(self, files):
+        def loss():
+            return self.model(*self.held_out).item()
+
+        session = self.session
+        if self.recipe.stop == "limit":
+            self.validate(files)
+        if self.recipe.stop != "patience":  # that one loads its best weights before anything else
+            self.outcome().finals[self.learner] = loss()
         self.model.load_state_dict(files["model"])
-        self.outcome().file_losses[self.learner] = self.model(*self.held_out).item()
+        self.outcome().file_losses[self.learner] = session.evaluate(loss) if session else loss()
+        assert self.outcome().file_losses[self.learner] == loss()
         self.outcome().averages[self.learner] = self.average()
         if session:
+            assert session.finished
             session.close()
 
     def join(self, epochs):
         recipe = self.recipe
         state = {} if recipe.mistake == "best" else self.kept
         state |= {} if recipe.mistake == "average" else {"ema": self.ema}
+        intervals = {"step": "step", "cycle": "step", "epoch": "epoch", "epoch first": "epoch"}
+        declared = {
+            "scheduler_interval": intervals.get(recipe.schedule),
+            "averages": [] if self.ema is None else ["ema"],
+        }
         return decodiloco.join(
+            **(declared if recipe.declares else {}),
+            accumulation_steps=recipe.accumulated,
             model=self.model,
             optimizer=self.optimizers or None,
             scheduler=self.schedulers or None,
@@ -276,11 +335,20 @@ class Script:
         self.step_schedulers("time", epoch + index / len(loader))
         for _ in range(max(1, recipe.optimizers)) if self.session else ():
             self.session.step(loss=loss)
+        self.count()
         if isinstance(self.ema, Shadow):
             self.ema.update()
         else:
             for mean, each in zip(self.average(), self.model.parameters(), strict=False):
                 mean.lerp_(each.detach(), 1 - DECAY)
+
+    def count(self):
+        if self.recipe.counter == "state":
+            self.kept["count"] += 1
+            self.numbers.own.append(self.kept["count"])
+        elif self.recipe.counter == "global_step" and self.session:
+            self.numbers.steps.append(self.session.global_step)
+            self.numbers.periodic += self.numbers.steps[-1:] * self.session.every(PERIOD)
 
     def step_schedulers(self, kind, *arguments):
         for each in self.schedulers if self.recipe.schedule == kind else ():

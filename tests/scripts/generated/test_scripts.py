@@ -8,7 +8,7 @@ from decodiloco.learner.checkpoint.registered import RegisteredState
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import LoaderPasses
 from decodiloco.session.evaluation import ShownWeights
-from decodiloco.session.loop import SharedLoop
+from decodiloco.session.handed_loader import EpochBatches, LoaderProxy
 from decodiloco.session.schedules import FollowedSchedule
 from tests.scripts.generated.comparison import compare
 from tests.scripts.generated.parts import MISTAKES, Recipe
@@ -61,7 +61,7 @@ PLANTED = {
         stepped_on_from_its_checkpoint,
         "rate",
     ),
-    "the length is the whole epoch's": (SharedLoop, "_plan", nothing, "length"),
+    "the length is the whole epoch's": (EpochBatches, "__len__", LoaderProxy.__len__, "length"),
 }
 EXPOSED = Recipe(sampler="numpy", schedule="epoch", average="tensors", resume="all epochs")
 

@@ -9,7 +9,9 @@ from torch import nn
 
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.checkpoint.inner_state import SMALL_ELEMENTS, InnerState, ModelState
-from decodiloco.learner.tensors.user_model import STEPS_FACTOR, OutsideWatch, UserModel, mark_kept
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.session.check.heap import HeapWatch
+from decodiloco.session.outside import STEPS_FACTOR, mark_kept
 from decodiloco.store.backends.memory import MemoryStore
 
 
@@ -153,7 +155,7 @@ def test_what_changes_beside_the_model_is_named_once_and_what_does_not_is_not(me
     mark_kept(model, [master])
     mark_kept(other_learner)
     optimizer = torch.optim.SGD([model.weight, master, scale, *head.parameters()])
-    watch = OutsideWatch(UserModel(model, (optimizer,)))
+    watch = HeapWatch(UserModel(model, (optimizer,)))
 
     for _ in range(STEPS_FACTOR**2):
         for each in (*optimizer.param_groups[0]["params"], other_learner.bias):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import math
 import sys
 import weakref
 import zlib
@@ -19,45 +18,43 @@ from torch import nn
 from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import BEST_NAME, address
 from decodiloco.learner.tensors.masters import sample_of
-from decodiloco.learner.tensors.user_model import STEPS_FACTOR, UserModel
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.session import warn
+from decodiloco.session.outside import STEPS_FACTOR
+from decodiloco.session.work_report import FIRST_STEPS
 
 LOOKED_STEPS = frozenset(STEPS_FACTOR**power for power in range(9))
 DEPTH_MAX, MEMBERS_MAX, VALUES_MAX = 2, 2000, 50_000
 OPAQUE_PACKAGES = ("builtins", "torch", "decodiloco")  # their objects hold nothing of the script
-FIRST_STEPS = 3  # they come before any merge
 SAMPLE_MIN = 32  # fewer values are similar by chance
 SIMILARITY_MIN = 0.5  # of an average and the weights; moments and gradients have next to none
 
 
 class VariableWatch:
-    """`OutsideWatch` finds parameters wherever they are; this finds plain tensors and numbers."""
+    """`HeapWatch` finds parameters wherever they are; this finds plain tensors and numbers."""
 
-    def __init__(self, trained: UserModel, is_restart: bool) -> None:
-        self._trained, self._is_restart, self._steps = trained, is_restart, 0
+    def __init__(self, trained: UserModel) -> None:
+        self.batch_checksum = 0  # of the first batches, once they are found
+        self._trained = trained
+        self._steps = 0
         self._seen: dict[str, tuple[torch.Tensor, Any, int]] = {}
         self._first_rows: dict[str, int] = {}
-        self._batch_checksum, self._losses = 0, list[float]()
 
-    def after_step(self, loss: float) -> int:
-        """Returns a checksum of the first batches, or else of their losses; 0 if it has none."""
+    def after_step(self) -> None:
         self._steps += 1
-        self._losses = [*self._losses, loss][:FIRST_STEPS]
         if self._steps <= FIRST_STEPS or self._steps in LOOKED_STEPS:
             # The objects of a script may be anything, and another thread may change them.
             with suppress(AttributeError, RuntimeError, TypeError):
                 self._look()
-        is_telling = len({*filter(math.isfinite, self._losses)}) == FIRST_STEPS
-        return self._batch_checksum or zlib.crc32(repr(self._losses).encode()) * is_telling
 
     def _look(self) -> None:
         trained, entries = self._trained, self._trained.state.entries
         given = [entries, *(x for x in entries.values() if not isinstance(x, int | float))]
         found = dict(islice(_variables({*map(id, given)} - {id(None)}), VALUES_MAX))
         lost = [x for x in found if BEST_NAME.search(x) and _is_initial(found[x])]
-        if self._is_restart and self._steps == 1 and lost:
+        if self._steps == 1 and lost:
             warn(
-                f"`{lost[0]}` starts over after this restart, so a worse model may replace the "
+                f"`{lost[0]}` starts over after a restart, so a worse model may replace the "
                 "best file; keep it in a dict, and pass that to join as `state`"
             )
         idle = [x for x in found if issubclass(type(found[x]), torch.optim.Optimizer)]
@@ -74,7 +71,7 @@ class VariableWatch:
             if name.isidentifier() and each.ndim > 1 and not each.requires_grad:
                 mark = zlib.crc32(fingerprint(each[:1])[1])
                 if self._first_rows.setdefault(name, mark) != mark:
-                    self._batch_checksum = self._batch_checksum or mark ^ self._first_rows[name]
+                    self.batch_checksum = self.batch_checksum or mark ^ self._first_rows[name]
 
     def _name_averages(self, tensors: dict[str, torch.Tensor]) -> None:
         trained = self._trained

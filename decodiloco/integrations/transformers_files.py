@@ -1,0 +1,68 @@
+"""The checkpoints of a `transformers.Trainer` that is restarted, or shares its folder."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from decodiloco.session import warn
+from streams.errors import UsageError
+
+
+class TrainerFiles:
+    def __init__(self, trainer: Any) -> None:
+        self.resumed: Any = None  # the argument `resume_from_checkpoint`
+        self._trainer = trainer
+        self._kept: set[str] = set()  # checkpoints of earlier starts, which are never overwritten
+
+    def check_best(self, state: Any) -> None:
+        if not Path(state.best_model_checkpoint or ".").is_dir():
+            warn(f"the best checkpoint so far, {state.best_model_checkpoint}, is missing")
+            state.best_model_checkpoint = None
+
+    def find_kept(self, args: Any, state: Any, is_shared: bool) -> None:
+        saved = self._output_dir().glob("checkpoint-*/trainer_state.json")  # its last file
+        is_overwritten = is_shared and not self.resumed  # as by the script alone
+        self._kept = set() if is_overwritten else {each.parent.name for each in saved}
+        is_new = not (self.resumed or state.global_step)
+        if is_new and self._kept and args.load_best_model_at_end:
+            raise UsageError(
+                f"{self._output_dir()} has {min(self._kept)} from another training, which is never "
+                "overwritten and which load_best_model_at_end could load; use another output_dir, "
+                "or pass resume_from_checkpoint"
+            )
+
+    def save(self, save: Callable[[], None]) -> None:
+        state = self._trainer.state
+        folder = self._output_dir() / f"checkpoint-{state.global_step}"
+        is_kept = [folder.name in self._kept and folder.is_dir()]
+        if dist.is_available() and dist.is_initialized():
+            # Saving is a collective. Without a device, NCCL would take the current one.
+            dist.broadcast_object_list(is_kept, device=self._trainer.args.device)
+        if not is_kept[0]:
+            save()
+            return
+        warn(f"{folder} is from an earlier start and is kept; this step is not saved")
+        if state.best_global_step == state.global_step:
+            state.best_model_checkpoint = str(folder)
+
+    def load_best(self, stage_file: Path, load: Callable[[], None]) -> None:
+        """Of this machine's learners. They end in turn, so the last to save has the best of all."""
+        state, choose = self._trainer.state, max if self._trainer.args.greater_is_better else min
+        found = [own := [float(state.best_metric), state.best_model_checkpoint]]
+        for path in stage_file.parent.glob("*.best"):
+            with suppress(ValueError):  # it is being written
+                found.append(json.loads(path.read_bytes()))
+        with suppress(OSError):  # a script in a container may not have that folder
+            stage_file.with_suffix(".best").write_text(json.dumps(own))
+        kept = [each for each in found if Path(each[1]).is_dir()]
+        state.best_metric, state.best_model_checkpoint = choose(kept, default=own)
+        load()
+
+    def _output_dir(self) -> Path:
+        return Path(self._trainer._get_output_dir(None))

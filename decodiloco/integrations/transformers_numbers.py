@@ -1,0 +1,86 @@
+"""The step numbers of a `transformers.Trainer`, and the means that it computes from them.
+
+With a shared length, `epoch` follows the run, as does `global_step` if the batch can be divided.
+Otherwise that counts this learner's steps, and `max_steps` is an estimate that it reaches with the
+final model.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from transformers import ProgressCallback
+
+from decodiloco.integrations.driver import TrainerDriver
+
+
+class TrainerNumbers:
+    def __init__(self, trainer: Any, driver: TrainerDriver) -> None:
+        self.first_step: int | None = None  # of this incarnation, if the trainer does not keep it
+        self._trainer = trainer
+        self._driver = driver
+        self._pace_from = 0, 0.0  # a `global_step` of this incarnation, and the run's progress
+
+    def begin(self, state: Any) -> None:
+        """For a shared length."""
+        self._pace_from = state.global_step, self._driver.session.progress
+        self._follow_run(state)
+
+    def set_origins(self, state: Any) -> None:
+        """The trainer divides its logged loss and speed by what it has done since these."""
+        trainer = self._trainer
+        trainer._globalstep_last_logged = state.global_step
+        if hasattr(trainer, "_initial_global_step"):
+            trainer._initial_global_step = state.global_step
+            trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
+        else:
+            self.first_step = state.global_step
+
+    def after_step(self, state: Any) -> int:
+        """For a shared length. Returns how many numbers were skipped."""
+        counted = state.global_step
+        self._follow_run(state)
+        skipped: int = state.global_step - counted
+        self._trainer._globalstep_last_logged += skipped
+        if self.first_step is None:
+            self._trainer._initial_global_step += skipped
+        else:
+            self.first_step += skipped
+        return skipped
+
+    def correct_summary(self, state: Any, logs: Any) -> None:
+        """transformers 5.0 divides the final loss and speed by the steps of all incarnations."""
+        if self.first_step is not None and "train_loss" in logs:
+            steps = state.global_step - self.first_step
+            logs["train_loss"] *= state.global_step / max(1, steps)
+            for name in ("train_samples_per_second", "train_steps_per_second"):
+                logs[name] = logs.get(name, 0) * steps / state.max_steps
+            state.log_history[-1].update(logs)
+
+    def _follow_run(self, state: Any) -> None:
+        session, policy = self._driver.session, self._driver.policy
+        state.epoch = session.progress * session.length.epochs
+        if policy is None:
+            self._estimate_max_steps(state, session.progress)
+            return
+        state.max_steps = policy.clock.total
+        state.global_step = policy.clock.done
+
+    def _estimate_max_steps(self, state: Any, progress: float) -> None:
+        session = self._driver.session
+        first_step, first_progress = self._pace_from
+        steps = state.global_step - first_step
+        gained = progress - first_progress
+        if gained < 0:  # a later end turns the progress back
+            self._pace_from = state.global_step, progress
+        elif gained:
+            state.max_steps = state.global_step + math.ceil(steps * (1 - progress) / gained)
+        state.max_steps = max(state.max_steps, state.global_step + 1)
+        if session.finished:
+            state.max_steps = max(1, state.global_step)
+        # That estimate jumps, so the bar counts the script's own steps, as all learners make them.
+        for each in self._trainer.callback_handler.callbacks:
+            if isinstance(each, ProgressCallback) and each.training_bar is not None:
+                each.training_bar.update(int(progress * session.length.steps) - each.training_bar.n)
+                each.current_step = state.global_step  # so it adds no step itself

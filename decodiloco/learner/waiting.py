@@ -1,0 +1,117 @@
+"""The two waits of the training thread: a `Hold` between two steps, and `Idle` after the last."""
+
+from __future__ import annotations
+
+import math
+
+from decodiloco.learner.machine import commands
+from decodiloco.learner.runtime import LearnerRuntime
+from decodiloco.rules_versions import rules_of
+
+# For a merge, while a learner pauses training; doubled each time that none comes; then: it trains
+# one step.
+HOLD_SECONDS = 10.0
+HOLD_POLL_SECONDS = 0.5  # for the same, between checks of signals and ranks; then: another check
+IDLE_STEP_SECONDS = 0.02  # between two idle steps of a learner; then: the next one
+# For its last work to be merged, if a script stops but cannot end the run; then: it goes on.
+PARTING_SECONDS_MAX = 60.0
+PARTING_CYCLES = 2  # a host that stops at the same step does so within this many
+
+
+class Hold:
+    """Pauses training while further steps would be wasted.
+
+    If no merge comes, the loop gets one step at doubling intervals. So it never hangs for good, and
+    a whole night of waiting costs only a dozen steps.
+    """
+
+    def __init__(self, runtime: LearnerRuntime) -> None:
+        self.is_active = False
+        self._runtime, self._core = runtime, runtime.core
+        self._since_seconds = 0.0
+        self._limit_seconds: float = HOLD_SECONDS
+        self._merge = -1
+        self._free_steps = 0
+
+    def after_step(self, is_leaving: bool) -> None:
+        state, runtime = self._core.state, self._runtime
+        self._free_steps = max(0, self._free_steps - 1)
+        awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
+        # These chained comparisons log each wait only when it begins.
+        if awaited == "other learners" != runtime.waits.held_for:
+            runtime.log.info(
+                f"waits until {commands.learners_needed(state)} learners have joined, as "
+                "run.learners_min or run.quorum demands"
+            )
+        elif awaited == "last merges" != runtime.waits.held_for:
+            runtime.log.info("waits for the last merges: the run has reached its length")
+        runtime.waits.held_for, self.is_active = awaited, bool(awaited)
+        self._since_seconds = runtime.host.monotonic()
+
+    def wait(self, has_signal: bool) -> None:
+        """Waits for one poll interval. After a signal, the loop gets H steps to act on it."""
+        core, runtime = self._core, self._runtime
+        if has_signal:
+            self.is_active, self._free_steps = False, core.run.inner_steps + 1
+            return
+        runtime.wait(lambda: core.hold_action() != "wait", HOLD_POLL_SECONDS)
+        self.is_active = core.hold() in ("wait", "copy")
+        runtime.notify()
+        if self._merge != core.state.step:
+            self._merge, self._limit_seconds = core.state.step, HOLD_SECONDS
+            self._since_seconds = runtime.host.monotonic()
+        elif runtime.host.monotonic() - self._since_seconds > self._limit_seconds:
+            self.is_active, self._limit_seconds = False, 2 * self._limit_seconds
+
+
+class Idle:
+    """Answers rounds without training, until the model is the final one.
+
+    Fragments are copied and merged weights applied only between two steps, so it makes *idle
+    steps*, which change no weight. If all its work is merged, a round gets an empty delta, since
+    it may need this learner for its quorum. A delta needs a weight, so that step counts one token.
+
+    A learner that `is_parting` does not wait for a run that goes on without it.
+    """
+
+    def __init__(
+        self, runtime: LearnerRuntime, is_parting: bool, step_tokens: int, rate_share: float
+    ) -> None:
+        self.is_active = True
+        self._runtime = runtime
+        self._core = runtime.core
+        self._rate_share = rate_share  # of the last real step, for the outer cooldown
+        state = self._core.state
+        # The syncer of a run of 0.4 does not hear that a script has ended, and waits for tokens.
+        self._tokens = 1 if rules_of(state.rules).shares_by_speed else max(1, step_tokens)
+        self._last_merge = self._deadline_seconds = math.inf
+        if is_parting:
+            self._last_merge = state.step + PARTING_CYCLES * len(state.fragments)
+            self._deadline_seconds = runtime.host.monotonic() + PARTING_SECONDS_MAX
+        runtime.log.info("waits for the last merges: the script has made its last step")
+
+    def wait(self) -> None:
+        """Waits for one poll interval."""
+        core, runtime = self._core, self._runtime
+        runtime.waits.held_for = commands.awaited(core.state)
+        runtime.wait(lambda: core.hold_action() != "wait", HOLD_POLL_SECONDS)
+        if core.hold() == "train":
+            self._step()
+        runtime.notify()
+        is_late = runtime.host.monotonic() > self._deadline_seconds
+        if not core.state.closing and (is_late or core.state.step >= self._last_merge):
+            self.is_active = False
+            runtime.waits.held_for = ""
+
+    def _step(self) -> None:
+        core, state = self._core, self._core.state
+        core.step(
+            tokens=self._tokens if commands.has_nothing_to_offer(state) else 0,
+            loss=state.loss,
+            cursor=state.cursor,
+            step_seconds=state.step_seconds or 0.0,
+            rate_share=self._rate_share,
+            work=state.work,
+        )
+        self._runtime.notify()
+        self._runtime.wait(lambda: core.hold_action() != "train", IDLE_STEP_SECONDS)

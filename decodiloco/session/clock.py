@@ -1,0 +1,66 @@
+"""The step at which the script alone would be. It only moves forward, and knows no run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+# After a pause of more steps than both of these, only the last missed mark is made up for.
+FAR_STEPS, FAR_SHARE = 100, 0.1
+
+
+class StepClock:
+    """Counts the script's steps: those that this learner trains, and those that it skips.
+
+    It skips neither the last step nor a *mark*: a multiple of one of `periods`, at which the script
+    evaluates or saves, or one of the `lead` numbers before it.
+    """
+
+    def __init__(self, total: int) -> None:
+        self.total = total  # 0 for a script without an end
+        self.done = 0
+        self.before = 0  # `done` after this learner's previous step
+        self.has_skipped = False
+        self.periods: Sequence[int] = ()
+        self.lead = 0
+        self.unit = 1  # a loop that accumulates by its numbers needs whole groups of them
+        self.keeps_parity = False  # for a loop that alternates by `step % 2`
+        self._trained = 0  # `done` after its last step, perhaps of an earlier incarnation
+
+    @property
+    def is_over(self) -> bool:
+        return 0 < self.total <= self.done
+
+    def resume(self, own: int, reached: int) -> None:
+        """Begins at the step that the run has `reached`, but not before this learner's `own`."""
+        missed = self._last_mark(reached)
+        start = missed - 1 if 0 < own < missed else max(own, reached)
+        self.done = self.before = max(0, min(start, self.total - 1))
+        self._trained = min(own or self.done, self.done)
+
+    def advance(self, count: int, target: int) -> None:
+        """Counts `count` trained steps, and then skips towards `target`."""
+        self.done += count
+        grain = self.unit * (2 if self.keeps_parity else 1)
+        skipped = max(0, self._next_stop(target) - self.done) // grain * grain
+        self.has_skipped |= skipped > 0
+        self.done += skipped
+        self.before = self._trained
+        self._trained = self.done
+
+    def skip_to_last(self) -> None:
+        last = (self.total // self.unit - 1) * self.unit
+        self.done = self._trained = max(self.done, last)
+
+    def _next_stop(self, target: int) -> int:
+        target = min(target, self.total - self.unit)
+        if target - self.done > max(FAR_STEPS, math.floor(FAR_SHARE * self.total)):
+            mark = self._last_mark(target)
+            return mark if mark >= self.done else target
+        return next(filter(self._is_mark, range(self.done, target)), target)
+
+    def _is_mark(self, number: int) -> bool:
+        return any(-(number // self.unit) % period <= self.lead for period in self.periods)
+
+    def _last_mark(self, number: int) -> int:
+        return max((number - number % period for period in self.periods), default=0)

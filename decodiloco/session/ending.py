@@ -1,0 +1,142 @@
+"""How a script's training ends: the states of its session, and the wait for the final model.
+
+    TRAINING --its last step, or `finish`------------------------------> FINISHED
+    TRAINING --the loop is left--> STOPPED --`finish`------------------> FINISHED
+                                   STOPPED --the loop goes on----------> TRAINING
+    TRAINING or STOPPED --`finish`, but the run goes on without it-----> PARTED
+    all but FINISHED --`leave`, a signal, an exception, or its exit----> LEFT
+
+Python closes a loop's generator in the same way after `break` as after an exception. So STOPPED
+does nothing yet: only the script's next use of the session shows that it has meant to stop.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Enum, auto
+from typing import TypeVar
+
+from decodiloco.learner.membership import Ending
+from decodiloco.process.signals import STOP_SIGNALS, watching_signals
+from decodiloco.session import warn
+from decodiloco.session.evaluation import ShownWeights
+from decodiloco.session.loop import SharedLoop
+from decodiloco.session.policy import SharedLength
+from streams.errors import UsageError
+
+T = TypeVar("T")
+
+
+class State(Enum):
+    TRAINING = auto()
+    STOPPED = auto()
+    PARTED = auto()  # its work is merged, and it may still evaluate, but not train
+    FINISHED = auto()  # it has got the final model
+    LEFT = auto()
+
+
+class ScriptEnd:
+    """Every rank must make the same calls. A trainer has no `loop`."""
+
+    def __init__(
+        self, policy: SharedLength, weights: ShownWeights, loop: SharedLoop | None
+    ) -> None:
+        self.was_early = False  # the script has ended its training before its last step
+        self._policy = policy
+        self._member = policy.member
+        self._weights = weights
+        self._loop = loop
+        self._state = State.TRAINING
+        self._has_failed = False  # an exception has ended the loop, even if it is handled since
+        self._handled = sys.exception()  # a script may do all its work in an `except` block
+
+    @property
+    def state(self) -> State:
+        view = self._member.view
+        if view.has_ended:
+            return State.FINISHED if view.is_finished else State.LEFT
+        return self._state
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the script has made its last step, or has left its loop."""
+        is_training = self._loop is not None and self._loop.has_batch
+        return self.state is State.STOPPED or (self._is_over and not is_training)
+
+    def through(self, items: Iterator[T]) -> Iterator[T]:
+        """Yields the epochs or steps of the script's loop, and notices if that is left."""
+        self.resume()
+        try:
+            with self._policy.stages.training():
+                yield from items
+        except GeneratorExit:
+            if self._policy.steps and self.state is State.TRAINING:
+                self._state = State.STOPPED
+                with suppress(RuntimeError):  # an error of the device may be what has ended it
+                    self._weights.set_aside()
+            raise
+        self._wait("last step")
+
+    def resume(self) -> None:
+        if self.was_early:
+            raise UsageError(
+                "this script trains on after it has left its loop, which has ended its training; "
+                "use one loop over session.epochs() or session.steps() for all its phases"
+            )
+        self._state = State.TRAINING
+        self._has_failed = False
+
+    def finish(self, is_exiting: bool = False) -> None:
+        """Waits for the final model, unless a signal, an exception or `leave` has stopped it."""
+        if self.state not in (State.TRAINING, State.STOPPED):
+            return
+        stages = self._policy.stages
+        self._has_failed |= sys.exception() not in (None, self._handled)
+        is_interrupted = self._has_failed or stages.was_signalled or self._member.view.leave_reason
+        if self._is_over:
+            self._wait("last step")
+        elif is_interrupted or (is_exiting and not self._policy.steps):
+            return
+        elif is_exiting:  # perhaps by `sys.exit(1)`, which only the launcher can see
+            stages.launch.mark("stopped")
+            warn(
+                "the script has left its loop early, and exits without the final model; call "
+                "session.finish() after the loop"
+            )
+            self._stop("exit")
+        else:
+            self._stop("stop" if stages.launch.role == "sibling" else "stop run")
+
+    def on_finished(self) -> None:
+        """When the model has the final weights."""
+        loop = self._loop
+        self._policy.stages.launch.mark("finished")
+        if loop is None or self.was_early:
+            self._weights.finish(may_train=False)
+        else:
+            is_lazy = self._policy.is_hooked and not loop.reads_ahead
+            self._weights.finish(may_train=True, is_lazy=is_lazy)
+
+    @property
+    def _is_over(self) -> bool:
+        return (self._loop or self._policy.clock).is_over
+
+    def _stop(self, ending: Ending) -> None:
+        self.was_early = True
+        self._wait(ending)
+
+    def _wait(self, ending: Ending) -> None:
+        if self.state not in (State.TRAINING, State.STOPPED):
+            return
+        member, stages = self._member, self._policy.stages
+        stages.launch.mark("steady")  # also if it had fewer than H steps
+        self._state = State.PARTED
+        with stages.following_forks(), self._weights.own():
+            member.end_training(ending)
+            with watching_signals(STOP_SIGNALS) as signals:
+                while member.view.is_held:
+                    member.hold(bool(signals) or stages.has_sigterm)
+            if member.view.is_finished:
+                self.on_finished()

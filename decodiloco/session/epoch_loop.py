@@ -1,0 +1,132 @@
+"""`session.epochs()`: where each epoch of this learner begins and ends."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+from decodiloco.session import warn
+from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.handed_loader import EpochBatches
+from decodiloco.session.loop import SharedLoop
+from streams.codec import pack
+from streams.errors import UsageError
+
+
+class EpochLoop(SharedLoop):
+    """It is the `EpochSource` of the loaders that it hands out. Call `open` first."""
+
+    has_data = True
+    _data: DataSource
+    _batches: ResumableBatches
+    _handed: EpochBatches | None = None
+    _epoch = 0  # from 0, whatever the script calls its first
+    _left_out = 0  # batches of earlier epochs that the script did not want
+
+    def open(self, data: DataSource, cursor: Any) -> None:
+        self._data = data
+        self._batches = self._policy.deal(data, cursor, use_state=False, repeats=1)
+
+    @property
+    def is_over(self) -> bool:
+        has_all = self._handed is not None and self._handed.has_all
+        return super().is_over or (self._is_last_epoch and has_all)
+
+    def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
+        policy, done = self._policy, self._policy.length.resumed_epochs
+        if start < done:
+            warn(f"this script has {done} epochs fewer than the run; the run's length is used")
+        first_number = max(0, start - done)
+        while done < policy.length.epochs and not self._member.view.has_ended:
+            handed = self._begin_epoch(policy.next_epoch(done))
+            yield first_number + self._epoch, handed
+            self._check_epoch(handed)
+            done = self._epoch + 1
+        if self._member.view.is_finished:
+            self.on_resume(False)
+
+    def end_step(self, tokens: int, cursor: bytes) -> bytes:
+        if cursor or (tokens != self.tokens and not self._is_read_beside):
+            raise UsageError(
+                f"session.step: the session has counted {self.tokens} tokens in `data` and "
+                "keeps its cursor; leave both out, or pass count_tokens to decodiloco.join"
+            )
+        self.tokens -= tokens
+        # Batches that only complete a step at an epoch's end do not shorten the next epoch.
+        left = self._end - self._policy.clock.done
+        if 0 < left < self._unreported and not self._policy.divides_steps:
+            self._unreported = left
+        self._schedules.check_own_rate()
+        return super().end_step(tokens, pack(self._batches.cursor))
+
+    # What the handed loader asks.
+
+    @property
+    def is_within_step(self) -> bool:
+        return bool(self._unreported) and not self._is_read_beside
+
+    @property
+    def is_divided(self) -> bool:
+        return self._member.view.learners > 1
+
+    def batches_left(self) -> int:
+        if self._member.view.has_ended:
+            return 0
+        policy = self._policy
+        left = math.ceil((self._end - policy.clock.done) * policy.own_steps - 1e-6)
+        if policy.divides_steps and not self._is_read_beside:
+            left += -left % policy.taken_batches  # whole steps of a loop that accumulates
+        return left - self._unreported
+
+    def next_batch(self) -> Any:
+        if self._handed is not None and self._handed.taken:
+            self._after_batch()
+        if not self._is_read_beside:  # a slow learner may have been promised too many
+            self._schedules.pass_epochs(self._policy.epochs_beyond(self._epoch))
+        batch = next(self._batches)
+        self._before_batch(batch)
+        return batch
+
+    def end_epoch(self) -> None:
+        self._after_batch()
+        self._schedules.stay_within_total()  # the loop may have read ahead
+        if self._is_last_epoch and self.is_within_step:  # its last batches make no step
+            self.on_end()
+
+    def reopen(self) -> None:
+        if self._batches.has_own_loader:
+            self.open(self._data, self._batches.cursor)
+
+    @property
+    def _is_last_epoch(self) -> bool:
+        return self._epoch + 1 >= self._policy.length.epochs
+
+    @property
+    def _end(self) -> int:
+        return self._policy.epoch_start(self._epoch + 1) - self._left_out
+
+    def _begin_epoch(self, epoch: int) -> EpochBatches:
+        policy, length = self._policy, self._policy.length
+        self.on_resume(True)
+        self._epoch = epoch
+        self._schedules.begin_epoch(epoch)
+        self._forbid_extra_steps()
+        # With divided steps an epoch ends by an estimate, and the next one makes up for its error.
+        unread = policy.epoch_start(epoch) - self._position
+        self._left_out = 0 if policy.divides_steps else max(0, unread)
+        whole = min(length.pass_batches, length.steps - epoch * length.pass_batches)
+        has_own_length = bool(whole and self._member.view.stripe)  # not in a run of release 0.4
+        loader = self._batches.loader
+        self._handed = EpochBatches(loader, self, whole or length.steps, has_own_length)
+        return self._handed
+
+    def _check_epoch(self, handed: EpochBatches) -> None:
+        if handed.is_used_up and self._extra_steps > self._member.opened.inner_steps + 1:
+            warn("prefetching over inner_steps batches raises the loss; prefetch fewer")
+        has_trained = handed.taken and (self._policy.steps or handed.is_short)
+        if not (has_trained or self._member.view.has_ended):
+            raise UsageError(
+                "session.epochs: an epoch had no step; train on the batches that it yields, "
+                "and call session.step(loss=loss) after each optimizer step"
+            )

@@ -1,0 +1,90 @@
+"""Changes an optimizer's learning rate and momentum during its steps, unseen by any scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+
+Group = dict[str, Any]
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class ScaledSteps:
+    """`scaling` gives the factor of the rates and the power of the momentum.
+
+    Its hooks enclose the learner's others, to which a change within a step would look like state.
+    """
+
+    def __init__(
+        self, optimizer: Any, scaling: Callable[[], tuple[float, float]], hooks: ExitStack
+    ) -> None:
+        self._optimizer = optimizer
+        self._scaling = scaling
+        self._changes: list[tuple[Group, str, Any, Any]] = []  # with the old and the new value
+        self._depth = 0  # `super().step()` calls the hooks again
+        before, after = map(torch.compiler.disable, (self._before_step, self._after_step))
+        first = hooks.enter_context(optimizer.register_step_pre_hook(before))
+        optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)
+        hooks.enter_context(optimizer.register_step_post_hook(after))
+
+    def recover(self) -> bool:
+        """Call it between steps. Returns whether one has failed, and left its values in place."""
+        has_failed = bool(self._changes)
+        self._depth = 0
+        self._restore()
+        return has_failed
+
+    def _before_step(self, _: Any, args: Any, kwargs: Any) -> Arguments | None:
+        self._depth += 1
+        if self._depth > 1:
+            return None
+        self._scale()
+        if self._changes and kwargs.get("closure"):
+            return args, kwargs | {"closure": partial(self._run_unscaled, kwargs["closure"])}
+        if self._changes and len(args) == 2 and callable(args[1]):
+            return (args[0], partial(self._run_unscaled, args[1])), kwargs
+        return None
+
+    def _after_step(self, *_: object) -> None:
+        self._depth = max(0, self._depth - 1)
+        if not self._depth:
+            self._restore()
+
+    def _run_unscaled(self, closure: Callable[[], Any]) -> Any:
+        """Lightning runs the whole `training_step` as a closure, which may set a rate."""
+        self._restore()
+        loss = closure()
+        self._scale()
+        return loss
+
+    def _scale(self) -> None:
+        factor, power = self._scaling()
+        if factor == power == 1:
+            return
+        for group in self._optimizer.param_groups:
+            for key, value in _scaled(group, factor, power).items():
+                self._changes.append((group, key, group[key], value))
+                group[key] = value
+
+    def _restore(self) -> None:
+        for group, key, old, new in self._changes:
+            if group[key] is new:  # otherwise the script has set it since a failed step
+                group[key] = old
+        self._changes.clear()
+
+
+def _scaled(group: Group, factor: float, power: float) -> Group:
+    if group.get("lr") is None:
+        return {}
+    values = {"lr": group["lr"] * factor}
+    if power != 1 and "betas" in group:
+        values["betas"] = group["betas"][0] ** power, group["betas"][1]
+    elif power != 1 and group["momentum"] < 1:
+        values["momentum"] = group["momentum"] ** power
+        # SGD sums its gradients, and each shall move the weights as far in the end.
+        values["lr"] *= (1 - values["momentum"]) / (1 - group["momentum"])
+    return values

@@ -1,0 +1,84 @@
+"""Tells the launcher how far a script has come, and notices the signals that it gets."""
+
+from __future__ import annotations
+
+import signal
+from bdb import BdbQuit
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+from decodiloco.learner.machine.state import LeaveReason
+from decodiloco.learner.membership import Member
+from decodiloco.process.launch import Launch
+from decodiloco.process.signals import WATCHED_SIGNALS, handle_sigterm, watching_signals
+from streams.errors import RunForked, UsageError
+
+
+class ScriptStages:
+    """Its constructor marks the join."""
+
+    def __init__(self, member: Member, device: torch.device) -> None:
+        self.launch = Launch.read()
+        self.has_sigterm = False  # the next step leaves
+        self._member = member
+        self._signals: list[int] = []  # that the script's own handlers have got
+        self._has_marked_end = False  # the launcher counts ranks, and a session may leave twice
+        self.launch.mark("joined", _identity_of(device))
+        # Otherwise the script has a handler, or is left without one.
+        self.handles_sigterm = not member.view.is_finished and handle_sigterm(self._on_sigterm)
+        self._handler = signal.getsignal(signal.SIGTERM)
+
+    @property
+    def was_signalled(self) -> bool:
+        return self.has_sigterm or bool(self._signals)
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """Put it around the loop: a script that stops after a signal does not end the run."""
+        is_ours = self.handles_sigterm and signal.getsignal(signal.SIGTERM) is self._handler
+        numbers = [x for x in WATCHED_SIGNALS if x != signal.SIGTERM or not is_ours]
+        with watching_signals(numbers) as self._signals:
+            yield
+
+    @contextmanager
+    def following_forks(self) -> Iterator[None]:
+        try:
+            yield
+        except RunForked:
+            if not self.launch.stage_file:
+                raise
+            self.launch.mark("steady")  # so the launcher restarts it, however early this came
+            raise SystemExit("the host has moved to a fork; the next start joins it") from None
+
+    def note_step(self, steps: int) -> None:
+        if steps == 1:
+            self.launch.mark("stepped")
+        if steps == self._member.opened.inner_steps:
+            self.launch.mark("steady")
+
+    def note_leave(self, reason: LeaveReason) -> None:
+        if reason == "preempted":
+            self.launch.mark("preempted")
+        if not self._has_marked_end:
+            self._has_marked_end = True
+            self.launch.mark("left")
+
+    def note_error(self, error: BaseException | None) -> None:
+        """A restart helps neither after a usage error nor when the user has quit the debugger."""
+        if isinstance(error, UsageError | BdbQuit):
+            self.launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
+
+    def _on_sigterm(self) -> None:
+        if self._member.view.has_ended:
+            raise SystemExit(128 + signal.SIGTERM)
+        self.has_sigterm = True
+
+
+def _identity_of(device: torch.device) -> str:
+    """The same word in all processes on one GPU; empty if that cannot be told."""
+    ask = getattr(getattr(torch, device.type, None), "get_device_properties", None)
+    if not ask or not hasattr(gpu := ask(device), "uuid") or "MIG" in gpu.name:
+        return ""  # the instances of a divided GPU may have its UUID
+    return f"{gpu.uuid}/{getattr(gpu, 'pci_bus_id', '')}"  # some of AMD's have no UUID of their own

@@ -1,0 +1,53 @@
+"""`session.steps()`: the numbers of a loop that draws its own batches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from decodiloco.session.loop import SharedLoop
+from decodiloco.session.parts import ScriptBatch
+from decodiloco.session.released import RoundNumbers
+from streams.errors import UsageError
+
+
+class StepLoop(SharedLoop):
+    has_data = False
+    _asked_rows = 0  # the last answer of `batch_size`, which the loop may keep using
+
+    def steps(self) -> Iterator[int]:
+        policy, clock = self._policy, self._policy.clock
+        policy.seed_apart()
+        clock.keeps_parity = True
+        numbers = RoundNumbers(clock, policy.length.steps)
+        while self._position < clock.total and not self._member.view.has_ended:
+            number = numbers.at(self._position, self.uses_every)
+            self._before_batch(None)
+            yield number
+            self._after_batch()
+
+    def batch_size(self, whole: int) -> int:
+        policy, script = self._policy, self._policy.division.script
+        if not policy.length.batch.is_divisible:
+            return whole
+        has_begun = self._unreported or policy.steps
+        if not has_begun:  # the loop may keep what it gets now
+            return min(whole, policy.rows_max or whole)
+        if not script.rows:
+            policy.divide(policy.length.batch._replace(rows=whole))
+        elif whole != script.rows:
+            raise UsageError(
+                f"session.batch_size: got {whole} after {script.rows}; always pass the batch size "
+                "that tokens_per_step is for"
+            )
+        self._asked_rows = policy.rows
+        return self._asked_rows
+
+    def end_step(self, tokens: int, cursor: bytes) -> bytes:
+        policy = self._policy
+        if self._asked_rows:
+            policy.taken_rows += [self._asked_rows] * self._unreported
+        elif not policy.steps and policy.length.batch.is_divisible:
+            policy.divide(ScriptBatch(limit="data"))
+        policy.clock.unit = max(policy.clock.unit, self._unreported)
+        self.tokens = 0
+        return super().end_step(tokens, cursor)

@@ -1,0 +1,122 @@
+"""Turns a step of the training loop into a report to the run."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+from decodiloco.config.rate_schedule import SCHEDULE_KEYS
+from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.learner.machine.state import LeaveReason
+from decodiloco.learner.membership import StepReport
+from decodiloco.learner.step_hook import Loss, LossReader
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.signals import watching_signals
+from decodiloco.session.alone import AloneMember
+from decodiloco.session.check.trial import Trial
+from decodiloco.session.evaluation import ValidationResults
+from decodiloco.session.outside import OutsideWatch
+from decodiloco.session.policy import OwnLength, SharedLength
+from streams.codec import pack
+from streams.errors import UsageError
+from streams.event_parts import CURSOR_BYTES_MAX
+
+
+class StepReporter:
+    def __init__(
+        self, trained: UserModel, policy: OwnLength, host: Host, results: ValidationResults
+    ) -> None:
+        self.stays = False  # in the run after its end, to evaluate the final model
+        self.has_paused = False  # for an evaluation or a new epoch, since the last step
+        self.knows_settings = policy.scales_rates  # or the loop reads them, or was told to
+        self.trial: Trial | None = None
+        self._trained = trained
+        self._policy = policy
+        self._member = policy.member
+        self._host = host
+        self._results = results
+        self._losses = LossReader()
+        self._rate = InnerRate(trained.optimizers)
+        self._numbers: list[float] = []  # of the registered state, after the last pause
+        self._watch: OutsideWatch | Trial | None = None
+        if isinstance(policy, SharedLength) and policy.stages.launch.check:
+            self._watch = self.trial = Trial(trained, policy)
+        elif host is REAL_HOST and not isinstance(self._member, AloneMember):
+            self._watch = OutsideWatch(trained)
+
+    def report(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
+        """Returns when the loop may train on, or the model is the final one."""
+        policy = self._policy
+        factor = policy.rate_factor()
+        report = StepReport(
+            tokens=tokens,
+            loss=self._losses.read(loss),
+            cursor=cursor,
+            leave=leave,
+            rate_share=self._rate.share_of_peak(),
+            rate=self._rate.current * factor,
+            adam_rate=self._rate.of_adam * factor,
+            stays=self.stays,
+            has_new_state=self._has_new_state(),
+        )
+        self._results.note_step(report.loss)
+        if isinstance(policy, SharedLength):
+            self._report_shared(policy, report)
+        else:
+            self._member.step(report)
+            self._hold()
+        self._warn_of_unread_rate()
+        if self._watch is not None:
+            self._watch.after_step()
+
+    def _report_shared(self, policy: SharedLength, report: StepReport) -> None:
+        tokens, work = policy.begin_report(report.tokens)
+        leave = "preempted" if policy.stages.has_sigterm else report.leave
+        with policy.stages.following_forks():
+            self._member.step(report._replace(tokens=tokens, leave=leave, work=work))
+            if self._member.view.is_held:  # perhaps for a learner that has failed
+                policy.stages.launch.mark("steady")
+                self._hold()
+        policy.end_report(report.loss)
+
+    def _hold(self) -> None:
+        if self._member.view.is_held:
+            with watching_signals() as signals:
+                while self._member.view.is_held:
+                    self._member.hold(bool(signals))
+
+    def _has_new_state(self) -> bool:
+        """Whether an evaluation or an epoch has changed a registered number, such as the best."""
+        before = self._numbers
+        if self.has_paused:
+            self.has_paused = False
+            self._numbers = self._trained.state.numbers()
+        return self._numbers != before
+
+    def _warn_of_unread_rate(self) -> None:
+        changed = () if self.knows_settings else self._member.view.changed
+        if any(key in ("training.lr", *SCHEDULE_KEYS) for key, _ in changed):
+            self.knows_settings = True
+            self._host.logger("learner").warning(
+                "the run's learning rate or end was changed, but this loop keeps its own schedule; "
+                "to follow the run, read session.lr or session.settings in every step"
+            )
+
+
+def check_reason(reason: str) -> None:
+    if reason not in get_args(LeaveReason):
+        raise UsageError(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
+
+
+def pack_cursor(call: str, cursor: Any) -> bytes:
+    if cursor is None:
+        return b""
+    try:
+        packed = pack(cursor)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise UsageError(f"session.{call}: cursor is not a msgpack value: {error}") from None
+    if len(packed) > CURSOR_BYTES_MAX:
+        raise UsageError(
+            f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
+        )
+    return packed

@@ -1,0 +1,76 @@
+"""What a script tells the run with each delta: its speed, and figures to compare learners by."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.session import warn
+from decodiloco.session.length import ScriptLength
+from decodiloco.session.step_times import PROPORTIONAL_SPEEDUP, SizeProbe, StepTimes, TimedStep
+from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork
+
+FIRST_STEPS = 3  # they come before any merge
+
+
+class WorkReport:
+    def __init__(
+        self, length: ScriptLength, optimizers: Sequence[Any], shares_device: bool
+    ) -> None:
+        self.probe: SizeProbe | None = None
+        self.draws_batches = False  # then two learners may draw the same ones
+        self.batch_checksum = 0  # of the first ones, if `up --check` has found them
+        self._length = length
+        self._shares_device = shares_device
+        self._times = StepTimes()
+        self._first_losses: list[float] = []
+        self._rate = InnerRate(optimizers)
+        self._section = 0
+        self._rates: list[float] = []  # the lowest and the highest in that section
+
+    def note_rate(self, progress: float, is_placed: bool) -> None:
+        """A scheduler that is not placed yet counts for section 0, which is not compared."""
+        section = int(progress * RATE_SECTIONS) if is_placed else 0
+        rates = [self._rate.current, *(self._rates if section == self._section else ())]
+        self._section = section
+        self._rates = [min(rates), max(rates)]
+
+    def note_step(self, step: TimedStep, loss: float) -> None:
+        self._times.note(step)
+        self._first_losses = [*self._first_losses, loss][:FIRST_STEPS]
+        if not (self.probe and self.probe.is_running):
+            return
+        self.probe.note(step, loss)
+        is_sgd = self._length.batch.optimizer == "SGD"  # others ignore the gradient's scale
+        if is_sgd and self.probe.is_loss_summed:
+            warn(
+                "the loss seems to be a sum over the batch, so SGD takes shorter steps on a part "
+                "of it; use the mean times the script's batch size, or remove split_batches"
+            )
+
+    def work(self, part: BatchPart, step: int, end_tokens: int | None) -> ScriptWork:
+        speedup = self.probe.speedup if self.probe else 0.0
+        speed = self._times.speed
+        # Otherwise the script alone would have a throughput that this learner has not seen.
+        is_as_alone = part.rows == part.script_rows or speedup >= PROPORTIONAL_SPEEDUP
+        can_estimate = speed and is_as_alone and not self._shares_device
+        return ScriptWork(
+            speed=speed,
+            alone_seconds=(end_tokens or self._length.tokens) / speed if can_estimate else 0.0,
+            part=part,
+            data=self._length.data,
+            draws=self._draws() if self.draws_batches else 0,
+            section=self._section,
+            rate_min=self._rates[0],
+            rate_max=self._rates[1],
+            step=step,
+            split_speedup=speedup,
+        )
+
+    def _draws(self) -> int:
+        """A checksum of the first batches, or else of their losses; 0 if it has none."""
+        is_telling = len({*filter(math.isfinite, self._first_losses)}) == FIRST_STEPS
+        return self.batch_checksum or zlib.crc32(repr(self._first_losses).encode()) * is_telling

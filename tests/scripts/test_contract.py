@@ -1,0 +1,266 @@
+"""The first four sentences of the contract, beside a real syncer in virtual time."""
+
+import copy
+import signal
+import warnings
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import decodiloco
+from decodiloco.learner.checkpoint.registered import RegisteredState
+from decodiloco.session import released
+from streams.errors import UsageError
+from streams.events import EvaluationReported, FragmentMerged, RunClosed
+from tests.parity.virtual import VirtualRun
+from tests.scripts.generated.comparison import RESTART, warnings_of
+
+BATCH = 12
+
+
+class Script:
+    """Each step moves its weights down. A whole batch takes a second."""
+
+    def __init__(self, process, steps=120, schedule=None, **options):
+        self.process, self.name = process, process.machine.name
+        self.model = torch.nn.ParameterList([torch.ones(4)])
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.001)
+        self.scheduler = schedule and schedule(self.optimizer)
+        length = {} if "data" in options else {"steps": steps, "tokens_per_step": BATCH}
+        options = {"split_batches": True, "scheduler": self.scheduler} | length | options
+        self.session = decodiloco.join(model=self.model, optimizer=self.optimizer, **options)
+
+    def train(self, rows=None, **more):
+        self.process.compute("step", (rows or self.session.batch_size(BATCH)) / BATCH)
+        self.model[0].grad = torch.arange(1.0, 5)
+        self.optimizer.step()
+        if self.scheduler:
+            self.scheduler.step()
+        self.session.step(loss=1.0, **more)
+
+    def weight(self):
+        return self.model[0][0].item()
+
+
+def said_in(run, script=None):
+    run.launches = {name: {"role": "sibling"} for name in "bcd"}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        run.play(script)
+    return warnings_of(run, caught)
+
+
+def counting(process, **options):
+    script, numbers, periodic = Script(process, **options), [], []
+    for number in script.session.steps():
+        assert number == script.session.global_step
+        script.train()
+        numbers.append(number)
+        periodic += [script.session.global_step // 7] * script.session.every(7)
+    return numbers, periodic, script.weight()
+
+
+@pytest.mark.parametrize(("slowness", "quorum"), [(1, 2), (1.4, 1)])
+def test_with_a_split_batch_each_learner_takes_each_step_once(slowness, quorum):
+    run = VirtualRun(2, quorum=quorum)
+    run.start("a", counting)
+    run.start("b", counting, 1, slowness)
+
+    assert said_in(run) == []
+
+    assert run.results["a"] == run.results["b"]
+    assert run.results["a"][:2] == ([*range(120)], [*range(1, 18)])
+    assert not any(each.left_out for each in run.events_of(FragmentMerged))
+
+
+def test_with_divided_steps_numbers_alternate_and_every_period_is_met_once():
+    run = VirtualRun(2)
+
+    assert said_in(run, partial(counting, split_batches=False)) == []
+
+    for numbers, periodic, _ in run.results.values():
+        assert all(new > old and (new - old) % 2 for old, new in pairwise(numbers))
+        assert (numbers[-1], periodic) == (119, [*range(1, 18)])
+        assert len(numbers) == pytest.approx(60, abs=5)
+
+
+def test_a_restart_goes_on_counting_and_says_once_what_came_back():
+    run = VirtualRun(1)
+    run.scheduler.call_later(60, run.start("a", counting).kill)
+    run.start("a", counting, 62)
+
+    [said] = said_in(run)
+
+    numbers = run.results["a"][0]
+    assert RESTART in said
+    assert 55 <= numbers[0] <= 60 and numbers == [*range(numbers[0], 120)]
+
+
+def test_a_declared_scheduler_has_its_rate_from_a_late_learners_first_step():
+    def script(process):
+        decay = partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.99)
+        own = Script(process, schedule=decay, scheduler_interval="step")
+        for number in own.session.steps():
+            assert own.scheduler.get_last_lr() == pytest.approx([0.001 * 0.99**number])
+            assert (own.session.lr_factor, own.session.momentum_power) == (1, 1)
+            own.train()
+
+    run = VirtualRun(1, scale_optimizer=False)
+    run.start("a", script)
+    run.start("b", script, 50)
+
+    assert said_in(run) == []
+
+
+def by_epochs(look, process, **options):
+    script = Script(process, data=DataLoader(range(20 * BATCH), BATCH), epochs=3, **options)
+    seen = []
+    for epoch, loader in script.session.epochs():
+        batches = [script.train(len(batch)) or batch for batch in loader]
+        seen.append(look(epoch, loader, batches))
+    return seen
+
+
+def lengths(epoch, loader, batches):
+    return 1 * len(loader), len(loader) * (epoch - epoch + 1), len(loader), len(batches)
+
+
+def test_a_split_batch_has_one_length_and_no_look_at_the_caller(monkeypatch):
+    monkeypatch.delattr(released, "sys")
+
+    assert said_in(run := VirtualRun(2), partial(by_epochs, lengths)) == []
+
+    assert [*run.results.values()] == [[(20,) * 4] * 3] * 2
+
+
+def test_a_length_that_is_guessed_for_divided_steps_is_named():
+    [said] = said_in(VirtualRun(2), partial(by_epochs, lengths, split_batches=False))
+
+    assert "compute schedules from session.global_step" in said
+
+
+def test_a_mean_over_the_dataset_is_named():
+    [said] = said_in(VirtualRun(2), partial(by_epochs, lambda _, loader, __: len(loader.dataset)))
+
+    assert "only its part of loader.dataset" in said
+
+
+def test_the_handed_loader_can_be_copied_and_assigned_to():
+    def look(epoch, loader, batches):
+        loader.collate_fn = lambda rows: tuple(torch.tensor(rows).split(1))
+        return {*map(type, batches)}, type(copy.copy(loader))
+
+    run = VirtualRun(1).play(partial(by_epochs, look))
+
+    assert run.results["a"] == [({kind}, DataLoader) for kind in (torch.Tensor, tuple, tuple)]
+
+
+def test_evaluations_between_two_merges_are_no_plateau():
+    def script(process):
+        own = Script(process, steps=40)
+        return [own.train() or own.session.evaluate(own.weight) for _ in own.session.steps()]
+
+    [said] = said_in(run := VirtualRun(1, inner_steps=10), script)
+
+    assert len({*run.results["a"]}) == 40
+    assert "evaluations come faster than merges" in said
+
+
+def stopping(process, stops, after=lambda script: script.session.is_main):
+    script = Script(process)
+    for number in script.session.steps():
+        script.train()
+        script.session.every(1)
+        if number >= stops.get(script.name, 120):
+            break
+    after(script)
+    return script.session.finished, script.weight()
+
+
+def steps_of(run):
+    return run.events_of(RunClosed)[0].tokens / BATCH
+
+
+@pytest.mark.parametrize(
+    ("stops", "steps"), [({"a": 30}, 30), ({"b": 30}, 120), ({"a": 50, "b": 30}, 50)]
+)
+def test_the_main_learners_break_ends_the_run_and_all_get_its_final_model(stops, steps):
+    assert said_in(run := VirtualRun(2), partial(stopping, stops=stops)) == []
+
+    assert run.results["a"] == run.results["b"] and run.results["a"][0]
+    assert steps_of(run) == pytest.approx(steps, abs=8)
+
+
+@pytest.mark.parametrize("cause", ["signal", "exception", "leave"])
+def test_other_ways_out_of_the_loop_do_not_end_the_run(cause):
+    def script(process):
+        own = Script(process)
+        with suppress(KeyError), own.session as session:
+            try:
+                for number in session.steps():
+                    own.train(leave="asked" if (number, cause) == (30, "leave") else None)
+                    if (number, cause) == (30, "exception"):
+                        raise KeyError
+                    if number == 30:
+                        run.signals["a"] += [signal.SIGUSR1] * (cause == "signal")
+                        break
+            finally:
+                assert session.is_main and not session.finished
+
+    run = VirtualRun(2)
+    run.start("a", script)
+    run.start("b", counting, 1)
+
+    said_in(run)
+
+    assert steps_of(run) == pytest.approx(120, abs=8)
+
+
+def test_weights_that_are_loaded_after_a_break_are_measured_and_kept_but_not_merged():
+    def load(script):
+        if script.name == "a":
+            script.model.load_state_dict({"0": torch.full((4,), 7.0)})
+            assert script.session.evaluate(script.weight) == 7
+
+    assert said_in(run := VirtualRun(2), partial(stopping, stops={"a": 30}, after=load)) == []
+
+    assert run.results["a"] == (True, 7) and 0 < run.results["b"][1] < 1
+    assert run.events_of(EvaluationReported) == []
+
+
+def test_weights_that_are_loaded_within_the_loop_are_measured():
+    def script(process):
+        own = Script(process, steps=20)
+        for number in own.session.steps():
+            own.train()
+            if number == 15:
+                kept = copy.deepcopy(own.model.state_dict())
+                own.model.load_state_dict({"0": torch.full((4,), 7.0)})
+                assert own.session.evaluate(own.weight) == 7
+                own.model.load_state_dict(kept)
+
+    [said] = said_in(VirtualRun(1), script)
+
+    assert "not recorded" in said
+
+
+def test_a_second_loop_after_the_end_of_training_is_refused():
+    def again(script):
+        script.session.finish()
+        next(script.session.steps())
+
+    with pytest.raises(UsageError, match="use one loop"):
+        VirtualRun(1).play(partial(stopping, stops={"a": 10}, after=again))
+
+
+def test_only_declared_averages_are_shared():
+    model = torch.nn.Linear(2, 2)
+    state = {"top": copy.deepcopy(model), "best_ema": copy.deepcopy(model), "loss": 1.0}
+
+    assert [*RegisteredState(model, state, ["best_ema"]).copies()] == ["best_ema"]
+    with pytest.raises(UsageError, match="`averages` names 'loss'"):
+        RegisteredState(model, state, ["loss"])
