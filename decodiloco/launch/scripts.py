@@ -8,8 +8,6 @@ failure ends everything; after that, a learner that keeps failing is given up al
 from __future__ import annotations
 
 import asyncio
-import fcntl
-import os
 import re
 import shlex
 import shutil
@@ -36,11 +34,9 @@ from decodiloco.process.launch import Launch
 from decodiloco.process.threads import ChangeNotifier
 from streams.errors import Failure, UsageError
 
-FIRST_STEP_POLL_SECONDS = 0.05  # for the first step of a script that has joined; then: another look
-HEAD_START_SECONDS = 0.5  # for the syncer to load; then: further learners begin their imports
+JOIN_POLL_SECONDS = 0.05  # for the first script to join, while others wait; then: another look
 RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; then: another look
 RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
-EARLY_START = Path(__file__).with_name("early_start")
 PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
 
 Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
@@ -99,15 +95,6 @@ def check_port(command: Sequence[str], learners: int) -> None:
         raise UsageError(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
 
 
-def can_start_early(command: Sequence[str]) -> bool:
-    """Whether it runs nothing of the user's before early_start/sitecustomize.py can stop it."""
-    if re.fullmatch(r"python[\d.]*", program := Path(command[0]).name):
-        # These options switch off PYTHONPATH or the module `site`.
-        return not any(re.fullmatch(r"-[a-zA-Z]*[EIS][a-zA-Z]*", word) for word in command)
-    is_python = not any(re.match(r"--no.python", word) for word in command)
-    return program in ("torchrun", "accelerate") and is_python
-
-
 def script_process(
     command: Sequence[str], launch: Launch, folder: Path, variables: Mapping[str, str]
 ) -> ProcessSpec:
@@ -119,9 +106,10 @@ def script_process(
 
 
 class ScriptLearners:
-    """The first learner goes ahead until its first step, while the others only import.
+    """The first learner goes ahead until it has joined, and the others start then.
 
-    So it creates the run and downloads the data alone, and a mistake in the script is shown once.
+    So it downloads the data and creates the run alone. If it fails in its first step, the others
+    are not waited for, and the mistake is shown once.
     `shows_info` is as in `ScriptOutput`.
     """
 
@@ -140,22 +128,16 @@ class ScriptLearners:
         self._learners, self._supervisor = learners, supervisor
         self._display, self._shows_info = display, shows_info
         self._changes, self._gpus = ChangeNotifier(), GpuWatch(display.note)
-        self._first_alone = True  # until its first step
+        self._first_alone = True  # until it has joined
+        self._has_stepped = False  # some learner has survived its first step
         self._has_trained = False  # some learner has taken H steps, or all that the run needed
         self._has_finished = False  # some learner has the final model
         self._hopeful = {each.id for each in learners}  # those that may yet show that it trains
         self._late_failure: Failure | None = None
-        # While this file is locked, learners that started early wait after their imports.
-        (logs := supervisor.log_path(learners[0]).parent).mkdir(exist_ok=True)
-        self._gate = (logs / "first-step.lock").open("w")
-        fcntl.flock(self._gate, fcntl.LOCK_EX)
 
     def start_all(self) -> None:
         """Lets the others go on, whatever the first has done."""
-        if not self._gate.closed:
-            self._gate.truncate(1)  # the lock also ends when the launcher is killed
         self._first_alone = False
-        self._gate.close()
         self._changes.notify()
 
     async def run(self) -> None:
@@ -173,13 +155,11 @@ class ScriptLearners:
         """A script that waits for input takes no further step, at which it would leave."""
         seconds = SIGKILL_SECONDS if self._display.is_prompting else SIGTERM_SECONDS
         await self._supervisor.stop([each.name for each in self._learners], seconds)
-        self._gate.close()
 
     async def _keep_running(self, spec: ProcessSpec) -> None:
         launch = Launch.read(dict(spec.variables))
-        if launch.role == "sibling":  # all wait for the first learner, so that gets a core first
-            seconds = HEAD_START_SECONDS if can_start_early(spec.arguments) else None
-            await self._changes.wait(lambda: not self._first_alone, seconds)
+        if spec.id != self._learners[0].id:
+            await self._changes.wait(lambda: not self._first_alone)
         restarts = Restarts(self._display.note)
         while True:
             status = await self._attempt(spec, launch)
@@ -211,10 +191,11 @@ class ScriptLearners:
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
         """Waits until some learner has trained, or none is left that could."""
         self._rule_out(spec)
-        if (is_first := spec is self._learners[0]) and self.has_trained_earlier:
+        if spec.id == self._learners[0].id:
+            if not (self._has_stepped or self.has_trained_earlier):
+                return False  # the others would only repeat its mistake
             self.start_all()
-        if not (self._first_alone and is_first):
-            await self._changes.wait(lambda: self._has_trained or not self._hopeful)
+        await self._changes.wait(lambda: self._has_trained or not self._hopeful)
         return self._has_trained
 
     def _rule_out(self, spec: ProcessSpec) -> None:
@@ -253,7 +234,7 @@ class ScriptLearners:
         """Runs the command once, and returns its exit code."""
         launch.forget_stages()
         if launch.role == "sibling":
-            spec = replace(spec, variables=(*spec.variables, *self._sibling_variables().items()))
+            spec = replace(spec, variables=(*spec.variables, *_own_port().items()))
         output = ScriptOutput(self._supervisor.log_path(spec), self._shows_info)
         has_input = len(self._learners) == 1  # several would take each other's keys
         running = asyncio.ensure_future(
@@ -263,8 +244,8 @@ class ScriptLearners:
         stages: Counter[str] = Counter()
         try:
             while not running.done():
-                is_awaited = self._first_alone and len(self._learners) > 1 and stages["joined"]
-                seconds = FIRST_STEP_POLL_SECONDS if is_awaited else SUPERVISOR_POLL_SECONDS
+                is_awaited = self._first_alone and len(self._learners) > 1
+                seconds = JOIN_POLL_SECONDS if is_awaited else SUPERVISOR_POLL_SECONDS
                 await asyncio.wait([running], timeout=seconds)
                 ranks.look(self._supervisor.pid(spec.name), clock(), bool(stages["stepped"]))
                 for line in output.new_lines(clock(), running.done()):
@@ -286,18 +267,17 @@ class ScriptLearners:
     def _note_stages(self, stages: Counter[str], is_running: bool) -> None:
         self._has_trained |= bool(stages["steady"] or (stages["stepped"] and stages["finished"]))
         self._has_finished |= bool(stages["finished"])
-        if stages["steady"] or stages["finished"] or (stages["stepped"] and is_running):
+        is_past_start = bool(stages["steady"] or stages["finished"])
+        self._has_stepped |= is_past_start or bool(stages["stepped"] and is_running)
+        if is_past_start or (stages["joined"] and is_running):
             self.start_all()
 
-    def _sibling_variables(self) -> dict[str, str]:
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            port = str(server.getsockname()[1])  # two torchruns cannot both have the default one
-        variables = {"MASTER_PORT": port, "PET_MASTER_PORT": port}
-        if self._first_alone:
-            paths = filter(None, (str(EARLY_START), os.environ.get("PYTHONPATH")))
-            variables["PYTHONPATH"] = os.pathsep.join(paths)
-            variables["DECODILOCO_GATE"] = str(Path(self._gate.name).absolute())
-        return variables
+
+def _own_port() -> dict[str, str]:
+    """Two torchruns cannot both have the default port."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = str(server.getsockname()[1])
+    return {"MASTER_PORT": port, "PET_MASTER_PORT": port}
 
 
 class _Descendants:

@@ -8,7 +8,6 @@ environment variables that are read at import. The children of a forked `up` are
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import json
 import multiprocessing
 import os
@@ -137,7 +136,4 @@ def _main(argv, outputs, environment, limits) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (limits["file_bytes"],) * 2)
     forkserver._forkserver.ensure_running = lambda: None  # or this fork would start another one
     asyncio.create_subprocess_exec = SupervisedFork.start
-    if gate := environment.get("DECODILOCO_GATE"):  # a fork runs no sitecustomize
-        with Path(gate).open() as file:
-            fcntl.flock(file, fcntl.LOCK_SH)
     runpy.run_module(argv[0], run_name="__main__", alter_sys=True)

@@ -1,0 +1,68 @@
+"""When further learners start, which one is the main learner, and whose stop ends the run.
+
+The scripts are shell commands that only mark their stages.
+"""
+
+import asyncio
+import io
+import time
+from pathlib import Path
+
+import pytest
+
+from decodiloco.launch.display import Display
+from decodiloco.launch.scripts import ScriptLearners, script_process
+from decodiloco.launch.supervisor import ProcessFailed, Supervisor
+from decodiloco.process.launch import Launch
+from decodiloco.process.signals import first_error
+
+PREAMBLE = """
+mark() { echo "$@" >> "$DECODILOCO_STAGE_FILE"; }
+await() { until grep -q "$1" starts; do sleep 0.01; done; }
+echo "$DECODILOCO_LEARNER ${DECODILOCO_ROLE:-main}" >> starts
+"""
+TRAINS = "mark joined stepped steady"
+FINISHES = f"{TRAINS} finished"
+
+
+@pytest.fixture(autouse=True)
+def _quickly_in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("decodiloco.launch.supervisor.RESTART_PAUSE_SECONDS", 0.001)
+
+
+def learners(**lines):
+    specs = []
+    for id_, line in lines.items():
+        launch = Launch("run.toml", id_, role="sibling" if specs else "")
+        specs.append(script_process(("sh", "-c", PREAMBLE + line), launch, Path(), {}))
+    display = Display(io.StringIO(), time.monotonic, is_for_script=True)
+    return ScriptLearners(specs, Supervisor(Path(), display.note), display)
+
+
+def run(scripts):
+    """Returns the id and the role of each start."""
+
+    async def to_the_end():
+        try:
+            await asyncio.wait_for(scripts.run(), 30)
+        except ExceptionGroup as group:
+            raise first_error(group) from None
+        finally:
+            await scripts.stop()
+
+    asyncio.run(to_the_end())
+    return Path("starts").read_text().splitlines()
+
+
+def test_further_learners_start_before_the_first_step():
+    scripts = learners(a=f"mark joined; await sibling; {FINISHES}", b=FINISHES)
+
+    assert run(scripts) == ["a main", "b sibling"]
+
+
+def test_a_mistake_in_the_first_step_does_not_wait_for_the_others():
+    scripts = learners(a="mark joined; await sibling; exit 1", b="await nothing")
+
+    with pytest.raises(ProcessFailed, match="learner a: "):
+        run(scripts)
