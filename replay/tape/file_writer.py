@@ -68,7 +68,8 @@ class TapeFileWriter:
 
     def close(self) -> None:
         """Closes the file. Without a seal it can be continued, but not read."""
-        self._file.close()
+        with _errors_as_unwritable(self.path):  # it writes what a full disk has left in the buffer
+            self._file.close()
 
     def _write(self, data: bytes) -> None:
         with _errors_as_unwritable(self.path):

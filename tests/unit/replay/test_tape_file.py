@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import resource
 from pathlib import Path
 
 import pytest
@@ -249,3 +250,19 @@ def test_one_process_at_a_time_records_into_a_file(tmp_path):
 def test_a_missing_folder_is_reported_at_once(tmp_path):
     with pytest.raises(Unwritable, match="No such file or directory"):
         open_writer(tmp_path / "none" / "run.tape", HEADER)
+
+
+def test_closing_on_a_full_disk_names_the_file_and_releases_it(tmp_path):
+    path = tmp_path / "run.tape"
+    writer = open_writer(path, HEADER)
+    writer.append(SMALL)
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+
+    resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size, limits[1]))
+    try:
+        with pytest.raises(Unwritable, match=r"run\.tape: File too large"):
+            writer.close()
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+    assert written(path).read_bytes() == written(tmp_path / "other.tape").read_bytes()
