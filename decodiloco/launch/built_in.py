@@ -75,6 +75,9 @@ class BuiltInTrainer:
         for warning in warnings_in(log.new_lines(has_ended=True)):
             self._machine.display.note(warning)
 
+    async def continue_run(self, tape: Tape) -> None:
+        """Its learners find all that they need in the run."""
+
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
         machine, folder = self._machine, str(self._machine.folder)
         processes = [each for each in self.learners if not progress.has_finished(each.id)]

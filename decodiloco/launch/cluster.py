@@ -69,6 +69,9 @@ class ClusterWorkload(Protocol):
     async def create_run(self, tape: Tape) -> None:
         """For an empty tape: returns when its first event is written."""
 
+    async def continue_run(self, tape: Tape) -> None:
+        """Called in place of `create_run` if the tape has events."""
+
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
         """Runs its processes. An error ends the cluster; it is cancelled once `is_finished`."""
 
@@ -182,6 +185,8 @@ class Cluster:
             if not (earlier_end := await last_position(backends.tape)):
                 self._learners_joined.set()  # a new run is not closing
                 await self._workload.create_run(backends.tape)
+            else:
+                await self._workload.continue_run(backends.tape)
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)
         opening = await asyncio.to_thread(read_opening, backends.store, first.event)

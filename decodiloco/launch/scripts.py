@@ -30,7 +30,8 @@ from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import GpuWatch
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
-from decodiloco.process.launch import Launch
+from decodiloco.launch.working_folder import MainLock
+from decodiloco.process.launch import Launch, Stage
 from decodiloco.process.threads import ChangeNotifier
 from streams.errors import Failure, UsageError
 
@@ -121,11 +122,16 @@ class ScriptLearners:
         shows_info: bool = False,
     ) -> None:
         self.given_up: dict[str, Failure] = {}  # by id, the reason
-        self.other_weights: list[str] = []  # ids whose script ended with others than the run's
+        self.done: dict[str, Counter[str]] = {}  # by id, the stages of a script that ended well
+        self.main_lock: MainLock | None = None  # shared with other launchers in this folder
         self.has_trained_earlier = False  # then the others are tried if the first one fails
         # Gets the id of each learner that fails although the script trains.
         self.on_failure: Callable[[str], Awaitable[None]] | None = None
-        self._learners, self._supervisor = learners, supervisor
+        # Closes the run when the main learner's script has stopped. A guest has none.
+        self.on_stop: Callable[[], Awaitable[None]] | None = None
+        self._learners = list(learners)
+        self._supervisor = supervisor
+        self._is_main_done = False  # its script has had the chance to save its results
         self._display, self._shows_info = display, shows_info
         self._changes, self._gpus = ChangeNotifier(), GpuWatch(display.note)
         self._first_alone = True  # until it has joined
@@ -145,16 +151,52 @@ class ScriptLearners:
 
         Also for one that fails with the final model, but only when the others have saved theirs.
         """
+        if self.main_lock is not None and not self.main_lock.take():
+            self._display.note("another learner in this folder has `session.is_main`")
+            self._learners[0] = _in_role(self._learners[0], "sibling")
         async with asyncio.TaskGroup() as group:
             for spec in self._learners:
                 group.create_task(self._keep_running(spec))
+        if self._late_failure is None:
+            await self._replace_main()
         if self._late_failure is not None:
             raise self._late_failure
+
+    def done_with(self, stage: Stage) -> list[str]:
+        """The learners whose script has ended well, and has reached this stage."""
+        return sorted(id_ for id_, stages in self.done.items() if stages[stage])
 
     async def stop(self) -> None:
         """A script that waits for input takes no further step, at which it would leave."""
         seconds = SIGKILL_SECONDS if self._display.is_prompting else SIGTERM_SECONDS
         await self._supervisor.stop([each.name for each in self._learners], seconds)
+
+    async def _replace_main(self) -> None:
+        """If the main learner is gone, a sibling runs again in its role, with the final model."""
+        finished = [spec for spec in self._learners if spec.id in self.done_with("finished")]
+        if self._is_main_done or not finished:
+            return
+        if (lock := self.main_lock) is not None and (not lock.take() or lock.is_done):
+            return
+        spec = finished[0]
+        self._display.note(
+            f"the main learner is gone; starting the script of {spec.id} in its place to save files"
+        )
+        del self.done[spec.id]
+        await self._keep_running(_in_role(spec, ""))
+        if spec.id in self.given_up:
+            raise self.given_up[spec.id]
+
+    async def _end_main(self, stages: Counter[str]) -> None:
+        """After the main learner's script has ended well."""
+        if stages["finished"]:
+            self._is_main_done = True
+        elif stages["stopped"] and self.on_stop is not None:
+            self._is_main_done = True
+            self._display.note("the main learner's script has stopped; closing the run")
+            await self.on_stop()
+        if self._is_main_done and self.main_lock is not None:
+            self.main_lock.mark_done()
 
     async def _keep_running(self, spec: ProcessSpec) -> None:
         launch = Launch.read(dict(spec.variables))
@@ -165,9 +207,11 @@ class ScriptLearners:
             status = await self._attempt(spec, launch)
             stages = launch.stages()
             if (ending := ending_of(status, stages)) == "done":
-                self.other_weights += [spec.id] if stages["replaced"] else []
+                self.done[spec.id] = stages
                 self._rule_out(spec)
                 self.start_all()
+                if launch.role != "sibling":
+                    await self._end_main(stages)
                 return
             failure = self._failure(spec, ending, status, stages)
             # Restarted only to fetch the final model, it may have failed for its earlier reason.
@@ -209,7 +253,7 @@ class ScriptLearners:
         count = f" after {failures} failures in a row" if failures > 1 else ""
         reason = str(failure).removeprefix(f"learner {spec.id}: ")
         if spec is self._learners[0] and len(self._learners) > 1:
-            reason += "; no other learner here has `session.is_main`, so use `decodiloco export`"
+            reason += "; another learner gets `session.is_main` when it has the final model"
         self._display.note(f"WARNING: learner {spec.id} will not be restarted{count}: {reason}")
         if self.on_failure is not None:
             await self.on_failure(spec.id)
@@ -271,6 +315,12 @@ class ScriptLearners:
         self._has_stepped |= is_past_start or bool(stages["stepped"] and is_running)
         if is_past_start or (stages["joined"] and is_running):
             self.start_all()
+
+
+def _in_role(spec: ProcessSpec, role: str) -> ProcessSpec:
+    variables = dict(spec.variables)
+    variables |= replace(Launch.read(variables), role=role).variables()
+    return replace(spec, variables=tuple(variables.items()))
 
 
 def _own_port() -> dict[str, str]:

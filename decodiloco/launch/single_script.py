@@ -19,6 +19,7 @@ from blake3 import blake3
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import connect_role, disk_folder
+from decodiloco.connect.close import close_run
 from decodiloco.connect.guest import check_invitation, invitation_of, stay
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
@@ -29,12 +30,12 @@ from decodiloco.launch.placement import script_variables
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.scripts import ScriptLearners, check_own_model, script_process
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
-from decodiloco.launch.working_folder import MainLock, open_main_lock
+from decodiloco.launch.working_folder import MainLock, open_main_lock, read_run_id, wait_for_creator
 from decodiloco.process.launch import Launch
 from decodiloco.process.logs import diverted_logging
 from decodiloco.process.signals import interrupting_signals, run_until_stopped
 from streams.errors import TransientError, os_errors_as
-from streams.tape import read_existing
+from streams.nats.endpoint import Endpoint
 
 DISK_ADVICE = "set here.disk to a writable folder"
 
@@ -61,27 +62,17 @@ class SingleScript:
     def create_run(self) -> None:
         """Runs the script as far as its join, which creates the run."""
         with self._alone_in_folder():
-            self._run_as("opener", self._folder)
+            self._run(replace(self._launch, role="opener"), None)
 
     def train(self, wait_seconds: float) -> None:
         """Waits for the run, and keeps the script running as its learner until the end."""
         with self._alone_in_folder():
             run_id = stay(self._config, wait_seconds, partial(_wait_for_run, wait_seconds))
+            wait_for_creator(self._config.run.name)
             with os_errors_as(TransientError, f"folder {self._folder.parent}", DISK_ADVICE):
                 main = open_main_lock(run_id, self._folder.parent, self._note)
             with closing(main):
-                self._train_beside_others(main)
-
-    def _train_beside_others(self, main: MainLock) -> None:
-        if not main.take():
-            self._note("another learner in this folder has `session.is_main`")
-            has_final_model = self._run_as("sibling", main.folder)
-            is_main_gone = has_final_model and main.take() and not main.is_done
-            if not is_main_gone:
-                return
-            self._note("the main learner is gone; starting the script in its place to save files")
-        if self._run_as("", main.folder):
-            main.mark_done()
+                self._run(self._launch, main)
 
     @contextmanager
     def _alone_in_folder(self) -> Iterator[None]:
@@ -96,20 +87,20 @@ class SingleScript:
                 self._note(f"stopped {leftover}, left over from an earlier start")
             yield
 
-    def _run_as(self, role: str, stage_folder: Path) -> bool:
-        """Runs the script to its end, with restarts. Returns whether it got the final model."""
-        launch = replace(self._launch, role=role)
+    def _run(self, launch: Launch, main: MainLock | None) -> None:
+        """Runs the script to its end, with restarts."""
+        stage_folder = main.folder if main else self._folder
         spec = script_process(self._command, launch, stage_folder, self._variables)
         on_stop = partial(self._note, "stopping the script ...")
-        if not run_until_stopped(self._supervise(spec), on_stop):
+        if not run_until_stopped(self._supervise(spec, main), on_stop):
             raise KeyboardInterrupt
-        return bool(Launch.read(dict(spec.variables)).stages()["finished"])
 
-    async def _supervise(self, spec: ProcessSpec) -> None:
+    async def _supervise(self, spec: ProcessSpec, main: MainLock | None) -> None:
         supervisor = Supervisor(self._folder, self._note)
         scripts = ScriptLearners([spec], supervisor, self._display, shows_info=True)
         scripts.on_failure = partial(check_invitation, self._config)
-        scripts.start_all()  # no other learner of this command goes first
+        scripts.main_lock = main
+        scripts.on_stop = self._close_run if _is_host(self._config) else None
         rotating = asyncio.ensure_future(keep_rotating(self._folder, self._note))
         try:
             await scripts.run()
@@ -120,16 +111,28 @@ class SingleScript:
         if scripts.given_up:
             raise scripts.given_up[spec.id]
 
+    async def _close_run(self) -> None:
+        self._note(await close_run(_address_of(self._config)))
+
+
+def _is_host(config: Config) -> bool:
+    """Whether this machine may end the run. An invitation has a learner's key."""
+    key = Endpoint.from_url(config.here.nats_endpoint).key
+    return key is None or key.identity.role == "operator"
+
+
+def _address_of(config: Config) -> RunAddress:
+    here = config.here
+    return RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
+
 
 def _wait_for_run(seconds_max: float, config: Config) -> str:
-    """Returns a name for the run that no earlier run of the same name had."""
-    here = config.here
-    address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
+    """Returns the run's id."""
+    address = _address_of(config)
 
-    async def first_digest() -> bytes:
+    async def wait() -> str:
         await wait_until_open(address, "learner", seconds_max)
         async with await connect_role(address.nats, "learner", seconds_max) as connection:
-            [first] = await read_existing(connection.tape(address.run), 0, 1)
-        return first.digest
+            return await read_run_id(connection.tape(address.run))
 
-    return f"{address.run}-{asyncio.run(first_digest()).hex()[:8]}"
+    return asyncio.run(wait())

@@ -36,8 +36,9 @@ from decodiloco.launch.placement import script_variables
 from decodiloco.launch.plan import ProcessSpec, learner_ids
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.scripts import ScriptLearners, check_own_model, check_port, script_process
+from decodiloco.launch.working_folder import creating_run, open_main_lock, read_run_id
 from decodiloco.process.launch import Launch
-from streams.errors import TransientError
+from streams.errors import TransientError, os_errors_as
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerLeft, RunClosing
 from streams.inbox import Inbox
@@ -65,10 +66,31 @@ class UserScript:
         self.learners: Sequence[ProcessSpec] = processes if machine.size.learners else ()
         self._machine = machine
         self._scripts = ScriptLearners(processes, machine.supervisor, machine.display)
+        self._scripts.on_stop = self._close_run
+        self._inbox: Inbox | None = None  # from `train` on
+        self._has_sent_closing = False
         self._running: asyncio.Task[None] | None = None
         self._has_ended = False  # all scripts, and none with an error that ends the cluster
 
     async def create_run(self, tape: Tape) -> None:
+        with creating_run(tape.run):
+            await self._start_until_created(tape)
+            await self._claim_main(tape)
+
+    async def continue_run(self, tape: Tape) -> None:
+        await self._claim_main(tape)
+
+    async def _claim_main(self, tape: Tape) -> None:
+        """A `join` or `learner` of this run may share the working folder."""
+        if not self.learners:
+            return
+        run_id = await read_run_id(tape)
+        folder = self._machine.folder
+        with os_errors_as(TransientError, f"folder {folder}", "check the disk"):
+            self._scripts.main_lock = open_main_lock(run_id, folder, self._machine.display.note)
+        self._scripts.main_lock.take()
+
+    async def _start_until_created(self, tape: Tape) -> None:
         self._machine.display.note("starting the script")
         running = self._start()
         while not await last_position(tape):  # it cannot be followed before it exists
@@ -77,15 +99,18 @@ class UserScript:
                 running.result()
 
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
+        self._inbox = inbox
         if progress.state.closing and not progress.state.closed:  # the syncers wait for them all
             self._scripts.start_all()
         self._scripts.has_trained_earlier = bool(progress.state.step)
         self._scripts.on_failure = partial(self._on_failure, progress, inbox)
         await self._start()
-        progress.other_weights = sorted(self._scripts.other_weights)
+        if self._scripts.main_lock is not None:  # a host may go on serving its guests
+            self._scripts.main_lock.release()
+        progress.other_weights = self._scripts.done_with("replaced")
         own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
         if len(failures) < len(own):
-            await self._close_if_deserted(progress, inbox)
+            await self._close_if_deserted(progress)
         elif failures and not (self._machine.size.listen and progress.state.learners.keys() - own):
             raise failures[-1]  # the run stays open; a host with guests goes on serving them
         self._has_ended = True
@@ -103,23 +128,31 @@ class UserScript:
         if progress and progress.state.closed is not None:  # they may be saving the final model
             await self._machine.supervisor.wait_ended([each.name for each in self.learners])
         await self._scripts.stop()
+        if self._scripts.main_lock is not None:
+            self._scripts.main_lock.close()
 
     def _start(self) -> asyncio.Task[None]:
         self._running = self._running or asyncio.create_task(self._scripts.run())
         return self._running
 
-    async def _close_if_deserted(self, progress: RunProgress, inbox: Inbox) -> None:
+    async def _close_if_deserted(self, progress: RunProgress) -> None:
         """Scripts may stop before the end, as by early stopping. Guests may train on."""
         await _until(lambda: not progress.live_learners)
-        if not progress.state.closing:
+        if not (progress.state.closing or self._has_sent_closing):
             if {each.reason for each in progress.view.departures.values()} == {"failed"}:
                 raise TransientError(
                     "the script failed, although its command ended with exit code 0; a shell "
                     "script needs `set -e` for restarts. The same command continues the run"
                 )
             self._machine.display.note("all scripts have ended before the run; closing it")
-            message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
-            await inbox.send(message)
+            await self._close_run()
+
+    async def _close_run(self) -> None:
+        await _until(lambda: self._inbox is not None)  # a script may stop before `train` is called
+        assert self._inbox is not None
+        message = RunClosing(speaker=SENDER, life=random_incarnation(), said=1, reason="asked")
+        await self._inbox.send(message)
+        self._has_sent_closing = True
 
     async def _on_failure(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
         """Nobody shall wait for this learner."""

@@ -7,12 +7,17 @@ They share the script's files, also from different containers or nodes, so only 
 from __future__ import annotations
 
 import fcntl
-from collections.abc import Callable
-from contextlib import suppress
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from streams.tape import Tape, read_existing
 
 SHARED_FOLDER = Path(".decodiloco")
 MAIN_BYTE, PROBE_BYTE = 0, 1
+CREATOR_SECONDS_MAX = 10.0  # for `up` to claim the main learner of its new run; then: anyone may
+CREATOR_POLL_SECONDS = 0.05  # for `up` to claim the main learner; then: another look
 
 
 class MainLock:
@@ -40,9 +45,12 @@ class MainLock:
             return False
         return True
 
+    def release(self) -> None:
+        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, MAIN_BYTE)
+
     @property
     def is_done(self) -> bool:
-        """Whether a main learner's script has run to its end with the final model."""
+        """Whether a main learner's script has ended with the final model, or has stopped the run."""
         return self._done.exists()
 
     def mark_done(self) -> None:
@@ -56,12 +64,42 @@ class MainLock:
 def open_main_lock(run_id: str, fallback: Path, note: Callable[[str], None]) -> MainLock:
     """The lock of a run in the working folder, or else in `fallback`. Raises OSError."""
     try:
-        SHARED_FOLDER.mkdir(exist_ok=True)
-        (SHARED_FOLDER / ".gitignore").write_text("*\n")
-        return MainLock(SHARED_FOLDER / run_id)
+        return MainLock(_shared_folder() / run_id)
     except OSError as error:
         note(
             f"cannot lock a file in {Path.cwd()} ({error.strerror}), so `session.is_main` is "
             f"chosen only among the learners that share {fallback}"
         )
         return MainLock(fallback / run_id)
+
+
+async def read_run_id(tape: Tape) -> str:
+    """A name for the run that no other run of the same name has."""
+    [first] = await read_existing(tape, 0, 1)
+    return f"{tape.run}-{first.digest.hex()[:8]}"
+
+
+@contextmanager
+def creating_run(name: str) -> Iterator[None]:
+    """`up` starts its main learner before the run has an id to lock. Others wait for this block."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # `open_main_lock` reports it
+            file = stack.enter_context((_shared_folder() / f"{name}.lock").open("a+"))
+            fcntl.flock(file, fcntl.LOCK_SH)
+        yield
+
+
+def wait_for_creator(name: str) -> None:
+    """Call it once the run exists. The limit is for an `up` of another run with this name."""
+    with suppress(OSError), (SHARED_FOLDER / f"{name}.lock").open("r+") as file:
+        for _ in range(round(CREATOR_SECONDS_MAX / CREATOR_POLL_SECONDS)):
+            with suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return
+            time.sleep(CREATOR_POLL_SECONDS)
+
+
+def _shared_folder() -> Path:
+    SHARED_FOLDER.mkdir(exist_ok=True)
+    (SHARED_FOLDER / ".gitignore").write_text("*\n")
+    return SHARED_FOLDER

@@ -66,3 +66,39 @@ def test_a_mistake_in_the_first_step_does_not_wait_for_the_others():
 
     with pytest.raises(ProcessFailed, match="learner a: "):
         run(scripts)
+
+
+def test_one_sibling_runs_again_in_place_of_a_main_learner_that_was_given_up():
+    scripts = learners(a=f"{TRAINS} refused; exit 1", b=FINISHES, c=FINISHES)
+
+    starts = run(scripts)
+
+    assert [*scripts.given_up] == ["a"]
+    assert starts[3:] == ["b main"]
+
+
+def test_it_is_an_error_if_the_replacement_fails_too():
+    only_as_sibling = f'[ -n "$DECODILOCO_ROLE" ] && {FINISHES}'
+
+    with pytest.raises(ProcessFailed, match="learner b: "):
+        run(learners(a=f"{TRAINS} refused; exit 1", b=only_as_sibling))
+
+
+@pytest.mark.parametrize(
+    ("main", "sibling", "closings"),
+    [
+        (f"{TRAINS} stopped", FINISHES, 1),
+        (f"{TRAINS} stopped; exit 1", FINISHES, 0),
+        (f"{TRAINS} stopped preempted", FINISHES, 0),
+        (f"{TRAINS} left", FINISHES, 0),
+        (FINISHES, f"{TRAINS} stopped", 0),
+    ],
+)
+def test_only_a_main_learner_that_stops_with_exit_code_0_closes_the_run(main, sibling, closings):
+    scripts = learners(a=main, b=sibling)
+    sent = asyncio.Queue()
+    scripts.on_stop = lambda: sent.put("closing")
+
+    run(scripts)
+
+    assert sent.qsize() == closings
