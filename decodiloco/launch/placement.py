@@ -87,6 +87,15 @@ def script_variables(
     return [threads | dict.fromkeys(names, each) for each in shares]
 
 
+def shares_device(own: Mapping[str, str], placed: Iterable[Mapping[str, str]]) -> bool:
+    """Whether another learner of `script_variables` has the same GPUs, or the CPU as well."""
+    return sum(_gpus_in(variables) == _gpus_in(own) for variables in placed) > 1
+
+
+def _gpus_in(variables: Mapping[str, str]) -> str | None:
+    return variables.get(VISIBLE_GPUS, variables.get(VISIBLE_XPUS))
+
+
 class GpuWatch:
     """Compares the GPUs that learners report from inside with those that they were given."""
 
@@ -95,7 +104,7 @@ class GpuWatch:
         self._first_users: dict[str, tuple[str, str | None]] = {}  # by GPU, with their shares
 
     def look(self, learner: str, variables: Mapping[str, str], stages: Iterable[str]) -> None:
-        share = variables.get(VISIBLE_GPUS, variables.get(VISIBLE_XPUS))
+        share = _gpus_in(variables)
         for gpu in (each for each in stages if each.startswith(GPU_MARK)):
             first, their_share = self._first_users.setdefault(gpu, (learner, share))
             if share != "" and (first == learner or (share and share == their_share)):

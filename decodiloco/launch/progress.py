@@ -61,6 +61,7 @@ class RunProgress:
         self.expected: Sequence[str] = ()  # learners that were started or invited
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
+        self.all_kept = False  # each own script had the final weights at its exit, on some rank
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
         self.injected_faults: list[HardshipInjected] = []
         self.outages: list[LeaderOutage] = []

@@ -22,6 +22,8 @@ from streams.json_text import to_json
 
 SHOWN_PROBLEMS = ("low_merged_share", "clipping", "scripts_differ")
 LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
+SPLIT_SPEEDUP_MIN = 1.33  # below it, half the rows save less than a quarter of a step's time
+TRAINED_FRACTION_MIN = 0.95  # of `end.tokens`
 
 
 def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
@@ -63,6 +65,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
         "given_up": list(progress.given_up),
         "other_weights": list(progress.other_weights),
+        "scripts_kept_model": progress.all_kept and not progress.other_weights,
         "is_script": state.config.is_scripted,
         **_script_values(progress),
         "digests_equal": all(matches) if matches else None,
@@ -112,6 +115,7 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         *_loss_lines(summary),
         *_incident_lines(summary),
         *_time_lines(summary),
+        *_shortfall_lines(summary),
         *_kill_lines(summary),
         *_rejoin_lines(summary),
     ]
@@ -170,20 +174,43 @@ def _script_values(progress: RunProgress) -> dict[str, Any]:
     trained = (state.tokens - state.opening.tokens) / state.config.end.tokens
     alone = min((each.alone_seconds for each in works.values() if each.alone_seconds), default=0)
     parts = {id_: x.part for id_, x in works.items() if x.part and x.part.divides_steps}
+    slow = [id_ for id_, work in works.items() if 0 < work.split_speedup < SPLIT_SPEEDUP_MIN]
+    fraction = round(state.tokens / state.config.end.tokens, 4)
     return {
         "training_seconds": round(progress.training_seconds, 1),
         "alone_seconds_estimate": round(alone * min(1.0, trained), 1),
         "divided_steps": part_lines(parts),
+        "split_saved_little": sorted(slow),
+        "trained_fraction": fraction if state.closing == "tokens" else None,
     }
 
 
 def _time_lines(summary: Mapping[str, Any]) -> list[str]:
-    if not (alone := summary.get("alone_seconds_estimate")) or summary["learners"] < 2:
+    if "training_seconds" not in summary or summary["learners"] < 2:
+        return []
+    took = f"training took {summary['training_seconds']:,.0f} s"
+    if alone := summary["alone_seconds_estimate"]:  # learners that share a device have none
+        took += (
+            f"; the fastest learner alone would take about {alone:,.0f} s (estimated from its step "
+            "times, without evaluations)"
+        )
+    lines = [took, *summary["divided_steps"]]
+    if ids := ", ".join(summary.get("split_saved_little", ())):  # not in older summaries
+        lines.append(
+            f"splitting the batch saved little time on {ids}. With `--set divide=steps`, a new run "
+            "takes whole batches and fewer steps: it ends sooner, but its loss can be several "
+            "percent higher"
+        )
+    return lines
+
+
+def _shortfall_lines(summary: Mapping[str, Any]) -> list[str]:
+    fraction = summary.get("trained_fraction")
+    if fraction is None or fraction >= TRAINED_FRACTION_MIN:
         return []
     return [
-        f"training took {summary['training_seconds']:,.0f} s; the fastest learner alone would take "
-        f"about {alone:,.0f} s (estimated from its step times, without evaluations)",
-        *summary["divided_steps"],
+        f"WARNING: the run trained on only {math.floor(100 * fraction)} % of its planned data "
+        "(end.tokens); a learner that fails or falls behind skips its part of some steps"
     ]
 
 
@@ -248,13 +275,22 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
         log = f"{summary['dir']}/logs/learner-{id_}.log"
         lines.append(f"WARNING: learner {id_} kept failing and was not restarted again; see {log}")
     if summary["digests_equal"]:
-        who = "the other learners" if early else "all learners"
-        lines.append(f"{who} ended with the same model: {summary['digest'][:16]}")
+        lines.append(f"{_agreement_text(summary)}: {summary['digest'][:16]}")
     if ids := ", ".join(summary.get("other_weights", ())):
         lines.append(f"  the script of {ids} then loaded other weights, such as its best or an EMA")
     if summary["digests_equal"] is not False:
         return lines
     return [*lines, "ALARM: the learners ended with different models"]
+
+
+def _agreement_text(summary: Mapping[str, Any]) -> str:
+    """The tape shows what learners received. What a script holds at its exit is known only here."""
+    if not summary.get("is_script"):
+        who = "the other learners" if summary["left_early"] else "all learners"
+        return f"{who} ended with the same model"
+    if summary.get("scripts_kept_model"):
+        return "all scripts that this command started ended with the same model"
+    return "the run's final model"
 
 
 def _kill_lines(summary: Mapping[str, Any]) -> list[str]:

@@ -32,7 +32,7 @@ from decodiloco.launch.folder import (
     write_file,
 )
 from decodiloco.launch.narration import STAND_IN
-from decodiloco.launch.placement import script_variables
+from decodiloco.launch.placement import script_variables, shares_device
 from decodiloco.launch.plan import ProcessSpec, learner_ids
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.scripts import ScriptLearners, check_own_model, check_port, script_process
@@ -55,14 +55,7 @@ class UserScript:
         folder, note = machine.folder, machine.display.note
         check_port(command, machine.size.learners)
         self.config = _prepare_folder(folder, requested, command, note)
-        ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
-        roles = ["" if machine.size.learners else "opener", *["sibling"] * (len(ids) - 1)]
-        placed = script_variables(self.config.here, len(ids), note)
-        launch = Launch(str(folder.resolve() / "run.toml"), learners=str(len(ids)))
-        processes = [
-            script_process(command, replace(launch, learner=id_, role=role), folder, variables)
-            for id_, role, variables in zip(ids, roles, placed, strict=True)
-        ]
+        processes = _script_processes(machine, self.config, command, Launch())
         self.learners: Sequence[ProcessSpec] = processes if machine.size.learners else ()
         self._machine = machine
         self._scripts = ScriptLearners(processes, machine.supervisor, machine.display)
@@ -108,6 +101,7 @@ class UserScript:
         if self._scripts.main_lock is not None:  # a host may go on serving its guests
             self._scripts.main_lock.release()
         progress.other_weights = self._scripts.done_with("replaced")
+        progress.all_kept = 0 < len(self.learners) == len(self._scripts.done_with("kept"))
         own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
         if len(failures) < len(own):
             await self._close_if_deserted(progress)
@@ -189,6 +183,26 @@ class UserScript:
             left = {"said": 1, "reason": "failed", "adopted": (), "digest": b""}
             left |= {"incarnation": known.incarnation, "cursor": known.cursor}  # a fork has one
             await inbox.send(LearnerLeft.model_validate(start | left))
+
+
+def _script_processes(
+    machine: LocalMachine, config: Config, command: Sequence[str], common: Launch
+) -> list[ProcessSpec]:
+    ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
+    first_role = "" if machine.size.learners else "opener"
+    placed = script_variables(config.here, len(ids), machine.display.note)
+    processes = []
+    for id_, variables in zip(ids, placed, strict=True):
+        launch = replace(
+            common,
+            run=str(machine.folder.resolve() / "run.toml"),
+            learner=id_,
+            role=first_role if id_ == ids[0] else "sibling",
+            learners=str(len(ids)),
+            shares_device="1" if shares_device(variables, placed) else "",
+        )
+        processes.append(script_process(command, launch, machine.folder, variables))
+    return processes
 
 
 def _prepare_folder(

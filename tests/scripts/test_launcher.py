@@ -99,7 +99,7 @@ def test_two_trainers_divide_their_accumulation_and_say_so():
     )
 
     assert "learners a, b each take 1 of 2 accumulated batches, and all of the" in output
-    assert "the fastest learner alone would take about" in output
+    assert "training took" in output
     assert output.count("[a] {'eval_loss'") == tiny.EPOCHS
     assert Path(f"out/checkpoint-{tiny.STEPS // 2}").is_dir()
     assert_all_saved_the_final_model()
@@ -127,7 +127,7 @@ def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
     output = succeeded(up("loop", "broken", learners=3))
 
     assert "WARNING: learner b will not be restarted" in output and "logs/learner-b.log" in output
-    assert "the other learners ended with the same model" in output
+    assert "the run's final model" in output and "the same model" not in output
     assert len(steps_of("a") + steps_of("c")) >= tiny.STEPS
     assert "verified" in succeeded(decodiloco("verify", "runs/script"))
     succeeded(decodiloco("export", "runs/script", "--best", "-o", "best"))
@@ -292,4 +292,4 @@ def test_learners_run_their_last_lines_in_turn_and_other_final_weights_are_named
     output = succeeded(decodiloco("up", "--learners", 2, *QUICK, "--", *command, timeout=300))
 
     assert re.fullmatch("m+s+", Path("turns.txt").read_text())
-    assert "the script of a then loaded other weights" in output
+    assert "the script of a then loaded other weights" in output and "the same model" not in output
