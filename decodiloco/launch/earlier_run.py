@@ -106,11 +106,13 @@ def _open(config: Config, limit_seconds: float | None = None) -> closing[BlobSto
     return closing(open_store(config.here.store, config.here.store_endpoint, limit_seconds))
 
 
-def script_tables(command: Sequence[str], folder: Path | None) -> dict[str, Any]:
+def script_tables(
+    command: Sequence[str], folder: Path | None, in_use: Sequence[Path] = ()
+) -> dict[str, Any]:
     """A run is named after its folder, or else after its script: train, train-2 and so on.
 
     The same command continues an unfinished run. After a finished one it trains anew, as the
-    script alone would.
+    script alone would, and so it does if that run's folder is `in_use` by another launcher.
     """
     if folder is not None:
         existing = existing_config(folder)
@@ -118,11 +120,12 @@ def script_tables(command: Sequence[str], folder: Path | None) -> dict[str, Any]
     scripts = (Path(word).stem for word in command if word.endswith((".py", ".sh")))
     stem = _as_name(next(scripts, ""))
     taken = sorted(Path("runs").glob(f"{stem}*/{COMMAND_FILE}"), key=lambda x: -x.stat().st_mtime)
-    for each in (path.parent for path in taken):
+    for each in (path.parent for path in taken if path.parent not in in_use):
         if re.fullmatch(rf"{stem}(-\d+)?", each.name) and is_continued(each, command):
             return {"run": {"name": each.name}}
     names = (f"{stem}-{number}" if number > 1 else stem for number in count(1))
-    return {"run": {"name": next(name for name in names if _is_free(Path("runs", name)))}}
+    unused = (name for name in names if Path("runs", name) not in in_use)
+    return {"run": {"name": next(name for name in unused if _is_free(Path("runs", name)))}}
 
 
 def is_continued(folder: Path, command: Sequence[str]) -> bool:

@@ -45,6 +45,10 @@ SUMMARY_KEYS = {  # every release has written these
 }
 
 
+class FolderInUse(UsageError):
+    """Another process has locked the run folder."""
+
+
 def is_run_folder(folder: Path) -> bool:
     """Whether `up`, `demo` or `fork` has put a run here. Any one trace will do: users tidy up."""
     try:
@@ -86,7 +90,7 @@ def lock_folder(
 ) -> Iterator[None]:
     """Create the run folder if needed, and lock it.
 
-    Raises TransientError if it is not writable, UsageError if another process has the lock.
+    Raises TransientError if it is not writable, FolderInUse if another process has the lock.
     """
     with os_errors_as(TransientError, f"folder {folder}", advice):
         (folder / "logs").mkdir(parents=True, exist_ok=True)
@@ -95,7 +99,7 @@ def lock_folder(
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise UsageError(
+            raise FolderInUse(
                 refusal
                 or f"folder {folder}: another demo or up runs in it; stop that one, or choose "
                 "another folder with --dir"

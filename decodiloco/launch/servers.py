@@ -15,12 +15,13 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.config import explicit_settings
 from decodiloco.launch.display import Display
+from decodiloco.launch.earlier_run import stored_settings
 from decodiloco.launch.folder import embedded_port, start_server, write_config
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.command_line import PAGE_PORT
 from streams.address import redacted_address
-from streams.errors import TransientError, UsageError
+from streams.errors import Failure, TransientError, UsageError
 from streams.nats.server import NatsServer
 
 PAGE_EXIT_SECONDS = 6.0  # for the dashboard to exit after SIGTERM; then: it gets SIGKILL
@@ -34,6 +35,9 @@ async def running_nats(
     """Start the folder's own server if one is needed, and write its address to run.toml."""
     server, nats, access = None, config.here.nats, AccessFolder(folder)
     port = embedded_port(folder, nats)
+    is_default = "nats" not in config.here.model_fields_set
+    if port is None and is_default and not await asyncio.to_thread(stored_settings, config):
+        port = 0  # that server may be another launcher's, and would end with it
     if listen is not None:
         if port is None:
             raise UsageError(f"--listen needs a server of its own, but {nats} is in use")
@@ -42,14 +46,14 @@ async def running_nats(
     if port is None:
         note(f"using the server at {redacted_address(nats)}; it keeps the tape")
     else:
-        if not port and urlsplit(nats).port:
+        # The gateway's port is held meanwhile, or the server could choose it.
+        with listen.open_socket() if listen else nullcontext():
+            server = await _start_server(folder, port, may_move=is_default)
+        if urlsplit(nats).port not in (None, 0, urlsplit(server.url).port):
             note(
                 f"{redacted_address(nats)} is in use, but the tape is in this folder: taking a "
                 f"free port; give other commands {folder}/run.toml"
             )
-        # The gateway's port is held meanwhile, or the server could choose it.
-        with listen.open_socket() if listen else nullcontext():
-            server = await _start_server(folder, port or None)
         key = {"nats_key": str(access.operator_key)} if access.exists() else {}
         here = config.here.model_copy(update={"nats": server.url, **key})
         config = config.model_copy(update={"here": here})
@@ -67,9 +71,18 @@ def _write_run_toml(folder: Path, config: Config) -> None:
     write_config(folder, tables)
 
 
-async def _start_server(folder: Path, port: int | None) -> NatsServer:
-    """Start an embedded server. If cancelled while it starts, stop it again."""
-    starting = asyncio.ensure_future(asyncio.to_thread(start_server, folder, port))
+async def _start_server(folder: Path, port: int, may_move: bool) -> NatsServer:
+    """Start an embedded server, with 0 on any port. If cancelled meanwhile, stop it again."""
+
+    def start() -> NatsServer:
+        if not may_move:
+            return start_server(folder, port or None)
+        with suppress(Failure):  # another launcher may have taken the port just now
+            return start_server(folder, port or None)
+        (folder / "nats/port").unlink(missing_ok=True)
+        return start_server(folder, None)
+
+    starting = asyncio.ensure_future(asyncio.to_thread(start))
     try:
         return await asyncio.shield(starting)
     except asyncio.CancelledError:

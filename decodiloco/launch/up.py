@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from shlex import quote
@@ -23,6 +23,7 @@ from decodiloco.launch.display import Display
 from decodiloco.launch.earlier_run import check_finished_run, script_tables, settings_if_readable
 from decodiloco.launch.folder import (
     OPTIONS_FILE,
+    FolderInUse,
     check_own_store,
     existing_config,
     existing_summary,
@@ -53,13 +54,24 @@ def up(
     as_json: bool,
 ) -> int:
     """Run a cluster for a user's config or command to its end. Returns an exit code."""
-    tables = read_tables(config_path) if config_path else script_tables(command, folder)
-    config, folder = local_config(tables, str(config_path or "--set"), overrides, folder)
-    if size.listen or AccessFolder(folder).exists():
-        config = hosted_config(config, folder)
-    check_backends(config)
-    with lock_folder(folder):
-        return run_cluster(folder, config, size, as_json, command)
+    in_use: list[Path] = []
+    while True:
+        tables = read_tables(config_path) if config_path else script_tables(command, folder, in_use)
+        config, chosen = local_config(tables, str(config_path or "--set"), overrides, folder)
+        if size.listen or AccessFolder(chosen).exists():
+            config = hosted_config(config, chosen)
+        check_backends(config)
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(lock_folder(chosen))
+            except FolderInUse:
+                if chosen in in_use:  # the user has named it, so there is no other choice
+                    raise
+                in_use.append(chosen)
+                continue
+            if in_use:
+                print(f"another launcher uses {in_use[0]}; this run is separate", file=sys.stderr)
+            return run_cluster(chosen, config, size, as_json, command)
 
 
 def run_cluster(
