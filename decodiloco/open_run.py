@@ -164,15 +164,20 @@ def open_fork(config: Config) -> bool:
     return run_blocking(_open(config, None, None))
 
 
-def describe_model(config: Config) -> str:
-    """What the run of this config was created for, in words."""
+def opening_of(config: Config) -> Opening:
+    """What the run of this config was created with. Raises UsageError if it does not exist."""
 
     async def read() -> Opening:
         async with await open_backends(config, "opener") as backends:
             opened, _ = await read_run_opened(backends)
             return await asyncio.to_thread(read_opening, backends.store, config.run, opened)
 
-    opening = run_blocking(read())
+    return run_blocking(read())
+
+
+def describe_model(config: Config) -> str:
+    """What the run of this config was created for, in words."""
+    opening = opening_of(config)
     parameters = sum(math.prod(each.shape) for each in opening.layout.tensors)
     model = f"{opening.model_name or 'a model'} with {parameters:,} parameters"
     if opening.run.is_scripted:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -263,7 +263,8 @@ def open_(
     config: ConfigOption = None,
     settings: Settings = None,
     exist_ok: Annotated[
-        bool, typer.Option("--exist-ok", help="Succeed if the run exists with the same config.")
+        bool,
+        typer.Option("--exist-ok", help="Succeed if the run exists with this config and model."),
     ] = False,
 ) -> None:
     """Create a run: store a model as version 0 and write the first event.
@@ -280,9 +281,12 @@ def open_(
         from decodiloco.launch.single_script import SingleScript
 
         script = SingleScript(loaded, process_id, path, settings or (), command)
-        with suppress(StreamExists) if exist_ok else nullcontext():
-            if not open_fork(loaded):
-                script.create_run()
+        if exist_ok:
+            with suppress(StreamExists):
+                open_fork(loaded)
+            script.create_run()
+        elif not open_fork(loaded):
+            script.create_run()
     else:
         from decodiloco.training.opening import open_built_in_run
 

@@ -62,6 +62,7 @@ class RunProgress:
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
         self.all_kept = False  # each own script had the final weights at its exit, on some rank
+        self.has_second_training = False  # the command went on to one, which was refused
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
         self.injected_faults: list[HardshipInjected] = []
         self.outages: list[LeaderOutage] = []

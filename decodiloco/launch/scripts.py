@@ -25,6 +25,7 @@ import psutil
 
 from decodiloco.config import Config
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
+from decodiloco.launch.command import named_files
 from decodiloco.launch.display import Display
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import GpuWatch
@@ -39,11 +40,15 @@ JOIN_POLL_SECONDS = 0.05  # for the first script to join, while others wait; the
 RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; then: another look
 RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
 PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
+SECOND_TRAINING = (
+    "only the command's first training was run; start each fold, seed or stage with its own "
+    "`decodiloco up -- COMMAND`"
+)
 
 Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 """How an attempt ended.
 
-    done          exit code 0 after a join
+    done          exit code 0 after a join, or a second training after a finished one
     interrupted   killed, preempted, or failed in the middle of training: a restart may help
     unjoined      exit code 0 without a join
     early         failed before its H-th step: a restart may help if the script trains elsewhere
@@ -54,6 +59,8 @@ Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 
 def ending_of(status: int, stages: Counter[str]) -> Ending:
     """`stages` has the number of ranks that reached each stage."""
+    if stages["repeated"]:  # the exit code is that of the refused training, or a shell hides it
+        return "done" if stages["finished"] else "final"
     if stages["preempted"]:  # Lightning then exits with 0
         return "interrupted"
     if not status:
@@ -102,6 +109,7 @@ def script_process(
     """One learner, whose log and stage file are in `folder`."""
     name = f"learner-{launch.learner}"
     launch = replace(launch, stage_file=str(folder.resolve() / "logs" / f"{name}.stage"))
+    launch = replace(launch, files=shlex.join(named_files(command)))
     added = {"PYTHONUNBUFFERED": "1", **variables, **launch.variables()}
     return ProcessSpec(name, launch.learner, "", tuple(command), variables=tuple(added.items()))
 
@@ -262,6 +270,8 @@ class ScriptLearners:
         self, spec: ProcessSpec, ending: Ending, status: int, stages: Counter[str]
     ) -> Failure:
         command = shlex.join(spec.arguments)
+        if stages["repeated"]:
+            return UsageError(SECOND_TRAINING)
         if ending == "unjoined":
             return UsageError(
                 f"`{command}` ended without joining the run; call decodiloco.join(model=..., "

@@ -23,18 +23,24 @@ from decodiloco.connect.close import close_run
 from decodiloco.connect.guest import check_invitation, invitation_of, stay
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
+from decodiloco.launch.command import learner_advice
 from decodiloco.launch.display import Display
 from decodiloco.launch.folder import lock_folder
 from decodiloco.launch.logs import entry_text, keep_rotating
 from decodiloco.launch.placement import script_variables
 from decodiloco.launch.plan import ProcessSpec
-from decodiloco.launch.scripts import ScriptLearners, check_own_model, script_process
+from decodiloco.launch.scripts import (
+    SECOND_TRAINING,
+    ScriptLearners,
+    check_own_model,
+    script_process,
+)
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.working_folder import MainLock, open_main_lock, read_run_id, wait_for_creator
 from decodiloco.process.launch import Launch
 from decodiloco.process.logs import diverted_logging
 from decodiloco.process.signals import interrupting_signals, run_until_stopped
-from streams.errors import TransientError, os_errors_as
+from streams.errors import TransientError, UsageError, os_errors_as
 from streams.nats.endpoint import Endpoint
 
 DISK_ADVICE = "set here.disk to a writable folder"
@@ -52,7 +58,9 @@ class SingleScript:
         check_own_model(config)
         self._config = config
         self._command = command
-        self._launch = Launch(str(path.absolute()), id_, shlex.join(settings))
+        self._launch = Launch(
+            str(path.absolute()), id_, shlex.join(settings), advice=learner_advice(command)
+        )
         self._display = Display(sys.stdout, time.monotonic, is_for_script=True)
         self._note = self._display.note
         host = blake3(config.here.nats.encode()).hexdigest(4)
@@ -60,7 +68,7 @@ class SingleScript:
         [self._variables] = script_variables(config.here, 1, self._note)
 
     def create_run(self) -> None:
-        """Runs the script as far as its join, which creates the run."""
+        """Runs the script as far as its join, which creates the run or compares its model."""
         with self._alone_in_folder():
             self._run(replace(self._launch, role="opener"), None)
 
@@ -110,6 +118,8 @@ class SingleScript:
             supervisor.delete_pid_file()
         if scripts.given_up:
             raise scripts.given_up[spec.id]
+        if scripts.done_with("repeated"):
+            raise UsageError(SECOND_TRAINING)
 
     async def _close_run(self) -> None:
         self._note(await close_run(_address_of(self._config)))

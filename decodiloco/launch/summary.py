@@ -66,6 +66,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "given_up": list(progress.given_up),
         "other_weights": list(progress.other_weights),
         "scripts_kept_model": progress.all_kept and not progress.other_weights,
+        **({"second_training": True} if progress.has_second_training else {}),
         "is_script": state.config.is_scripted,
         **_script_values(progress),
         "digests_equal": all(matches) if matches else None,

@@ -36,6 +36,7 @@ from decodiloco.launch.kills import Kill
 from decodiloco.launch.logs import append_entry
 from decodiloco.launch.lost_host import check_no_other_host
 from decodiloco.launch.plan import ClusterSize
+from decodiloco.launch.scripts import SECOND_TRAINING
 from decodiloco.launch.summary import fork_command, print_summary, summarize
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.launch.user_script import UserScript
@@ -104,6 +105,8 @@ def run_cluster(
                 return INTERRUPTED
             write_summary(folder, summary)
     print_summary(summary, folder, as_json, has_source=bool(config.run.model.source))
+    if command and summary.get("second_training"):  # only now, so that the first run is finished
+        raise UsageError(SECOND_TRAINING)
     return 0
 
 

@@ -6,6 +6,7 @@ import asyncio
 import math
 import secrets
 import shlex
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,6 +18,7 @@ from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.close import SENDER, random_incarnation
 from decodiloco.connect.tape_check import last_position
 from decodiloco.launch.cluster import LocalMachine
+from decodiloco.launch.command import up_advice
 from decodiloco.launch.earlier_run import (
     command_text,
     is_continued,
@@ -54,8 +56,9 @@ class UserScript:
     def __init__(self, machine: LocalMachine, requested: Config, command: Sequence[str]) -> None:
         folder, note = machine.folder, machine.display.note
         check_port(command, machine.size.learners)
-        self.config = _prepare_folder(folder, requested, command, note)
-        processes = _script_processes(machine, self.config, command, Launch())
+        advice = up_advice(sys.argv, folder, requested.run.name, command)
+        self.config = _prepare_folder(folder, requested, command, note, advice)
+        processes = _script_processes(machine, self.config, command, Launch(advice=advice))
         self.learners: Sequence[ProcessSpec] = processes if machine.size.learners else ()
         self._machine = machine
         self._scripts = ScriptLearners(processes, machine.supervisor, machine.display)
@@ -101,6 +104,7 @@ class UserScript:
         if self._scripts.main_lock is not None:  # a host may go on serving its guests
             self._scripts.main_lock.release()
         progress.other_weights = self._scripts.done_with("replaced")
+        progress.has_second_training = bool(self._scripts.done_with("repeated"))
         progress.all_kept = 0 < len(self.learners) == len(self._scripts.done_with("kept"))
         own, failures = {each.id for each in self.learners}, [*self._scripts.given_up.values()]
         if len(failures) < len(own):
@@ -206,7 +210,11 @@ def _script_processes(
 
 
 def _prepare_folder(
-    folder: Path, requested: Config, command: Sequence[str], note: Callable[[str], None]
+    folder: Path,
+    requested: Config,
+    command: Sequence[str],
+    note: Callable[[str], None],
+    advice: str,
 ) -> Config:
     """The config to run with. A run that has merged nothing gives way: the script may be fixed."""
     check_own_model(requested)
@@ -218,7 +226,7 @@ def _prepare_folder(
         config = continued_config(existing, requested)
         if not is_continued(folder, command):
             earlier = command_suffix(folder).removeprefix(" -- ") or "the built-in trainer"
-            note(f"WARNING: this continues a run of {earlier}; for a new run, use another --dir")
+            note(f"WARNING: this continues a run of {earlier}. {advice}")
     write_file(folder / COMMAND_FILE, command_text(command) + "\n")
     note(f"run {config.run.name} is in {folder}")
     return config

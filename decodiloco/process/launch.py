@@ -16,6 +16,7 @@ from streams.errors import UsageError
 
 PREFIX = "DECODILOCO_"
 GPU_MARK = "gpu:"
+ARGUMENTS_MARK = "arguments:"
 
 Stage = Literal[
     "joined",
@@ -29,11 +30,13 @@ Stage = Literal[
     "kept",
     "replaced",
     "left",
+    "repeated",
 ]
 """`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
 for a usage error, and `debugged` when the user has quit a debugger. `stopped` is for a script that
 exits before its last step without an exception or a signal: only its exit code tells whether it
-meant to. At its exit, a script has `kept` the final weights, or has `replaced` them."""
+meant to. At its exit, a script has `kept` the final weights, or has `replaced` them. `repeated`
+is for a further process of the command that was refused as a second training."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,8 @@ class Launch:
     learners: str = ""  # how many of them share this machine's memory
     shares_device: str = ""  # set if another learner trains on the same GPU or cores
     check: str = ""  # set by `up --check`
+    files: str = ""  # the code and configs that the command names, as words of a shell
+    advice: str = ""  # how to continue and how to start anew, if the script is not the run's
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> Launch:
@@ -68,9 +73,16 @@ class Launch:
 
     def mark(self, stage: Stage, gpu: str = "") -> None:
         """`gpu` is a word that identifies this rank's. `stages` has it after GPU_MARK."""
+        self._append(f"{stage} {gpu and GPU_MARK + gpu}")
+
+    def mark_arguments(self, digest: str) -> None:
+        """Tells later processes of the command what this one was started with."""
+        self._append(ARGUMENTS_MARK + digest)
+
+    def _append(self, line: str) -> None:
         if self.stage_file:
             with suppress(OSError), Path(self.stage_file).open("a", encoding="ascii") as file:
-                file.write(f"{stage} {gpu and GPU_MARK + gpu}\n")  # every rank does
+                file.write(f"{line}\n")  # every rank does
 
     def stages(self) -> Counter[str]:
         """For each stage, how many ranks have reached it."""
