@@ -345,6 +345,8 @@ class ScriptConfig(ConfigTable):
     data: tuple[float, ...] = Field((), description="The fingerprint of its data.")
     has_average: bool = Field(False, description="Whether its `state` has a weight average.")
     schedules: tuple[int, ...] = Field((), description="The steps that its schedulers had made.")
+    files: tuple[str, ...] = Field((), description="The digests of its command's files.")
+    optimizers: tuple[str, ...] = Field((), description="Its optimizers' classes and settings.")
 
 
 class RunConfig(ConfigTable):

@@ -58,6 +58,7 @@ from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.epoch_loop import EpochLoop
 from decodiloco.session.error_lines import shorten_own_errors
+from decodiloco.session.identity import ScriptIdentity, check_first_training, check_model
 from decodiloco.session.length import (
     SAME_LENGTH_SHARE,
     ScriptLength,
@@ -356,23 +357,30 @@ def join_script(
             "this script trains a second time, but a run is one training of one model; start the "
             "launcher once for each fold, seed or stage"
         )
+    if is_launched:
+        check_first_training(launch)
+    identity = ScriptIdentity.of(launch, trained.optimizers)
     config = await_host(launch.config()) if config is None else as_config(config)
     learner = learner or launch.learner or None
     learner, ranks = _meet_ranks(config, learner, trained, places, group, rank_tokens)
     if ranks is not None:
         length, is_first_rank = length._replace(batch_tokens=ranks.tokens), not ranks.rank
     run = config.run if config.here.fork_of else fitted_run(config.run, trained, length)
+    run = run if config.here.fork_of else with_defaults(run, identity.settings())
     run = with_defaults(run, defaults) if defaults else run
     with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
         fitted = config.model_copy(update={"run": run})
         create = partial(open_run, exist_ok=True) if launch.role == "opener" else ensure_run
         create(fitted, trained.module, places, group=group)
     if launch.role == "opener":
+        identity.compare(check_model(config, trained, is_whole=ranks is None), launch)
         launch.mark("finished")
         raise SystemExit(0)
     member = _join_member(config, learner, trained, places, ranks)
     if is_launched:
         _launched[:] = [(member, parameter)]
+    if is_first_rank:
+        identity.compare(member.opened, launch)
     length = _with_resumed_epochs(length, member)
     if is_first_rank and not member.view.has_ended:
         run = changed_settings(member.opened, member.view.changed)
