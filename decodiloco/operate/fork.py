@@ -317,6 +317,8 @@ def fork_settings(
     """The parent's settings at this state with changes, and those. Raises UsageError."""
     old = with_values(state.config, {KEEP_MERGES: state.keep_merges})
     old = with_checked_values(old, {"name": name, "retention.pins": ()})
+    # A fork is the way to train on with another script or other optimizer settings.
+    old = with_values(old, {"script.files": (), "script.optimizers": ()})
     check_forkable(values, STORED_TEXT_KEYS if old.model.source else ())
     values = with_budget_values(replace(state, rules=RULES_VERSION), asked_values(old, values))
     values = with_implied_values(old, values, state.step, state.tokens)
