@@ -64,6 +64,22 @@ Guests = Annotated[
 Restore = Annotated[
     bool, typer.Option("--restore", help="Continue a run from its store, after losing its host.")
 ]
+Check = Annotated[
+    bool,
+    typer.Option(
+        "--check",
+        help="Try COMMAND for 64 steps with two learners, list the warnings, and keep no run. The "
+        "script runs in this folder, and may write its files.",
+    ),
+]
+Learners = Annotated[
+    int | None,
+    typer.Option(help="Number of learners (model replicas); default 3, or 1 with a command."),
+]
+Mergers = Annotated[int, typer.Option(help="Number of mergers; with 0 the leading syncer merges.")]
+Ranks = Annotated[
+    int, typer.Option(help="Processes of each learner, under DDP or FSDP2 (here.parallel).")
+]
 
 DEMO_MERGES = 150
 _DECODER_KEYS = ("model.layers", "model.width", "model.heads", "model.tied")
@@ -119,27 +135,21 @@ def up(
     context: typer.Context,
     run: ConfigArgument = None,
     config: ConfigOption = None,
-    learners: Annotated[
-        int | None,
-        typer.Option(help="Number of learners (model replicas); default 3, or 1 with a command."),
-    ] = None,
+    learners: Learners = None,
     syncers: Syncers = None,
-    mergers: Annotated[
-        int, typer.Option(help="Number of mergers; with 0 the leading syncer merges.")
-    ] = 0,
+    mergers: Mergers = 0,
     spot: SpotTrace = None,
     folder: RunFolder = None,
     settings: Settings = None,
     as_json: AsJson = False,
-    ranks: Annotated[
-        int, typer.Option(help="Processes of each learner, under DDP or FSDP2 (here.parallel).")
-    ] = 1,
+    ranks: Ranks = 1,
     page: WithPage = True,
     page_port: PagePort = None,
     listen: Listen = None,
     bind: Bind = None,
     guests: Guests = None,
     restore: Restore = False,
+    check: Check = False,
 ) -> None:
     """Run a whole cluster on this machine, to the end of its run.
 
@@ -155,6 +165,7 @@ def up(
     """
     from decodiloco.config.spot_trace import read_trace
     from decodiloco.gateway.address import ListenAddress
+    from decodiloco.launch.check import check_script
     from decodiloco.launch.invitations import check_guest_name
     from decodiloco.launch.plan import ClusterSize
     from decodiloco.launch.up import up
@@ -172,7 +183,10 @@ def up(
             "--ranks and --spot are for the built-in trainer; for several ranks, make your command "
             "`torchrun --nproc-per-node N ...`"
         )
-    count = (1 if command else 3) if learners is None else learners
+    if check and (not command or any((listen, folder, restore))):
+        raise UsageError("--check needs `-- COMMAND`, and takes no --dir, --listen or --restore")
+    default_count = 2 if check else 1 if command else 3
+    count = default_count if learners is None else learners
     size = ClusterSize(
         count, 2 if syncers is None else syncers, mergers, trace, ranks, page, page_port, address
     )
@@ -181,6 +195,8 @@ def up(
     path = None
     if run or config or not command or Path(DEFAULT_RUN).exists():
         folder, path = find_folder(run, folder, config, settings), find_config(run, config)
+    if check:
+        raise typer.Exit(check_script(path, settings or (), size, command, as_json))
     raise typer.Exit(up(path, settings or (), folder, size, command, as_json))
 
 

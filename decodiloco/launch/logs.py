@@ -24,6 +24,7 @@ LOG_BYTES_MAX = 8 * 2**20
 OLDER_LOGS = 2
 LINE_BYTES_MAX = 64 * 1024
 READ_BYTES_MAX = 2**20  # at one look; the log has the rest
+SHOWN_WARNING = "decodiloco warning: "  # begins each of ours among the lines of `ScriptOutput`
 
 _CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 # tqdm ends a line to draw a second bar below the first, and moves the cursor back up.
@@ -118,7 +119,7 @@ class ScriptOutput:
             return ""
         if (entry := entry_in(line)) is None:
             warning = line.partition(_OWN_WARNING)[2]
-            return sanitize(f"decodiloco warning: {warning}" if warning else line.expandtabs())
+            return sanitize(SHOWN_WARNING + warning if warning else line.expandtabs())
         # A host shows the state of its run itself, and knows that it has started a syncer.
         is_about_run = "problem" in entry or entry.get("waits_for") in ("syncer", "tape")
         if (entry["level"] == "info" or is_about_run) and not self._shows_info:

@@ -27,7 +27,7 @@ from decodiloco.config import Config
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
 from decodiloco.launch.command import named_files
 from decodiloco.launch.display import Display
-from decodiloco.launch.logs import ScriptOutput
+from decodiloco.launch.logs import SHOWN_WARNING, ScriptOutput
 from decodiloco.launch.placement import GpuWatch
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
@@ -60,7 +60,7 @@ Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 def ending_of(status: int, stages: Counter[str]) -> Ending:
     """`stages` has the number of ranks that reached each stage."""
     if stages["repeated"]:  # the exit code is that of the refused training, or a shell hides it
-        return "done" if stages["finished"] else "final"
+        return "done" if stages["finished"] or stages["checked"] else "final"
     if stages["preempted"]:  # Lightning then exits with 0
         return "interrupted"
     if not status:
@@ -131,6 +131,7 @@ class ScriptLearners:
     ) -> None:
         self.given_up: dict[str, Failure] = {}  # by id, the reason
         self.done: dict[str, Counter[str]] = {}  # by id, the stages of a script that ended well
+        self.warnings: list[str] = []  # ours in the scripts' output; kept only in a trial
         self.main_lock: MainLock | None = None  # shared with other launchers in this folder
         self.has_trained_earlier = False  # then the others are tried if the first one fails
         # Gets the id of each learner that fails although the script trains.
@@ -197,7 +198,7 @@ class ScriptLearners:
 
     async def _end_main(self, stages: Counter[str]) -> None:
         """After the main learner's script has ended well."""
-        if stages["finished"]:
+        if stages["finished"] or stages["checked"]:
             self._is_main_done = True
         elif stages["stopped"] and self.on_stop is not None:
             self._is_main_done = True
@@ -222,6 +223,8 @@ class ScriptLearners:
                     await self._end_main(stages)
                 return
             failure = self._failure(spec, ending, status, stages)
+            if launch.check:  # a restart would hide what a trial is meant to find
+                raise failure
             # Restarted only to fetch the final model, it may have failed for its earlier reason.
             if ending == "late" and (stages["stepped"] or not restarts.count):
                 advice = "fix it and start again to get the final model"
@@ -282,6 +285,8 @@ class ScriptLearners:
             text += " after the run's end"
         elif stages["debugged"] and len(self._learners) > 1:
             text += " at a breakpoint; only a single learner gets your input, so use --learners 1"
+        if Launch.read(dict(spec.variables)).check:  # a trial keeps no logs
+            return ProcessFailed(text)
         return ProcessFailed(f"{text} (full log: {self._supervisor.log_path(spec)})")
 
     async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
@@ -304,6 +309,8 @@ class ScriptLearners:
                 ranks.look(self._supervisor.pid(spec.name), clock(), bool(stages["stepped"]))
                 for line in output.new_lines(clock(), running.done()):
                     self._display.print(f"[{spec.id}] {line}")
+                    if launch.check and line.startswith(SHOWN_WARNING):
+                        self.warnings.append(line.removeprefix(SHOWN_WARNING))
                     if launch.role == "sibling" and "address already in use" in line.lower():
                         self._display.note(f"learner {spec.id} found a port taken; {PORT_ADVICE}")
                 if has_input and (prompt := output.take_prompt()):

@@ -58,7 +58,7 @@ class UserScript:
         check_port(command, machine.size.learners)
         advice = up_advice(sys.argv, folder, requested.run.name, command)
         self.config = _prepare_folder(folder, requested, command, note, advice)
-        processes = _script_processes(machine, self.config, command, Launch(advice=advice))
+        processes = script_processes(machine, self.config, command, Launch(advice=advice))
         self.learners: Sequence[ProcessSpec] = processes if machine.size.learners else ()
         self._machine = machine
         self._scripts = ScriptLearners(processes, machine.supervisor, machine.display)
@@ -70,7 +70,8 @@ class UserScript:
 
     async def create_run(self, tape: Tape) -> None:
         with creating_run(tape.run):
-            await self._start_until_created(tape)
+            self._machine.display.note("starting the script")
+            await until_created(tape, self._start())
             await self._claim_main(tape)
 
     async def continue_run(self, tape: Tape) -> None:
@@ -85,14 +86,6 @@ class UserScript:
         with os_errors_as(TransientError, f"folder {folder}", "check the disk"):
             self._scripts.main_lock = open_main_lock(run_id, folder, self._machine.display.note)
         self._scripts.main_lock.take()
-
-    async def _start_until_created(self, tape: Tape) -> None:
-        self._machine.display.note("starting the script")
-        running = self._start()
-        while not await last_position(tape):  # it cannot be followed before it exists
-            await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
-            if running.done():
-                running.result()
 
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
         self._inbox = inbox
@@ -189,9 +182,10 @@ class UserScript:
             await inbox.send(LearnerLeft.model_validate(start | left))
 
 
-def _script_processes(
+def script_processes(
     machine: LocalMachine, config: Config, command: Sequence[str], common: Launch
 ) -> list[ProcessSpec]:
+    """The learners of this machine; for a host without any, the one that creates the run."""
     ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
     first_role = "" if machine.size.learners else "opener"
     placed = script_variables(config.here, len(ids), machine.display.note)
@@ -207,6 +201,14 @@ def _script_processes(
         )
         processes.append(script_process(command, launch, machine.folder, variables))
     return processes
+
+
+async def until_created(tape: Tape, scripts: asyncio.Task[None]) -> None:
+    """Waits for the tape's first event, or raises the error of the scripts."""
+    while not await last_position(tape):  # it cannot be followed before it exists
+        await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
+        if scripts.done():
+            scripts.result()
 
 
 def _prepare_folder(

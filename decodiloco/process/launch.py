@@ -31,12 +31,14 @@ Stage = Literal[
     "replaced",
     "left",
     "repeated",
+    "checked",
 ]
 """`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
 for a usage error, and `debugged` when the user has quit a debugger. `stopped` is for a script that
 exits before its last step without an exception or a signal: only its exit code tells whether it
 meant to. At its exit, a script has `kept` the final weights, or has `replaced` them. `repeated`
-is for a further process of the command that was refused as a second training."""
+is for a further process of the command that was refused as a second training. `checked` ends the
+trial of `up --check`."""
 
 
 @dataclass(frozen=True, slots=True)
