@@ -12,6 +12,7 @@ from decodiloco.launch.folder import free_name_beside
 
 # Code and configs. Other files are data, which has its own comparison, or the script's output.
 SCRIPT_FILES = ("*.py", "*.sh", "*.yaml", "*.yml", "*.toml", "*config*.json", "*args*.json")
+UP_FLAGS = ("--json", "--page", "--no-page")  # a word after one of these is not its value
 
 
 def named_files(command: Sequence[str]) -> list[str]:
@@ -53,8 +54,9 @@ def _without_folder(options: Sequence[str], folder: Path) -> list[str]:
     for word in options:
         previous = kept[-1] if kept else ""
         names_run = Path(word.removeprefix("--dir=").removeprefix("--config=")) in own
+        is_value = previous.startswith("--") and "=" not in previous and previous not in UP_FLAGS
         if names_run and previous in ("--dir", "--config"):
             kept.pop()
-        elif not names_run and word != "--restore":
+        elif is_value or not (names_run or word == "--restore"):
             kept.append(word)
     return kept

@@ -183,7 +183,7 @@ class UserScript:
 
 
 def script_processes(
-    machine: LocalMachine, config: Config, command: Sequence[str], common: Launch
+    machine: LocalMachine, config: Config, command: Sequence[str], for_all: Launch
 ) -> list[ProcessSpec]:
     """The learners of this machine; for a host without any, the one that creates the run."""
     ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
@@ -192,7 +192,7 @@ def script_processes(
     processes = []
     for id_, variables in zip(ids, placed, strict=True):
         launch = replace(
-            common,
+            for_all,
             run=str(machine.folder.resolve() / "run.toml"),
             learner=id_,
             role=first_role if id_ == ids[0] else "sibling",

@@ -50,7 +50,7 @@ class MainLock:
 
     @property
     def is_done(self) -> bool:
-        """Whether a main learner's script has ended with the final model, or has stopped the run."""
+        """Whether a main learner's script has ended with the final model, or stopped the run."""
         return self._done.exists()
 
     def mark_done(self) -> None:

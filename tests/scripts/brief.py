@@ -13,7 +13,6 @@ from decodiloco.process.launch import Launch
 
 def main():
     parser = argparse.ArgumentParser()
-    parser.add_argument("--width", type=int, default=8)
     parser.add_argument("--decay", type=float, default=0.0)
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--warns", action="store_true")
@@ -21,7 +20,7 @@ def main():
     parser.add_argument("--fails", help="this learner, for good")
     options = parser.parse_args()
     learner = Launch.read().learner
-    model = torch.nn.Linear(8, options.width)
+    model = torch.nn.Linear(8, 8)
     optimizer = torch.optim.AdamW(model.parameters(), weight_decay=options.decay)
     session = decodiloco.join(
         model=model, optimizer=optimizer, steps=options.steps, tokens_per_step=4

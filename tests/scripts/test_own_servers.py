@@ -102,13 +102,15 @@ def test_another_learner_saves_the_files_of_a_main_learner_that_never_returns(st
 
 @pytest.mark.usefixtures("_server")
 @pytest.mark.advice("decodiloco open --")
-def test_roles_that_a_script_does_not_need_end_quietly_and_open_does_not_repeat_it(start):
+def test_roles_that_a_script_does_not_need_end_quietly_and_open_compares_its_model(start):
     succeeded(decodiloco("open", *LOOP))
     broken = ("--", sys.executable, "-m", "no_such_script")
 
     assert "needs no evaluator" in succeeded(decodiloco("evaluator"))
     assert "no text to tokenize" in succeeded(decodiloco("tokenize"))
-    assert "a script's model" in opened("--exist-ok", *broken)
+    assert "a script's model" in opened("--exist-ok", *LOOP)
+    other = decodiloco("open", "--exist-ok", "--", sys.executable, "-m", "tests.scripts.brief")
+    assert other.returncode == 3 and "was created for another model" in other.stdout
     assert "already exists" in decodiloco("open", *broken).stderr
     assert "add `-- COMMAND`" in decodiloco("learner", "--id", "a").stderr
 
