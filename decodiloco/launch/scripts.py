@@ -8,6 +8,7 @@ failure ends everything; after that, a learner that keeps failing is given up al
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import shlex
 import shutil
@@ -103,6 +104,15 @@ def check_port(command: Sequence[str], learners: int) -> None:
         raise UsageError(f"{learners} learners cannot share `{port[0]}`; {PORT_ADVICE}")
 
 
+def is_lone_torchrun(command: Sequence[str]) -> bool:
+    """Whether any port will do: nothing names one, and no other node expects the default one."""
+    line = " ".join(command)
+    is_torchrun = re.search(r"torchrun|torch\.distributed\.run", line)
+    is_arranged = re.search("--nnodes|--master|--rdzv", line)
+    has_variables = any(name.startswith(("PET_", "MASTER_")) for name in os.environ)
+    return bool(is_torchrun) and not (is_arranged or has_variables)
+
+
 def script_process(
     command: Sequence[str], launch: Launch, folder: Path, variables: Mapping[str, str]
 ) -> ProcessSpec:
@@ -181,13 +191,15 @@ class ScriptLearners:
         await self._supervisor.stop([each.name for each in self._learners], seconds)
 
     async def _replace_main(self) -> None:
-        """If the main learner is gone, a sibling runs again in its role, with the final model."""
-        finished = [spec for spec in self._learners if spec.id in self.done_with("finished")]
-        if self._is_main_done or not finished:
+        """If the main learner is gone, a sibling runs again in its role, and saves its files."""
+        ids = self.done_with("finished")
+        if not ids and self._learners[0].id in self.given_up:
+            ids = self.done_with("stopped")  # the run is open, since a sibling cannot stop it
+        if self._is_main_done or not ids:
             return
         if (lock := self.main_lock) is not None and (not lock.take() or lock.is_done):
             return
-        spec = finished[0]
+        spec = next(spec for spec in self._learners if spec.id == ids[0])
         self._display.note(
             f"the main learner is gone; starting the script of {spec.id} in its place to save files"
         )
@@ -264,7 +276,7 @@ class ScriptLearners:
         count = f" after {failures} failures in a row" if failures > 1 else ""
         reason = str(failure).removeprefix(f"learner {spec.id}: ")
         if spec is self._learners[0] and len(self._learners) > 1:
-            reason += "; another learner gets `session.is_main` when it has the final model"
+            reason += "; another learner gets `session.is_main` at the end"
         self._display.note(f"WARNING: learner {spec.id} will not be restarted{count}: {reason}")
         if self.on_failure is not None:
             await self.on_failure(spec.id)
@@ -292,7 +304,7 @@ class ScriptLearners:
     async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
         """Runs the command once, and returns its exit code."""
         launch.forget_stages()
-        if launch.role == "sibling":
+        if launch.role == "sibling" or is_lone_torchrun(spec.arguments):
             spec = replace(spec, variables=(*spec.variables, *_own_port().items()))
         output = ScriptOutput(self._supervisor.log_path(spec), self._shows_info)
         has_input = len(self._learners) == 1  # several would take each other's keys

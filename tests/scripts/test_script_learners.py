@@ -68,8 +68,9 @@ def test_a_mistake_in_the_first_step_does_not_wait_for_the_others():
         run(scripts)
 
 
-def test_one_sibling_runs_again_in_place_of_a_main_learner_that_was_given_up():
-    scripts = learners(a=f"{TRAINS} refused; exit 1", b=FINISHES, c=FINISHES)
+@pytest.mark.parametrize("sibling", [FINISHES, f"{TRAINS} stopped"])
+def test_one_sibling_runs_again_in_place_of_a_main_learner_that_was_given_up(sibling):
+    scripts = learners(a=f"{TRAINS} refused; exit 1", b=sibling, c=sibling)
 
     starts = run(scripts)
 
@@ -102,3 +103,13 @@ def test_only_a_main_learner_that_stops_with_exit_code_0_closes_the_run(main, si
     run(scripts)
 
     assert sent.qsize() == closings
+
+
+@pytest.mark.parametrize(("options", "has_port"), [("", True), ("--nnodes 2", False)])
+def test_a_torchrun_on_one_node_gets_its_own_port(monkeypatch, options, has_port):
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    monkeypatch.delenv("MASTER_PORT", raising=False)
+
+    run(learners(a=f": torchrun {options}; echo $PET_MASTER_PORT > port; {FINISHES}"))
+
+    assert Path("port").read_text().strip().isdigit() == has_port
