@@ -11,9 +11,9 @@ from typing import TypeVar
 from decodiloco.config import HereConfig
 from decodiloco.config.times import close_seconds
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
-from streams.access.key_file import read_key
 from streams.errors import TransientError
 from streams.events import LearnerMessage, RunClosed, RunClosing
+from streams.nats.endpoint import Endpoint
 
 SENDER = "operator"
 
@@ -40,7 +40,8 @@ async def close_run(address: RunAddress) -> str:
 
 def may_steer(here: HereConfig) -> bool:
     """Whether this machine's key, if it has one, may change or close the run."""
-    return here.nats_key is None or read_key(here.nats_key).identity.role == "operator"
+    key = Endpoint.from_url(here.nats_endpoint).key
+    return key is None or key.identity.role == "operator"
 
 
 def random_incarnation() -> int:

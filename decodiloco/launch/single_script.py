@@ -19,7 +19,7 @@ from blake3 import blake3
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import connect_role, disk_folder
-from decodiloco.connect.close import close_run
+from decodiloco.connect.close import close_run, may_steer
 from decodiloco.connect.guest import check_invitation, invitation_of, stay
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
@@ -41,7 +41,6 @@ from decodiloco.process.launch import Launch
 from decodiloco.process.logs import diverted_logging
 from decodiloco.process.signals import interrupting_signals, run_until_stopped
 from streams.errors import TransientError, UsageError, os_errors_as
-from streams.nats.endpoint import Endpoint
 
 DISK_ADVICE = "set here.disk to a writable folder"
 
@@ -108,7 +107,7 @@ class SingleScript:
         scripts = ScriptLearners([spec], supervisor, self._display, shows_info=True)
         scripts.on_failure = partial(check_invitation, self._config)
         scripts.main_lock = main
-        scripts.on_stop = self._close_run if _is_host(self._config) else None
+        scripts.on_stop = self._close_run if may_steer(self._config.here) else None
         rotating = asyncio.ensure_future(keep_rotating(self._folder, self._note))
         try:
             await scripts.run()
@@ -123,12 +122,6 @@ class SingleScript:
 
     async def _close_run(self) -> None:
         self._note(await close_run(_address_of(self._config)))
-
-
-def _is_host(config: Config) -> bool:
-    """Whether this machine may end the run. An invitation has a learner's key."""
-    key = Endpoint.from_url(config.here.nats_endpoint).key
-    return key is None or key.identity.role == "operator"
 
 
 def _address_of(config: Config) -> RunAddress:

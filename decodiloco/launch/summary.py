@@ -211,7 +211,7 @@ def _shortfall_lines(summary: Mapping[str, Any]) -> list[str]:
         return []
     return [
         f"WARNING: the run trained on only {math.floor(100 * fraction)} % of its planned data "
-        "(end.tokens); a learner that fails or falls behind skips its part of some steps"
+        "(end.tokens); learners were missing, or the script cut its epochs short"
     ]
 
 

@@ -135,6 +135,11 @@ class UserScript:
                     "the script failed, although its command ended with exit code 0; a shell "
                     "script needs `set -e` for restarts. The same command continues the run"
                 )
+            if not self._scripts.done_with("stopped"):
+                raise TransientError(
+                    "all scripts have left before the run's end, after a signal or by `leave`. "
+                    "The same command continues the run; session.finish() would end it"
+                )
             self._machine.display.note("all scripts have ended before the run; closing it")
             await self._close_run()
 

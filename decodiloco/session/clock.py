@@ -21,6 +21,7 @@ class StepClock:
         self.done = 0
         self.before = 0  # `done` after this learner's previous step
         self.has_skipped = False
+        self.lag = 0  # steps that marks have kept it from skipping
         self.periods: Sequence[int] = ()
         self.lead = 0
         self.unit = 1  # a loop that accumulates by its numbers needs whole groups of them
@@ -45,6 +46,7 @@ class StepClock:
         skipped = max(0, self._next_stop(target) - self.done) // grain * grain
         self.has_skipped |= skipped > 0
         self.done += skipped
+        self.lag = max(0, target - self.done)
         self.before = self._trained
         self._trained = self.done
 

@@ -100,7 +100,6 @@ class ScriptEnd:
         elif is_interrupted or (is_exiting and not self._policy.steps):
             return
         elif is_exiting:  # perhaps by `sys.exit(1)`, which only the launcher can see
-            stages.launch.mark("stopped")
             warn(
                 "the script has left its loop early, and exits without the final model; call "
                 "session.finish() after the loop"
@@ -125,6 +124,7 @@ class ScriptEnd:
 
     def _stop(self, ending: Ending) -> None:
         self.was_early = True
+        self._policy.stages.launch.mark("stopped")
         self._wait(ending)
 
     def _wait(self, ending: Ending) -> None:

@@ -20,6 +20,9 @@ from decodiloco.session.clock import StepClock
 
 SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
 ROUND_STEPS = 50
+# These give way at a lag of USUAL_LAG_MAX steps: with a split batch, and with whole ones.
+SPLIT_PERIODS, WHOLE_PERIODS = (5, 8), (10,)
+USUAL_LAG_MAX = 10
 OTHER_STEPS = "this learner does not take each of the script's steps once"
 
 
@@ -55,7 +58,8 @@ class RoundNumbers:
     If the run is longer or shorter than the script's `steps`, the numbers are scaled to those.
     """
 
-    def __init__(self, clock: StepClock, steps: int) -> None:
+    def __init__(self, clock: StepClock, steps: int, is_split: bool) -> None:
+        self._usual = SPLIT_PERIODS if is_split else WHOLE_PERIODS
         self._clock = clock
         self._steps = steps
         self._last: int | None = None
@@ -63,7 +67,8 @@ class RoundNumbers:
     def at(self, position: int, uses_every: bool) -> int:
         clock = self._clock
         is_scaled = clock.total != self._steps
-        clock.periods = () if uses_every or is_scaled else (ROUND_STEPS,)
+        usual = self._usual if clock.lag < USUAL_LAG_MAX else ()
+        clock.periods = () if uses_every or is_scaled else (ROUND_STEPS, *usual)
         clock.lead = 1
         number = self._scaled(position) if is_scaled else position
         is_last = position + clock.unit >= clock.total  # a run that is closed early skips to it
@@ -83,7 +88,8 @@ class RoundNumbers:
             return last + 1
         wanted = position * self._steps // self._clock.total // unit
         if last is not None and -ROUND_STEPS < wanted - last // unit < 2 * ROUND_STEPS:
-            first = last // unit + _is_round(last // unit)
+            is_usual = any(-(last // unit) % period <= 1 for period in self._usual)
+            first = last // unit + is_usual  # such a number never repeats
             wanted = next(filter(_is_round, range(first, wanted)), max(first, wanted))
         return max(0, min(wanted * unit, self._steps - 2 * unit))
 

@@ -13,7 +13,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypeVar
@@ -584,6 +584,8 @@ def _close_at_exit() -> None:
     error = getattr(sys, "last_value", None)
     for session in [each for each, pid in _STAYING.items() if pid == os.getpid()]:
         if session._end and session._loop and error is None:
+            with suppress(SystemExit):  # it is exiting already
+                session._end_trial()
             session._end.finish(is_exiting=True)
         session.__exit__(error and type(error), error, None)
         if session.finished:

@@ -18,7 +18,7 @@ class StepLoop(SharedLoop):
         policy, clock = self._policy, self._policy.clock
         policy.seed_apart()
         clock.keeps_parity = True
-        numbers = RoundNumbers(clock, policy.length.steps)
+        numbers = RoundNumbers(clock, policy.length.steps, policy.length.batch.may_split)
         while self._position < clock.total and not self._member.view.has_ended:
             number = numbers.at(self._position, self.uses_every)
             self._before_batch(None)

@@ -159,13 +159,13 @@ def by_steps(whole, accumulated, process):
 
 
 @pytest.mark.parametrize(
-    ("whole", "period", "end"), [(5, 5, {}), (13, 8, {}), (1, 50, {}), (12, 50, {"tokens": 50_000})]
+    ("whole", "period", "end"), [(5, 5, {}), (13, 8, {}), (1, 50, {}), (12, 5, {"tokens": 50_000})]
 )
 def test_a_loop_by_steps_meets_each_evaluation_once_and_ends_at_its_last_number(whole, period, end):
     with warnings.catch_warnings(record=True, action="always") as caught:
         run = VirtualRun(3, end=end).play(partial(by_steps, whole, 1))
 
-    assert any("use session.every(n)" in str(each.message) for each in caught) == (period == 50)
+    assert any("use session.every(n)" in str(each.message) for each in caught) == (whole in (1, 12))
     for numbers in run.results.values():
         assert [each for each in numbers if each % period == 0] == [*range(0, 303, period)]
         assert numbers[-1] == 302 > numbers[-2]

@@ -123,3 +123,62 @@ def test_lightning(clip, learners, tmp_path):
         assert [each for each in seen["indices"] if each in (0, 3)] == [0, 3] * len(seen["rows"])
         assert seen["evaluated"] == pytest.approx(alone["evaluated"], abs=4)
         assert len(seen["rows"]) == pytest.approx(STEPS, 0.2)
+
+
+def stopping_transformers(folder, process):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from decodiloco.integrations.transformers import TransformersLearner
+
+    class Stop(TrainerCallback):
+        def on_log(self, args, state, control, **given):
+            model.seen["tracked"] += [state.global_step] * state.is_world_process_zero
+            control.should_training_stop |= process.machine.name == "a"
+
+    model = Net(process)
+    arguments = TrainingArguments(folder, logging_steps=20, report_to="none", use_cpu=True)
+    given = {"train_dataset": ROWS, "callbacks": [Stop()], "optimizers": (model.optimizer(), None)}
+    trainer = Trainer(model, arguments, **given)
+    trainer.add_callback(TransformersLearner(trainer, split_batches=True))
+    trainer.train()
+    return model
+
+
+def stopping_lightning(folder, process):
+    from lightning import LightningModule, Trainer
+    from lightning.pytorch.loggers.logger import DummyLogger
+
+    from decodiloco.integrations.lightning import LightningLearner
+
+    class Tracker(DummyLogger):
+        def log_metrics(self, metrics, step):
+            module.net.seen["tracked"].append(step)
+
+    class Module(LightningModule):
+        def training_step(self, batch, batch_idx):
+            self.log("index", float(batch_idx))
+            self.trainer.should_stop |= (process.machine.name, batch_idx) == ("a", 19)
+            return self.net(**batch)
+
+        def configure_optimizers(self):
+            return self.net.optimizer()
+
+    module = Module()
+    module.net = Net(process)
+    options = {"enable_checkpointing": False, "enable_progress_bar": False, "log_every_n_steps": 1}
+    callbacks = [LightningLearner(split_batches=True)]
+    trainer = Trainer(max_epochs=3, callbacks=callbacks, logger=Tracker(), **options)
+    trainer.fit(module, DataLoader(ROWS, 8))
+    return module.net
+
+
+@pytest.mark.parametrize("script", [stopping_transformers, stopping_lightning])
+def test_the_main_trainer_alone_is_tracked_and_its_stop_ends_the_run(script, tmp_path):
+    run = VirtualRun(2)
+    run.launches["b"] = {"role": "sibling", "learner": "b"}
+
+    a, b = map(run.play(partial(script, tmp_path)).results.get, "ab")
+
+    assert a.weight.item() == b.weight.item() < 0
+    assert len(a.seen["rows"]) == 20 and len(b.seen["rows"]) < 25
+    assert a.seen["tracked"] and not b.seen["tracked"]

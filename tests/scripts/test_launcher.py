@@ -218,8 +218,8 @@ def test_a_failing_script_shows_one_traceback_and_its_mended_version_may_stop_ea
     assert "[a] AssertionError: a mistake in the script" in failed.stdout
     assert not Path("runs/script/processes.json").exists()
     output = succeeded(up("loop", "stops", learners=1, options=("--set", "times.lost_seconds=5")))
-    assert "the script stops at 20% of the run" in output
-    assert [each.reason for each in events_of(RunClosed)] == ["asked"]
+    assert "trained on only 20 % of its planned data" in output
+    assert [each.reason for each in events_of(LearnerLeft)] == ["finished"]
 
 
 @pytest.mark.parametrize(

@@ -152,7 +152,7 @@ def test_a_schedule_follows_only_while_the_script_steps_it(stepped, count):
 @given(st.lists(st.integers(0, 16), min_size=1, max_size=9).filter(any))
 def test_step_numbers_rise_and_keep_each_fiftieth_with_the_one_before(strides):
     places = accumulate(cycle([*strides, len(strides) + 1]))
-    rounded, numbers = RoundNumbers(clock := StepClock(1000), 1000), []
+    rounded, numbers = RoundNumbers(clock := StepClock(1000), 1000, False), []
     with warnings.catch_warnings(action="ignore"):
         while not clock.is_over:
             numbers.append(rounded.at(clock.done, uses_every=False))

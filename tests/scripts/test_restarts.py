@@ -6,7 +6,6 @@ The scripts are real processes that only mark their stages, so they need no torc
 import asyncio
 import io
 import os
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -17,9 +16,7 @@ import pytest
 from decodiloco.launch import supervisor as supervisor_module
 from decodiloco.launch.display import Display
 from decodiloco.launch.scripts import (
-    EARLY_START,
     ScriptLearners,
-    can_start_early,
     ending_of,
     script_process,
 )
@@ -55,7 +52,6 @@ note("starts")
 def _quickly_in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(supervisor_module, "RESTART_PAUSE_SECONDS", 0.001)
-    monkeypatch.setattr("decodiloco.launch.scripts.HEAD_START_SECONDS", 0)
     Path("logs").mkdir()
 
 
@@ -143,50 +139,6 @@ def test_stages_and_not_exit_codes_tell_how_an_attempt_ended(status, stages, end
     assert ending_of(status, Counter(stages.split())) == ending
 
 
-@pytest.mark.parametrize(
-    ("command", "is_early"),
-    [
-        ("/venv/bin/python3.12 -u train.py --EPOCHS 3", True),
-        ("torchrun --nproc-per-node 2 train.py", True),
-        ("python -uI train.py", False),
-        ("torchrun --no-python ./run.sh", False),
-        ("bash run.sh", False),
-    ],
-)
-def test_only_a_command_that_we_can_stop_after_its_imports_starts_early(command, is_early):
-    assert can_start_early(command.split()) == is_early
-
-
-NOTED = "import os\nprint(os.environ['DECODILOCO_LEARNER'], {!r}, file=open('notes', 'a'))\n"
-
-
-@pytest.mark.parametrize("command", [("train.py",), ("-m", "train")])
-def test_a_further_learner_imports_libraries_at_once_and_runs_nothing_else(monkeypatch, command):
-    (installed := Path("site-packages").absolute()).mkdir()
-    for name in ("first", "inner", "configured", "sitecustomize"):
-        (installed / f"{name}.py").write_text(NOTED.format(f"imports {name}"))
-    monkeypatch.setenv("PYTHONPATH", str(installed))
-    Path("own").mkdir()
-    Path("own/model.py").write_text("import inner\nWIDTH = 4\nclass Net: pass")
-    Path("own/data.py").write_text(NOTED.format("downloads"))
-    source = f"import first\nfrom own import model\nimport own.data\nimport configured\n{PREAMBLE}"
-
-    _, _, error = launch(
-        f"{source}\nawait_note('b imports inner'); threading.Event().wait(0.3); note('steps')\n"
-        f"assert os.environ['PYTHONPATH'] == {str(installed)!r} and sys.path[0] == os.getcwd()\n"
-        "assert 'DECODILOCO_GATE' not in os.environ and __name__ == '__main__'; train()",
-        command=command,
-    )
-
-    before = notes()[: notes().index("a steps")]
-    assert error is None and notes().count("b imports first") == 1
-    assert [each for each in before if each.startswith("b")] == [
-        "b imports sitecustomize",
-        "b imports first",
-        "b imports inner",
-    ]
-
-
 def test_a_single_learner_gets_the_input_and_shows_the_debuggers_prompt():
     reading, writing = os.pipe()
     os.write(writing, b"p 6 * 7\nc\n")
@@ -218,32 +170,3 @@ def test_a_run_with_merges_continues_although_its_first_learner_is_broken():
     _, given_up, error = launch(source, has_trained_earlier=True)
 
     assert (given_up, error) == (["a"], None)
-
-
-@pytest.mark.parametrize(
-    "first",
-    ["try: import first\nexcept ImportError: pass", "if 1: import first", "import first, own"],
-)
-def test_an_early_start_keeps_the_order_of_imports_and_the_users_sitecustomize(monkeypatch, first):
-    (installed := Path("site-packages").absolute()).mkdir()
-    for name in ("first", "second", "sitecustomize"):
-        (installed / f"{name}.py").write_text(NOTED.format(name) + "IS_OWN = True")
-    monkeypatch.setenv("PYTHONPATH", str(installed))
-    Path("own.py").touch()
-
-    _, given_up, error = launch(
-        f"{first}\nimport second\nfrom sitecustomize import IS_OWN\n{PREAMBLE}\ntrain()"
-    )
-
-    of_b = [each[2:] for each in notes() if each.startswith("b")]
-    assert (given_up, error, of_b) == ([], None, ["sitecustomize", "first", "second", "starts"])
-
-
-def test_a_further_learner_does_not_start_when_its_launcher_was_killed():
-    Path("gate").touch()
-    Path("train.py").write_text("print('downloads')")
-    variables = os.environ | {"PYTHONPATH": str(EARLY_START), "DECODILOCO_GATE": "gate"}
-
-    done = subprocess.run([sys.executable, "train.py"], env=variables, capture_output=True)
-
-    assert (done.returncode, done.stdout, done.stderr) == (1, b"", b"")

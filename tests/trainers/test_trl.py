@@ -97,6 +97,16 @@ def test_two_learners_of_grpo_share_prompts_and_length_through_a_kill(run, start
     assert "verified" in forked.replay("verify", run.path, "--invariants").stdout
 
 
+def test_two_learners_of_a_distillation_use_all_prompts(run, start):
+    begin(run, learners_min=2)
+    arguments = {"num_train_epochs": 1, "gradient_accumulation_steps": 2, "eval_strategy": "no"}
+
+    a, b = (wait() for wait in [start("distillation", each, arguments) for each in "ab"])
+
+    assert len(prompts_of(a) | prompts_of(b)) == 48
+    assert a.texts() + b.texts() == []
+
+
 def test_grpo_with_a_config_counts_completions_and_resumes_its_entropy_control(run, start):
     begin(run)
     control = {"use_adaptive_entropy": True, "entropy_target": 9.0, "sync_ref_model": True}

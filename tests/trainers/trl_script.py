@@ -47,6 +47,9 @@ def build(method, base, lora, is_stream, arguments):
     } | arguments
     if method == "dpo":
         return trl.DPOTrainer(base, args=trl.DPOConfig("out", **arguments), **given)
+    if method == "distillation":
+        config = trl.DistillationConfig("out", max_completion_length=COMPLETION_MAX, **arguments)
+        return trl.DistillationTrainer(base, teacher_model=base, args=config, **given)
     sizes = {"num_generations": 2, "max_completion_length": COMPLETION_MAX}
     return trl.GRPOTrainer(base, reward, trl.GRPOConfig("out", **sizes, **arguments), **given)
 
@@ -65,7 +68,7 @@ def watch(trainer, config, learner, base, kill_from):
                 completion_tokens=int(inputs["completion_mask"].sum()),
                 seed=torch.initial_seed(),
                 entropy=getattr(trainer, "entropy_coef", None),
-                is_initial_reference=weights_of(trainer.ref_model or initial)
+                is_initial_reference=weights_of(getattr(trainer, "ref_model", None) or initial)
                 == weights_of(initial),
             )
         if kill_from is not None and trainer.state.global_step >= kill_from:
