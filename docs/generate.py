@@ -350,7 +350,12 @@ def _signature(name: str, node: Any) -> str:
     end = ")" if node.name == "__init__" else f") -> {returns}"
     text = f"{start}{', '.join(parameters)}{end}"
     if len(text) > 100:
-        text = "\n".join([start, *(f"    {each}," for each in parameters), end])
+        rows = ["   "]
+        for parameter in parameters:
+            if parameter == "*" or len(rows[-1]) + len(parameter) > 98:
+                rows.append("   ")
+            rows[-1] += f" {parameter},"
+        text = "\n".join([start, *rows, end])
     return f"```python\n{text}\n```\n"
 
 

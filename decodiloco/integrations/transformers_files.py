@@ -15,6 +15,8 @@ from streams.errors import UsageError
 
 
 class TrainerFiles:
+    """Keeps the checkpoints of earlier starts, and finds the best one of this machine."""
+
     def __init__(self, trainer: Any) -> None:
         self.resumed: Any = None  # the argument `resume_from_checkpoint`
         self._trainer = trainer

@@ -16,6 +16,8 @@ from decodiloco.integrations.driver import TrainerDriver
 
 
 class TrainerNumbers:
+    """Writes them into the trainer's `state`."""
+
     def __init__(self, trainer: Any, driver: TrainerDriver) -> None:
         self.first_step: int | None = None  # of this incarnation, if the trainer does not keep it
         self._trainer = trainer

@@ -22,7 +22,7 @@ from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.command_line import PAGE_PORT
 from streams.address import redacted_address
 from streams.errors import Failure, TransientError, UsageError
-from streams.nats.server import NatsServer
+from streams.nats.server import NatsServer, is_embedded
 
 PAGE_EXIT_SECONDS = 6.0  # for the dashboard to exit after SIGTERM; then: it gets SIGKILL
 LOOPBACK = "127.0.0.1"
@@ -36,8 +36,8 @@ async def running_nats(
     server, nats, access = None, config.here.nats, AccessFolder(folder)
     port = embedded_port(folder, nats)
     is_default = "nats" not in config.here.model_fields_set
-    if port is None and is_default and not await asyncio.to_thread(stored_settings, config):
-        port = 0  # that server may be another launcher's, and would end with it
+    if port is None and is_default and await asyncio.to_thread(_needs_another_server, config):
+        port = 0
     if listen is not None:
         if port is None:
             raise UsageError(f"--listen needs a server of its own, but {nats} is in use")
@@ -63,6 +63,11 @@ async def running_nats(
     finally:
         if server is not None:
             await asyncio.to_thread(server.stop)
+
+
+def _needs_another_server(config: Config) -> bool:
+    """A new run must not use another launcher's server, which would end with that launcher."""
+    return is_embedded(urlsplit(config.here.nats).port or 0) and not stored_settings(config)
 
 
 def _write_run_toml(folder: Path, config: Config) -> None:

@@ -66,13 +66,13 @@ class MergedView:
         """
         core = self._core
         merge = core.pin_merged()
-        if self._is_recent(merge[0].step) and self._download(merge[0].step):
+        if self._is_recent(merge[0]) and self._download(merge[0].step):
             core.show_merged()
             self._shown = merge
         core.fold(VersionsPinned(()))
         self._runtime.notify()
 
-    def _is_recent(self, merge: int) -> bool:
+    def _is_recent(self, merge: RunClock) -> bool:
         """Measuring one merge twice would look like a plateau to early stopping or a scheduler.
 
         So would a better merged model between worse own ones. Hence evaluations return to merged
@@ -81,10 +81,11 @@ class MergedView:
         state = self._core.state
         if state.work is not None and state.learner_step > self._evaluated_step:
             needed = 2 if self._own_evaluations else 1
-            has_news = merge - self._evaluated_merge >= needed
+            # A run's first round opens before any token, so its merge has hardly a step.
+            has_news = merge.tokens and merge.step - self._evaluated_merge >= needed
             self._own_evaluations = 0 if has_news else self._own_evaluations + 1
             self._evaluated_step = state.learner_step
-            self._evaluated_merge = merge
+            self._evaluated_merge = merge.step
         if self._own_evaluations == OWN_EVALUATIONS_TOLERATED and not self._has_warned:
             self._has_warned = True
             self._runtime.log.warning(

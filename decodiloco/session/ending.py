@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 
 class State(Enum):
+    """See the diagram above."""
+
     TRAINING = auto()
     STOPPED = auto()
     PARTED = auto()  # its work is merged, and it may still evaluate, but not train

@@ -11,6 +11,8 @@ from decodiloco.session import released, warn
 
 
 class EpochSource(Protocol):
+    """Where an epoch's batches come from, and who knows how many are left."""
+
     is_evaluating: Callable[[], bool]
 
     @property

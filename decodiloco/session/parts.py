@@ -51,6 +51,8 @@ class ScriptBatch(NamedTuple):
 
 
 class Size(NamedTuple):
+    """What a learner trains in one step, on each rank."""
+
     fraction: float  # of the script's step
     batches: float
     rows: int

@@ -8,10 +8,7 @@ Calls go one way: `Session`, then its loop, the policy for the length, and the m
 
 from __future__ import annotations
 
-import os
 import signal
-import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -29,7 +26,7 @@ from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.launch import Launch
-from decodiloco.session import warn
+from decodiloco.session import at_exit, warn
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches
@@ -421,8 +418,8 @@ class Session:
                 self._member.conclude(None)
         self._weights.turns.end(AFTER_EVALUATION)
         self._best.warn_if_replaced(self._results.sign)
-        if not (self.finished and Launch.read().stage_file):  # otherwise see `_close_at_exit`
-            _STAYING.pop(self, None)
+        if not (self.finished and Launch.read().stage_file):  # otherwise see `_on_exit`
+            at_exit.unregister(self._on_exit)
         return self._member.view.has_left
 
     def close(self) -> None:
@@ -507,11 +504,18 @@ class Session:
             )
 
     def _stay(self) -> None:
-        if not self._reporter.stays and threading.current_thread() is threading.main_thread():
-            _STAYING[self] = os.getpid()
-            # Unlike `atexit`, this runs while threads can still be started.
-            threading._register_atexit(_close_at_exit)  # type: ignore[attr-defined]  # private
+        at_exit.register(self._on_exit)
         self._reporter.stays = True
+
+    def _on_exit(self, error: BaseException | None) -> None:
+        if self._end and self._loop and error is None:
+            with suppress(SystemExit):  # it is exiting already
+                self._end_trial()
+            self._end.finish(is_exiting=True)
+        self.__exit__(error and type(error), error, None)
+        if self.finished:
+            Launch.read().mark("replaced" if self._weights.changed() else "kept")
+        self._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
         if self._loop is not None:
@@ -575,22 +579,6 @@ class Session:
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
-
-
-_STAYING: dict[Session, int] = {}  # with their pids, since a loader's forked workers exit too
-
-
-def _close_at_exit() -> None:
-    error = getattr(sys, "last_value", None)
-    for session in [each for each, pid in _STAYING.items() if pid == os.getpid()]:
-        if session._end and session._loop and error is None:
-            with suppress(SystemExit):  # it is exiting already
-                session._end_trial()
-            session._end.finish(is_exiting=True)
-        session.__exit__(error and type(error), error, None)
-        if session.finished:
-            Launch.read().mark("replaced" if session._weights.changed() else "kept")
-        session._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
 
 
 def _ignore(loss: float) -> None:

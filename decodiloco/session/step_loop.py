@@ -11,6 +11,8 @@ from streams.errors import UsageError
 
 
 class StepLoop(SharedLoop):
+    """It learns the script's batch size from the first call of `batch_size`."""
+
     has_data = False
     _asked_rows = 0  # the last answer of `batch_size`, which the loop may keep using
 

@@ -16,6 +16,8 @@ PROPORTIONAL_SPEEDUP = 1.8  # from here on, a step takes time in proportion to i
 
 
 class TimedStep(NamedTuple):
+    """One step of a learner, over all its ranks."""
+
     rows: int  # of each batch; 0 if they are not divided
     tokens: int
     seconds: float

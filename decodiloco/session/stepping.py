@@ -23,6 +23,8 @@ from streams.event_parts import CURSOR_BYTES_MAX
 
 
 class StepReporter:
+    """Adds what the session has measured, and waits where further steps would be wasted."""
+
     def __init__(
         self, trained: UserModel, policy: OwnLength, host: Host, results: ValidationResults
     ) -> None:
@@ -104,11 +106,13 @@ class StepReporter:
 
 
 def check_reason(reason: str) -> None:
+    """Raises UsageError unless a learner can leave for this reason."""
     if reason not in get_args(LeaveReason):
         raise UsageError(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
 
 
 def pack_cursor(call: str, cursor: Any) -> bytes:
+    """The cursor as it is sent. Raises UsageError, which names the session's `call`."""
     if cursor is None:
         return b""
     try:

@@ -17,6 +17,8 @@ FIRST_STEPS = 3  # they come before any merge
 
 
 class WorkReport:
+    """Collects a `ScriptWork` from step to step."""
+
     def __init__(
         self, length: ScriptLength, optimizers: Sequence[Any], shares_device: bool
     ) -> None:

@@ -277,6 +277,15 @@ def _wait_until_gone(process: psutil.Process) -> bool:
     return False
 
 
+def is_embedded(port: int) -> bool:
+    """Whether the server on this local port greets with the name that `NatsServer` gives it."""
+    try:
+        with socket.create_connection((_HOST, port), timeout=PROBE_SECONDS) as server:
+            return b'"server_name":"decodiloco"' in server.recv(65536)
+    except OSError:
+        return False
+
+
 def _jetstream_answers(port: int) -> bool:
     """Sends one request to the JetStream API over a bare socket. Any reply but an error will do.
 

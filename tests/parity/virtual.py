@@ -88,7 +88,7 @@ class VirtualRun:
                 patch.setattr(f"decodiloco.session.{name}.watching_signals", self._watch_signals)
             patch.setattr("decodiloco.session.check.trial.HeapWatch", OutsideWatch)
             patch.setattr(Launch, "read", partial(self._launch, Launch.read))
-            patch.setattr("decodiloco.session.session._STAYING", {})
+            patch.setattr("decodiloco.session.at_exit._CALLS", {})
             watch = partial(self._watch_best, stack.enter_context(TemporaryDirectory()))
             patch.setattr("decodiloco.session.session.LostBestWatch", watch)
             stack.callback(settrace, settrace(self._switch_generators))

@@ -19,7 +19,7 @@ from safetensors.torch import load_file
 from decodiloco.store.keys import manifests_of
 from replay import open_tape
 from streams.access.invitation import read_invitation
-from streams.events import EvaluationReported, FragmentMerged, RunClosed
+from streams.events import EvaluationReported, FragmentMerged, LearnerLeft, RunClosed
 from streams.framing import SEAL_BYTES
 from tests.chaos.cluster import supervised_pids
 from tests.scripts import tiny

@@ -11,6 +11,8 @@ CHECKED_STEPS = 64
 
 
 class Trial:
+    """The session ends the script once it `is_over`."""
+
     def __init__(self, trained: UserModel, policy: SharedLength) -> None:
         self._policy = policy
         self._heap = HeapWatch(trained)
