@@ -48,6 +48,8 @@ OBSERVED_STEPS, OBSERVED_RATE_SHARE = 2, 0.01
 # A learner may begin H steps ahead, and hears of the others late. So it may drift from the run by H
 # steps, or this many, before its part changes, and by SLACK_CYCLES times that before it skips.
 DRIFT_STEPS_MIN, SLACK_CYCLES = 8, 2
+DRIFT_SECONDS = 2.0  # for a learner with short steps to make up a delay; then: its part changes
+DRIFT_SHARE_MAX = 0.1  # of all steps, for that time
 SLACK_SHARE = 0.25  # of the remaining steps, so that a learner that skips ends with the others
 
 
@@ -316,7 +318,9 @@ class SharedLength(OwnLength):
 
     @property
     def _drift_max(self) -> int:
-        return max(DRIFT_STEPS_MIN, self.member.view.inner_steps) * self._step_count
+        steps = max(DRIFT_STEPS_MIN, self.member.view.inner_steps) * self._step_count
+        in_time = DRIFT_SECONDS * self.report.times.steps_per_second * self._step_count
+        return max(steps, int(min(in_time, DRIFT_SHARE_MAX * self.clock.total)))
 
     @property
     def _slack(self) -> int:

@@ -27,7 +27,7 @@ class WorkReport:
         self.batch_checksum = 0  # of the first ones, if `up --check` has found them
         self._length = length
         self._shares_device = shares_device
-        self._times = StepTimes()
+        self.times = StepTimes()
         self._first_losses: list[float] = []
         self._rate = InnerRate(optimizers)
         self._section = 0
@@ -41,7 +41,7 @@ class WorkReport:
         self._rates = [min(rates), max(rates)]
 
     def note_step(self, step: TimedStep, loss: float) -> None:
-        self._times.note(step)
+        self.times.note(step)
         self._first_losses = [*self._first_losses, loss][:FIRST_STEPS]
         if not (self.probe and self.probe.is_running):
             return
@@ -55,7 +55,7 @@ class WorkReport:
 
     def work(self, part: BatchPart, step: int, end_tokens: int | None) -> ScriptWork:
         speedup = self.probe.speedup if self.probe else 0.0
-        speed = self._times.speed
+        speed = self.times.speed
         # Otherwise the script alone would have a throughput that this learner has not seen.
         is_as_alone = part.rows == part.script_rows or speedup >= PROPORTIONAL_SPEEDUP
         can_estimate = speed and is_as_alone and not self._shares_device
