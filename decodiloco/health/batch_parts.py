@@ -7,6 +7,8 @@ from collections.abc import Mapping
 
 from streams.event_parts import BatchPart, PartLimit
 
+NORM_ROWS_ENOUGH = 32  # see docs/explanation/global-batch.md
+
 _ADVICE: Mapping[PartLimit, str] = {
     "script": "If the script can train on smaller batches, pass split_batches=True to `join` or "
     "the callback",
@@ -16,6 +18,7 @@ _ADVICE: Mapping[PartLimit, str] = {
     "groups": "This trainer needs whole batches; use fewer learners, or train longer",
     "rows": "A batch has too few rows; use fewer learners",
     "norm": "BatchNorm needs that many rows; use fewer learners",
+    # Only release 0.5 reports this.
     "device": "Smaller batches were hardly faster here; use fewer learners, or keep the steps "
     "with --set divide=batch",
 }
@@ -34,13 +37,22 @@ def part_text(part: BatchPart) -> str:
     if part.momentum_power != 1:
         batch += ", with less momentum"
     if 0.85 < part.steps < 1.25:
-        return f"{batch}, and all of the script's steps"
+        return f"{batch}, and all of the script's steps{_norm_cost(part)}"
     if part.steps > 1:
         return f"{batch}, and {part.steps:.1f} times the steps, because of here.batch_size_max"
     text = f"{batch}, and {100 * part.steps:.0f} % of the script's steps"
     if not part.divides_steps:
-        return text
+        return text + _norm_cost(part)
     return f"{text}. Fewer steps can raise the loss by several percent. {_ADVICE[part.limit]}"
+
+
+def _norm_cost(part: BatchPart) -> str:
+    if part.limit != "norm" or part.rows >= min(NORM_ROWS_ENOUGH, part.script_rows):
+        return ""
+    return (
+        f". BatchNorm on fewer than {NORM_ROWS_ENOUGH} rows can raise the loss by over 10 %, as "
+        "under DDP; use fewer learners or a larger batch"
+    )
 
 
 def part_lines(parts: Mapping[str, BatchPart]) -> list[str]:

@@ -32,6 +32,10 @@ class StepTimes:
         self._steps: deque[TimedStep] = deque(maxlen=SPEED_STEPS)
         self._seen_rows: set[int] = set()
 
+    def forget(self) -> None:
+        self.speed = 0.0
+        self._steps.clear()
+
     def note(self, step: TimedStep) -> None:
         if step.rows not in self._seen_rows:  # a new shape may compile
             self._seen_rows.add(step.rows)

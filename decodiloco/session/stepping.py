@@ -79,6 +79,7 @@ class StepReporter:
             if self._member.view.is_held:  # perhaps for a learner that has failed
                 policy.stages.launch.mark("steady")
                 self._hold()
+                policy.report.times.forget()  # it may have had the machine to itself
         policy.end_report(report.loss)
 
     def _hold(self) -> None:

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from decodiloco.health.batch_parts import part_text
 from decodiloco.protocol.shares import stripe_of
 from decodiloco.session.clock import StepClock
 from decodiloco.session.length import ScriptLength, measure_data
@@ -98,6 +99,13 @@ def test_the_time_alone_is_estimated_only_from_a_throughput_as_alone(rows, share
     work = report.work(BatchDivision(length.batch, 1 / 2, 2).part, 9, None)
 
     assert work.alone_seconds == seconds
+
+
+@pytest.mark.parametrize(("learners", "cost"), [(2, ""), (4, "BatchNorm on"), (16, "Fewer steps")])
+def test_the_first_line_says_what_a_small_part_costs_with_batch_norm(learners, cost):
+    part = BatchDivision(ScriptBatch(1, 64, 8, "norm"), 1 / learners, learners).part
+
+    assert part_text(part).partition(". ")[2].split()[:2] == cost.split()
 
 
 def test_a_fraction_of_a_batch_is_taken_in_turns():

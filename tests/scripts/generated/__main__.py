@@ -13,6 +13,7 @@ for recipe in map(Recipe.drawn, range(*map(int, sys.argv[1:]))):
     except Exception as error:
         named, faults = [], [repr(error)]
     counts["fail" if faults else f"name a {named[0]}" if named else "agree"] += 1
+    print(recipe.seed, end="\r", file=sys.stderr)
     if faults:
         print(recipe, *faults, sep="\n  ", flush=True)
 print(", ".join(f"{count} {verdict}" for verdict, count in counts.most_common()))
