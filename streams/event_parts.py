@@ -31,7 +31,8 @@ Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
 Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(max_length=1024)]
 # Of length, order, split, and each item of the samples; 0 where it is unknown.
 DataFingerprint = Annotated[tuple[Finite, ...], Field(max_length=8)]
-IDLE_SPEED = 2.0**-30  # not 0, which stands for a speed that is not measured yet
+# Of a script that has made its last step, or has stopped before. 0 stands for an unknown speed.
+IDLE_SPEED, STOPPED_SPEED = 2.0**-30, 2.0**-31
 PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]
 
 
@@ -128,9 +129,9 @@ class ScriptWork(EventPart):
     to compare learners: checksums of its `data` or of the first batches that it `draws`, and the
     range of its script's learning rate in the current `section`, a fortieth of the run.
 
-    From rules 6 on, `step` counts the script's steps that are done, and `split_speedup` is the time
-    of a step with twice its rows over that of its own (0 if unknown). A speed of `IDLE_SPEED`
-    says that its script has made its last step.
+    From rules 6 on, `step` and `epoch` count what is done of the script, and `split_speedup` is the
+    time of a step with twice its rows over that of its own (0 if unknown). A speed of 2^-30 says
+    that the script has made its last step, and one of 2^-31 that it has stopped early.
     """
 
     speed: Annotated[float, Field(ge=0, le=SPEED_MAX)]
@@ -142,11 +143,12 @@ class ScriptWork(EventPart):
     rate_min: Finite = 0.0
     rate_max: Finite = 0.0
     step: Count = 0
+    epoch: Count = 0
     split_speedup: Duration = 0.0
 
     @property
     def is_idle(self) -> bool:
-        return self.speed == IDLE_SPEED
+        return self.speed in (IDLE_SPEED, STOPPED_SPEED)
 
 
 class ChangedSetting(EventPart):

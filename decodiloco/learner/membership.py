@@ -38,7 +38,7 @@ from decodiloco.protocol.shares import sharing_learners, stripe_of
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure
-from streams.event_parts import IDLE_SPEED, ScriptWork
+from streams.event_parts import IDLE_SPEED, STOPPED_SPEED, ScriptWork
 
 # A leaving learner gives its checkpoint this fraction of the time limit. The rest is kept for
 # `LearnerLeft`, in case the store hangs.
@@ -87,6 +87,7 @@ class SessionView(NamedTuple):
     stripe: tuple[float, float] | None = None  # see `stripe_of`; None under older rules
     last_step: tuple[int, float] = (0, 0.0)  # its tokens on all ranks, and its seconds
     script_step: int = 0  # as last reported, perhaps by an earlier incarnation
+    script_epoch: int = 0
     learners: int = 1  # that share the script's work
     inner_steps: int = 1  # the current H
     merges_left: int | None = None  # if the run ends after a number of merges
@@ -180,6 +181,7 @@ class Membership:
             stripe=self._stripe if rules_of(state.rules).shares_by_speed else None,
             last_step=self._last_step,
             script_step=state.work.step if state.work else 0,
+            script_epoch=state.work.epoch if state.work else 0,
             learners=self._learners,
             inner_steps=state.settings.inner_steps,
             merges_left=state.end.steps and max(0, state.end.steps - state.step),
@@ -255,7 +257,8 @@ class Membership:
         is_parting = ending == "exit" or (is_guest and ending != "last step")
         work = self._core.state.work or ScriptWork(speed=0.0, alone_seconds=0.0)
         if not is_parting:
-            work = work.model_copy(update={"speed": IDLE_SPEED})
+            speed = IDLE_SPEED if ending == "last step" else STOPPED_SPEED
+            work = work.model_copy(update={"speed": speed})
         self._core.fold(TrainingEnded(work))
         if ending == "stop run" and may_steer(runtime.here):
             self._merged.ask_to_close()

@@ -7,6 +7,7 @@ import math
 from decodiloco.learner.machine import commands
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.rules_versions import rules_of
+from streams.event_parts import STOPPED_SPEED
 
 # For a merge, while a learner pauses training; doubled each time that none comes; then: it trains
 # one step.
@@ -15,6 +16,9 @@ HOLD_POLL_SECONDS = 0.5  # for the same, between checks of signals and ranks; th
 IDLE_STEP_SECONDS = 0.02  # between two idle steps of a learner; then: the next one
 # For its last work to be merged, if a script stops but cannot end the run; then: it goes on.
 PARTING_SECONDS_MAX = 60.0
+EMPTY_DELTA_SECONDS = 30.0  # for another learner to answer a round; then: an idle one does
+# For any other learner to train, after a script has stopped early; then: that script goes on.
+DESERTED_SECONDS = 600.0
 PARTING_CYCLES = 2  # a host that stops at the same step does so within this many
 
 
@@ -68,8 +72,8 @@ class Idle:
     """Answers rounds without training, until the model is the final one.
 
     Fragments are copied and merged weights applied only between two steps, so it makes *idle
-    steps*, which change no weight. If all its work is merged, a round gets an empty delta, since
-    it may need this learner for its quorum. A delta needs a weight, so that step counts one token.
+    steps*, which change no weight. If all its work is merged and a round needs this learner, that
+    gets an empty delta. A delta needs a weight, so such a step counts one token.
 
     A learner that `is_parting` does not wait for a run that goes on without it.
     """
@@ -83,30 +87,53 @@ class Idle:
         self._rate_share = rate_share  # of the last real step, for the outer cooldown
         state = self._core.state
         # The syncer of a run of 0.4 does not hear that a script has ended, and waits for tokens.
-        self._tokens = 1 if rules_of(state.rules).shares_by_speed else max(1, step_tokens)
-        self._last_merge = self._deadline_seconds = math.inf
-        if is_parting:
-            self._last_merge = state.step + PARTING_CYCLES * len(state.fragments)
-            self._deadline_seconds = runtime.host.monotonic() + PARTING_SECONDS_MAX
+        is_heard = rules_of(state.rules).shares_by_speed
+        self._tokens = 1 if is_heard else max(1, step_tokens)
+        self._answers_all = is_parting or not is_heard
+        self._is_parting = is_parting
+        self._first_merge = state.step
+        self._began_seconds = self._trained_seconds = runtime.host.monotonic()
+        self._others_tokens = state.others.reported  # at `_trained_seconds`
+        self._empty_seconds = -math.inf  # when it last made an empty delta
         runtime.log.info("waits for the last merges: the script has made its last step")
 
     def wait(self) -> None:
         """Waits for one poll interval."""
         core, runtime = self._core, self._runtime
         runtime.waits.held_for = commands.awaited(core.state)
-        runtime.wait(lambda: core.hold_action() != "wait", HOLD_POLL_SECONDS)
-        if core.hold() == "train":
+        if runtime.wait(self._has_action, HOLD_POLL_SECONDS) and core.hold() == "train":
             self._step()
         runtime.notify()
-        is_late = runtime.host.monotonic() > self._deadline_seconds
-        if not core.state.closing and (is_late or core.state.step >= self._last_merge):
+        if not core.state.closing and self._has_waited_enough():
             self.is_active = False
             runtime.waits.held_for = ""
 
+    def _has_action(self) -> bool:
+        """Empty deltas in every round would soon make a learner that pauses count as hung."""
+        action, state = self._core.hold_action(), self._core.state
+        if action != "train" or state.refresh or not commands.has_nothing_to_offer(state):
+            return action != "wait"
+        is_due = self._runtime.host.monotonic() - self._empty_seconds > EMPTY_DELTA_SECONDS
+        return is_due or self._answers_all or state.closing or state.settings.quorum > 1
+
+    def _has_waited_enough(self) -> bool:
+        state, now_seconds = self._core.state, self._runtime.host.monotonic()
+        if self._is_parting:
+            is_merged = state.step - self._first_merge >= PARTING_CYCLES * len(state.fragments)
+            return is_merged or now_seconds - self._began_seconds > PARTING_SECONDS_MAX
+        # Other idle learners add a token now and then.
+        if state.others.reported - self._others_tokens > len(state.shares):
+            self._trained_seconds = now_seconds
+        self._others_tokens = state.others.reported
+        has_stopped = state.work is not None and state.work.speed == STOPPED_SPEED
+        return has_stopped and now_seconds - self._trained_seconds > DESERTED_SECONDS
+
     def _step(self) -> None:
         core, state = self._core, self._core.state
+        if is_empty := commands.has_nothing_to_offer(state):
+            self._empty_seconds = self._runtime.host.monotonic()
         core.step(
-            tokens=self._tokens if commands.has_nothing_to_offer(state) else 0,
+            tokens=self._tokens if is_empty else 0,
             loss=state.loss,
             cursor=state.cursor,
             step_seconds=state.step_seconds or 0.0,

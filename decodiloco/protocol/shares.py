@@ -11,7 +11,7 @@ from collections.abc import Collection
 from decodiloco.exact import ordered_sum
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import PARTICIPATION_MIN, SHARE_MAX, Shares
+from streams.event_parts import IDLE_SPEED, PARTICIPATION_MIN, SHARE_MAX, Shares
 
 # An absent learner counts as at most this many times as fast as the mean of those present.
 # Otherwise one wrong step time could shrink every outer step to almost nothing.
@@ -64,11 +64,18 @@ def _weights(shares: Shares, slot: int, learners: int) -> dict[int, int]:
 
 
 def have_scripts_ended(state: RunState) -> bool:
-    """Whether every learner from which work is expected has made its script's last step."""
-    if not any(each.work for each in state.live_learners):
+    """Whether no learner from which work is expected has a step left.
+
+    Scripts that have stopped early do not end the run for one that may be restarted.
+    """
+    if not any(map(_is_idle, state.live_learners)):
         return False
-    expected = _expected(state, 0)
-    return bool(expected) and all(each.work and each.work.is_idle for each in expected)
+    has_last_step = any(each.speed == IDLE_SPEED for each in state.live_learners)
+    return all(map(_is_idle, _expected(state, 0) if has_last_step else state.learners.values()))
+
+
+def _is_idle(learner: Learner) -> bool:
+    return learner.work is not None and learner.work.is_idle
 
 
 def has_script_steps_left(state: RunState) -> bool:

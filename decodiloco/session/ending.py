@@ -70,16 +70,17 @@ class ScriptEnd:
     def through(self, items: Iterator[T]) -> Iterator[T]:
         """Yields the epochs or steps of the script's loop, and notices if that is left."""
         self.resume()
+        self._policy.hooks.enter_context(self._policy.stages.training())
         try:
-            with self._policy.stages.training():
-                yield from items
+            yield from items
         except GeneratorExit:
-            if self._policy.steps and self.state is State.TRAINING:
+            if self._policy.steps and not (self._member.view.has_ended or self.was_early):
                 self._state = State.STOPPED
                 with suppress(RuntimeError):  # an error of the device may be what has ended it
                     self._weights.set_aside()
             raise
-        self._wait("last step")
+        if self._is_over or not self._is_interrupted:  # it may have cut its epochs short
+            self._wait("last step")
 
     def resume(self) -> None:
         if self.was_early:
@@ -96,10 +97,17 @@ class ScriptEnd:
             return
         stages = self._policy.stages
         self._has_failed |= sys.exception() not in (None, self._handled)
-        is_interrupted = self._has_failed or stages.was_signalled or self._member.view.leave_reason
-        if self._is_over:
+        if self._weights.are_converted:
+            if not self._is_interrupted:
+                stages.launch.mark("stopped")
+            warn(
+                "the model was moved or cast, so it gets no last merge; call session.finish() first"
+            )
+        elif self._is_over:
             self._wait("last step")
-        elif is_interrupted or (is_exiting and not self._policy.steps):
+        elif self._is_interrupted:
+            warn("after a signal, an exception or `leave`, this script does not end the run")
+        elif is_exiting and not self._policy.steps:
             return
         elif is_exiting:  # perhaps by `sys.exit(1)`, which only the launcher can see
             warn(
@@ -123,6 +131,11 @@ class ScriptEnd:
     @property
     def _is_over(self) -> bool:
         return (self._loop or self._policy.clock).is_over
+
+    @property
+    def _is_interrupted(self) -> bool:
+        is_leaving = self._member.view.leave_reason is not None
+        return self._has_failed or is_leaving or self._policy.stages.was_signalled
 
     def _stop(self, ending: Ending) -> None:
         self.was_early = True

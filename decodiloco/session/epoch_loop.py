@@ -33,18 +33,31 @@ class EpochLoop(SharedLoop):
         has_all = self._handed is not None and self._handed.has_all
         return super().is_over or (self._is_last_epoch and has_all)
 
+    @property
+    def has_batch(self) -> bool:
+        """Batches that are left over after the last epoch may never make a step."""
+        is_left_over = self._is_last_epoch and self._handed is not None and self._handed.is_used_up
+        return super().has_batch and not is_left_over
+
     def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
         policy, done = self._policy, self._policy.length.resumed_epochs
         if start < done:
             warn(f"this script has {done} epochs fewer than the run; the run's length is used")
         first_number = max(0, start - done)
         while done < policy.length.epochs and not self._member.view.has_ended:
-            handed = self._begin_epoch(policy.next_epoch(done))
+            handed = self._begin_epoch(policy.next_epoch(max(done, self._member.view.script_epoch)))
             yield first_number + self._epoch, handed
             self._check_epoch(handed)
             done = self._epoch + 1
         if self._member.view.is_finished:
             self.on_resume(False)
+
+    def is_extra_step(self) -> bool:
+        is_extra = super().is_extra_step()
+        if is_extra and self._handed is not None and self._handed.is_used_up:
+            clock = self._policy.clock
+            clock.before = clock.done  # its batch was read ahead, and `every` has answered for it
+        return is_extra
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
         if cursor or (tokens != self.tokens and not self._is_read_beside):
@@ -91,8 +104,6 @@ class EpochLoop(SharedLoop):
     def end_epoch(self) -> None:
         self._after_batch()
         self._schedules.stay_within_total()  # the loop may have read ahead
-        if self._is_last_epoch and self.is_within_step:  # its last batches make no step
-            self.on_end()
 
     def reopen(self) -> None:
         if self._batches.has_own_loader:
@@ -109,7 +120,7 @@ class EpochLoop(SharedLoop):
     def _begin_epoch(self, epoch: int) -> EpochBatches:
         policy, length = self._policy, self._policy.length
         self.on_resume(True)
-        self._epoch = epoch
+        self._epoch = policy.report.epoch = epoch
         self._schedules.begin_epoch(epoch)
         self._forbid_extra_steps()
         # With divided steps an epoch ends by an estimate, and the next one makes up for its error.

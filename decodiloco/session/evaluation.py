@@ -41,23 +41,36 @@ class ShownWeights:
         self._copies: Pairs = []  # live tensors and their values, if the script may train them
         self._own: Pairs = []  # see `set_aside`
         self._writes: list[int] = []  # torch's count for each parameter, as the script got them
+        self._writes_between_steps = False  # after the last step, too, as when it clamps them
         self._steps = self._stale_steps = 0
 
     @property
     def are_loaded(self) -> bool:
         """Whether the model holds weights that the script has put there, such as its best."""
-        counts = zip(self._trained.state.trained, self._writes, strict=False)
-        are_overwritten = self._writes and all(each._version != old for each, old in counts)
-        return bool(are_overwritten or self.changed())
+        if self._own:  # its best weights may be those that it has just evaluated
+            has_changed = any(not live.cpu().equal(values) for live, values in self._own)
+            return has_changed or (self._is_shown and self._are_overwritten)
+        if self._is_shown:
+            return bool(self.changed())
+        return self._are_overwritten and not self._writes_between_steps
+
+    @property
+    def are_converted(self) -> bool:
+        """Whether the script has moved or cast the model since `set_aside`."""
+        pairs = zip(self._own, self._parameters(), strict=False)
+        return any(old.data_ptr() != new.data_ptr() for (old, _), new in pairs)
 
     def mark(self, is_training: bool = False) -> None:
         """From here on, a write to all parameters is a load, unless the script `is_training`."""
+        if is_training and self._writes:
+            self._writes_between_steps = self._are_overwritten
         parameters = () if is_training else self._trained.state.trained
         self._writes = [each._version for each in parameters]
 
     def show(self) -> None:
         self.turns.end(AFTER_EVALUATION)
         if not self._is_shown:
+            self._own = []
             self._member.show_merged()
             self._is_shown = True
 
@@ -72,10 +85,16 @@ class ShownWeights:
         """For the last merges. Weights that the script has loaded come back afterwards."""
         statistics = running_statistics(self._trained.module).values()
         loaded = _copies_of([*self._parameters(), *statistics]) if self.are_loaded else []
+        if loaded and not (self._own or self._is_shown):
+            warn(
+                "the weights that the script has loaded are merged as its last training, which "
+                "changes the run's final model; call session.finish() before you load them"
+            )
         _write(self._own if loaded else [])
         self._marked = []
         self.hide()
         yield
+        self._writes_between_steps = False
         self.mark()
         _write(loaded)
 
@@ -143,6 +162,11 @@ class ShownWeights:
         final = *self._statistics(), *self._parameters()
         for live, (_, values) in zip(final, self._copies, strict=False):
             live.data.copy_(values)
+
+    @property
+    def _are_overwritten(self) -> bool:
+        counts = zip(self._trained.state.trained, self._writes, strict=False)
+        return bool(self._writes) and all(each._version != old for each, old in counts)
 
     def _statistics(self) -> list[torch.Tensor]:
         others = running_statistics(self._trained.module) | self._trained.state.averages()

@@ -48,6 +48,11 @@ class ScriptLength(NamedTuple):
         return self.trainer_steps or math.ceil(round(self.batches, 6))  # 1.1 * 10 is not 12
 
     @property
+    def has_leftovers(self) -> bool:
+        """Whether an epoch of a plain loop ends with batches that fill no optimizer step."""
+        return bool(self.pass_batches % self.accumulation_steps)
+
+    @property
     def tokens(self) -> int:
         return round(self.batches * self.batch_tokens)
 

@@ -18,6 +18,7 @@ from streams.errors import UsageError
 UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
 EXTRA_STEPS_MAX = 64  # in a row without a new batch: of further optimizers, or after reading ahead
+UNDONE_STEPS_MIN, UNDONE_SHARE_MAX = 8, 0.1  # of such steps after the run's end
 NO_BATCH_TAKEN = (
     "session.step: no batch was taken since the last step; write the loop as `for epoch, loader in "
     "session.epochs()` or `for step in session.steps()`"
@@ -30,7 +31,6 @@ class SharedLoop:
     has_data: bool
     # The session sets these.
     on_resume: Callable[[bool], None]  # before each epoch (True) or batch, and after the last
-    on_end: Callable[[], None]
     is_evaluating: Callable[[], bool]
 
     def __init__(
@@ -44,6 +44,7 @@ class SharedLoop:
         self._member = policy.member
         self._count_tokens = count_tokens
         self._schedules = schedules
+        self._first_batch = policy.clock.done
         self._unreported = 0  # batches since the last step
         self._forbid_extra_steps()
         self._thread = threading.current_thread()
@@ -68,8 +69,7 @@ class SharedLoop:
     def global_steps(self) -> tuple[int, int]:
         """The script's optimizer steps that were done before this learner's last one, and after."""
         self._uses_steps = True
-        clock, batches = self._policy.clock, self._policy.length.accumulation_steps
-        return clock.before // batches, clock.done // batches
+        return self._policy.optimizer_steps()
 
     def is_extra_step(self) -> bool:
         """Whether the run need not hear of this step: its batch is counted, or came too late."""
@@ -79,6 +79,12 @@ class SharedLoop:
         self._extra_steps += 1
         if self._extra_steps > EXTRA_STEPS_MAX:
             raise UsageError(NO_BATCH_TAKEN)
+        undone_max = max(UNDONE_STEPS_MIN, UNDONE_SHARE_MAX * self._policy.clock.total)
+        if self._member.view.is_finished and self._extra_steps > undone_max:
+            raise UsageError(
+                "session.step: the loop has read so far ahead that the run has ended without these "
+                "steps; train on each batch as it comes, and start a new run"
+            )
         self._schedules.observe()
         self._schedules.stay_within_total()
         return True
@@ -131,6 +137,13 @@ class SharedLoop:
                 self.on_resume(False)
 
     def _check_accumulation(self, batches: int) -> None:
+        clock = self._policy.clock
+        has_gaps = clock.has_skipped or self._first_batch
+        if self._uses_steps and has_gaps and self._policy.length.has_leftovers:
+            warn(
+                "len(loader) is no multiple of accumulation_steps, so session.global_step and the "
+                "scheduler may be off by one for each epoch in which this learner has missed steps"
+            )
         if self._uses_steps and batches > self._policy.length.accumulation_steps:
             warn(
                 f"the script takes {batches} batches for a step; pass accumulation_steps={batches} "

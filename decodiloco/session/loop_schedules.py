@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from typing import Literal
@@ -41,8 +42,13 @@ class LoopSchedules:
         origins = policy.member.opened.script.schedules
         for schedule, origin in zip(self._schedules, origins, strict=False):
             schedule.origin = origin
+        length = policy.length
+        steps_max = length.batches / length.accumulation_steps
+        if length.has_leftovers:
+            epoch_steps = math.ceil(length.pass_batches / length.accumulation_steps)
+            steps_max = length.epochs * epoch_steps
         for schedule in self._schedules if self.are_by_steps else ():
-            schedule.total = policy.length.batches / policy.length.accumulation_steps
+            schedule.total = min(steps_max, schedule.steps_max)
         if schedules and self._is_observed and policy.progress > LATE_PROGRESS:
             policy.slowed_steps = OBSERVED_STEPS
         policy.schedules = self._schedules
@@ -57,8 +63,10 @@ class LoopSchedules:
                 schedule.pass_epochs(count)
 
     def follow(self) -> None:
+        policy = self._policy
+        steps = policy.optimizer_steps()[1] * policy.length.steps / policy.clock.total
         for schedule in self._schedules:
-            schedule.follow(self._policy.progress)
+            schedule.follow(steps / schedule.total if self.are_by_steps else policy.progress)
 
     def observe(self) -> None:
         batches = self.unobserved

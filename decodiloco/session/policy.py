@@ -107,6 +107,7 @@ class SharedLength(OwnLength):
         self.taken_rows: list[int] = []  # of each of them, if rows are divided
         self._rank_share = rank_share
         self._owed_tokens = 0.5  # what rounding has left over
+        self._trained_batches = 0  # of this incarnation
         self._is_seeded = False
         self._hooked_step = 0  # the last one whose rates the hooks could scale
         self._scaled: list[ScaledSteps] = []
@@ -156,6 +157,16 @@ class SharedLength(OwnLength):
         self.clock.resume(own, self._run_step)
         if self.member.view.is_finished:
             self.clock.done = self.clock.total
+
+    def optimizer_steps(self) -> tuple[int, int]:
+        """The clock of a plain loop in those: before this learner's last step, and after it."""
+        clock, batches = self.clock, self.length.accumulation_steps
+        if not self.length.has_leftovers:
+            return clock.before // batches, clock.done // batches
+        # The script may step on them, drop them or keep them, so only skipped steps are estimated.
+        skipped = clock.done - self._trained_batches
+        skipped_before = clock.before - self._trained_batches + self._step_count * bool(self.steps)
+        return max(0, self.steps - 1) + skipped_before // batches, self.steps + skipped // batches
 
     def epoch_start(self, epoch: int) -> int:
         """The clock's step at which an epoch begins."""
@@ -252,6 +263,7 @@ class SharedLength(OwnLength):
         """Moves clock and part on. Also for a step that a gradient scaler has skipped."""
         clock, view = self.clock, self.member.view
         self.taken_rows.clear()
+        self._trained_batches += self._step_count
         if clock.total:
             clock.total = max(clock.done + 1, self._total_steps())
         # The first step of a loop that accumulates may be short, and shows no `unit` to skip by.

@@ -66,6 +66,11 @@ class FollowedSchedule:
         self._passed_epochs = 0  # steps within that epoch that are not the script's
         self._has_paused = self._was_moved = False
 
+    @property
+    def steps_max(self) -> float:
+        """Within this run. OneCycleLR fails beyond them."""
+        return max(1, getattr(self._scheduler, "total_steps", math.inf) - self.origin)
+
     def follow(self, progress: float) -> None:
         """Call it before a batch. It ends a step short of the total, as the script would."""
         if not self._idle_batches and not self._calls:
@@ -150,8 +155,7 @@ class FollowedSchedule:
             self._offset = self.origin + int(progress * total) - self._count()
             self._was_moved = True
             self._note_pause()
-        most = getattr(self._scheduler, "total_steps", math.inf) + self._offset - self.origin
-        self.total = min(total, most)
+        self.total = min(total, self.steps_max + self._offset)
 
     def _note_pause(self) -> None:
         self._has_paused = True

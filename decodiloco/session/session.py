@@ -29,7 +29,7 @@ from decodiloco.process.launch import Launch
 from decodiloco.session import at_exit, warn
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
-from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.data_order import DataSource, ResumableBatches, has_ranks
 from decodiloco.session.ending import ScriptEnd, State
 from decodiloco.session.epoch_loop import EpochLoop
 from decodiloco.session.evaluation import ShownWeights, ValidationResults
@@ -99,7 +99,6 @@ class Session:
         shared_loop = loop if isinstance(loop, SharedLoop) else None
         if shared_loop is not None:
             shared_loop.on_resume = self.resume_training
-            shared_loop.on_end = self.finish
             shared_loop.is_evaluating = lambda: self._report is not None
         if self._shared is not None:
             self._stay()
@@ -111,9 +110,10 @@ class Session:
     def is_main(self) -> bool:
         """Whether this is the first rank of this folder's main learner: the one to save files.
 
-        After a `break`, it first calls `finish`.
+        After a `break`, it first calls `finish`, unless there are several ranks.
         """
-        self._finish_if_due()
+        if not has_ranks():  # a script may ask on one of them only
+            self._finish_if_due()
         turns = self._weights.turns
         turns.is_guarded = True
         self._best.may_save = turns.is_main
@@ -123,7 +123,8 @@ class Session:
     def global_step(self) -> int:
         """How many optimizer steps the script alone would have made. Each `step` raises it.
 
-        It goes on after a restart, and jumps over the steps that this learner does not take.
+        It goes on after a restart, and jumps over the steps that this learner does not take. With
+        several optimizers, call `step` once for all of them.
         """
         return self._counting_loop("global_step").global_steps()[1]
 
@@ -442,8 +443,8 @@ class Session:
             self._shared.recover_rates()
             self._reporter.has_paused |= begins_epoch
             self._averages.look(self._shared.own_steps, begins_epoch)
-            self._weights.hide()
             self._weights.mark(is_training=True)
+            self._weights.hide()
 
     def next_epoch(self, done: int) -> int:
         return self._policy.next_epoch(done)
@@ -476,8 +477,8 @@ class Session:
             self._shared.stages.note_error(error)
         if isinstance(error, Exception) and not self._member.view.has_ended:
             self._member.fail(error)
-        if error is None:
-            self._finish_if_due()
+        if error is None and self._loop and self._shared and self._shared.steps:
+            self.finish()
         self.leave(self.leave_reason or "asked")
 
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:

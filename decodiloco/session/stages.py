@@ -36,7 +36,7 @@ class ScriptStages:
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """Put it around the loop: a script that stops after a signal does not end the run."""
+        """Enter it with the loop: a script that stops after a signal does not end the run."""
         is_ours = self.handles_sigterm and signal.getsignal(signal.SIGTERM) is self._handler
         numbers = [x for x in WATCHED_SIGNALS if x != signal.SIGTERM or not is_ours]
         with watching_signals(numbers) as self._signals:

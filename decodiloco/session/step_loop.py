@@ -35,7 +35,7 @@ class StepLoop(SharedLoop):
         if not has_begun:  # the loop may keep what it gets now
             return min(whole, policy.rows_max or whole)
         if not script.rows:
-            policy.divide(policy.length.batch._replace(rows=whole))
+            self._divide(policy.length.batch._replace(rows=whole))
         elif whole != script.rows:
             raise UsageError(
                 f"session.batch_size: got {whole} after {script.rows}; always pass the batch size "
@@ -49,7 +49,11 @@ class StepLoop(SharedLoop):
         if self._asked_rows:
             policy.taken_rows += [self._asked_rows] * self._unreported
         elif not policy.steps and policy.length.batch.is_divisible:
-            policy.divide(ScriptBatch(limit="data"))
+            self._divide(ScriptBatch(limit="data"))
         policy.clock.unit = max(policy.clock.unit, self._unreported)
         self.tokens = 0
         return super().end_step(tokens, cursor)
+
+    def _divide(self, batch: ScriptBatch) -> None:
+        self._policy.clock.periods = ()  # a number is handed out, so no earlier mark may follow
+        self._policy.divide(batch)

@@ -23,6 +23,7 @@ class WorkReport:
         self, length: ScriptLength, optimizers: Sequence[Any], shares_device: bool
     ) -> None:
         self.probe: SizeProbe | None = None
+        self.epoch = 0  # of a plain loop; its step does not tell it if epochs are cut short
         self.draws_batches = False  # then two learners may draw the same ones
         self.batch_checksum = 0  # of the first ones, if `up --check` has found them
         self._length = length
@@ -69,6 +70,7 @@ class WorkReport:
             rate_min=self._rates[0],
             rate_max=self._rates[1],
             step=step,
+            epoch=self.epoch,
             split_speedup=speedup,
         )
 

@@ -5,7 +5,7 @@ import signal
 import warnings
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
+from itertools import islice, pairwise
 
 import pytest
 import torch
@@ -223,7 +223,7 @@ def test_other_ways_out_of_the_loop_do_not_end_the_run(cause):
 def test_weights_that_are_loaded_after_a_break_are_measured_and_kept_but_not_merged():
     def load(script):
         if script.name == "a":
-            script.model.load_state_dict({"0": torch.full((4,), 7.0)})
+            script.model[0].data.fill_(7)
             assert script.session.evaluate(script.weight) == 7
 
     assert said_in(run := VirtualRun(2), partial(stopping, stops={"a": 30}, after=load)) == []
@@ -255,6 +255,103 @@ def test_a_second_loop_after_the_end_of_training_is_refused():
 
     with pytest.raises(UsageError, match="use one loop"):
         VirtualRun(1).play(partial(stopping, stops={"a": 10}, after=again))
+
+
+@pytest.mark.parametrize(("at", "stops"), [(40, {"b": 20}), (100, {})])
+def test_a_main_learner_that_pauses_makes_its_last_step_although_the_other_has_ended(at, stops):
+    def pausing(process):
+        own = Script(process)
+        for number in own.session.steps():
+            process.compute("step", 40 * (number == at))
+            own.train()
+        return number
+
+    run = VirtualRun(2)
+    run.start("a", pausing)
+    run.start("b", partial(stopping, stops=stops), 1)
+
+    said_in(run)
+
+    assert run.results["a"] == 119 and steps_of(run) > 108
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_sibling_that_has_stopped_does_not_end_the_run_of_a_killed_main_learner(returns):
+    run = VirtualRun(2)
+    run.scheduler.call_later(30, run.start("a", counting).kill)
+    run.start("b", partial(stopping, stops={"b": 20}), 1)
+    if returns:
+        run.start("a", counting, 60)
+
+    said_in(run)
+
+    assert run.results["b"][0] == returns == bool(run.events_of(RunClosed))
+    assert not returns or steps_of(run) > 108
+
+
+@pytest.mark.parametrize(("stepped", "steps"), [((3, 7), 12), ((3, 7, 9), 18)])
+def test_leftovers_of_an_accumulation_count_as_they_do_alone(stepped, steps):
+    def script(process):
+        decay = partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.9)
+        given = {"schedule": decay, "scheduler_interval": "step", "accumulation_steps": 4}
+        own, seen = Script(process, data=DataLoader(range(10)), epochs=6, **given), []
+        for _, loader in own.session.epochs():
+            for _ in (index for index, _ in enumerate(loader) if index in stepped):
+                own.train(BATCH)
+                seen.append(
+                    (own.session.global_step, own.scheduler.last_epoch, own.session.every(3))
+                )
+        return seen
+
+    expected = [(step, step, step % 3 == 0) for step in range(1, steps + 1)]
+    assert VirtualRun(1).play(script).results["a"] == expected
+
+
+def test_epochs_that_are_cut_short_do_not_repeat_after_a_restart():
+    def script(process):
+        own = Script(process, data=DataLoader(range(100)), epochs=4)
+        for epoch, loader in own.session.epochs():
+            epochs.append(epoch)
+            for _ in islice(loader, 15):
+                own.train(BATCH)
+
+    run, epochs = VirtualRun(1), []
+    run.scheduler.call_later(44, run.start("a", script).kill)
+    run.start("a", script, 46)
+
+    said_in(run)
+
+    assert epochs == [0, 1, 2, 2, 3]
+
+
+def test_weights_that_are_clamped_after_each_step_are_not_taken_for_loaded_ones():
+    def script(process):
+        own = Script(process, steps=30)
+        for _ in own.session.steps():
+            own.train()
+            own.model[0].detach().clamp_(0, 1)
+            if own.session.every(10):
+                own.session.evaluate(own.weight)
+
+    assert said_in(VirtualRun(1), script) == []
+
+
+def test_a_model_that_is_cast_after_a_break_is_left_alone():
+    def cast(script):
+        return script.model.half() and script.session.is_main
+
+    [said] = said_in(VirtualRun(1), partial(stopping, stops={"a": 10}, after=cast))
+
+    assert "call session.finish() first" in said
+
+
+def test_a_loop_that_reads_its_whole_epoch_first_is_refused():
+    def script(process):
+        own = Script(process, data=DataLoader(range(20)), epochs=1)
+        return [own.train(1) for _, loader in own.session.epochs() for _ in list(loader)]
+
+    with pytest.raises(UsageError, match="read so far ahead"):
+        VirtualRun(1).play(script)
 
 
 def test_only_declared_averages_are_shared():

@@ -136,7 +136,7 @@ def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
             fragment.fetched == version
             for fragment, version in zip(state.fragments, state.closed.versions, strict=True)
         )
-        return _all_fetched(state) if ready else ()
+        return _all_fetched(state) if ready and not state.has_script_steps_left else ()
     # Any version will do, even the one that is held: only the local parameters are bad.
     if state.refresh == "heal":
         ready = all(
@@ -289,7 +289,7 @@ def awaited(state: LearnerState) -> Awaited:
     if not state.is_active or state.final or state.refresh == "heal":
         return ""
     is_done = state.end.tokens is not None and state.run_tokens >= state.end.tokens
-    if state.is_idle or (state.work and state.work.step):  # a script ends by its steps
+    if state.is_idle or state.has_script_steps_left:  # a script ends by its steps
         is_done = state.is_idle
     if not (state.round or state.closing) and learners_needed(state) > 1:
         # The first H steps are not wasted, since they make up the first deltas.
@@ -299,9 +299,9 @@ def awaited(state: LearnerState) -> Awaited:
 
 
 def has_nothing_to_offer(state: LearnerState) -> bool:
-    """Whether a round asks for a fragment in which all of this learner's tokens are merged."""
-    asked = filter(unanswered_round, state.fragments)
-    return any(each.anchor.tokens_trained == state.tokens_trained for each in asked)
+    """Whether rounds ask only for fragments in which all of this learner's tokens are merged."""
+    asked = [*filter(unanswered_round, state.fragments)]
+    return bool(asked) and all(x.anchor.tokens_trained == state.tokens_trained for x in asked)
 
 
 def next_action(state: LearnerState, adopted: Collection[int]) -> HoldAction:

@@ -134,7 +134,7 @@ def _work_to_report(state: LearnerState) -> ScriptWork | None:
         return None
     if rules.counts_script_steps:
         return state.work
-    return state.work.model_copy(update={"step": 0, "split_speedup": 0.0})
+    return state.work.model_copy(update={"step": 0, "epoch": 0, "split_speedup": 0.0})
 
 
 def _checkpoint_message(state: LearnerState, draft: DraftCheckpoint) -> LearnerMessage:

@@ -343,6 +343,11 @@ class LearnerState(Value):
         return values_at(self.changes, self.clock.round)
 
     @property
+    def has_script_steps_left(self) -> bool:
+        """A script makes its last step even in a closed run, since it may save there."""
+        return bool(self.work and self.work.step) and not self.is_idle
+
+    @property
     def is_active(self) -> bool:
         """Joined, not leaving, and not ended by the tape."""
         return bool(self.incarnation) and not self.ended_by and self.leaving is None

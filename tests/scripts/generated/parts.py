@@ -316,7 +316,9 @@ class Script:
         for each in self.optimizers if recipe.schedule in ("progress", "own count") else ():
             each.param_groups[0]["lr"] = self.peak * max(0, 1 - done)
         rate = self.optimizers[-1].param_groups[0]["lr"] if self.optimizers else PEAK
-        if not (self.session and self.session.finished):
+        # Once another has stopped the run, a learner skips to the last step, and to its rate.
+        is_stopped = self.session and recipe.stop != "none" and self.session.clock.closing
+        if not (is_stopped or (self.session and self.session.finished)):
             self.outcome().batches.append(Trained(self.learner, rows.tolist(), rate, self.age))
         self.age += 1
         with torch.enable_grad():  # learners in one process share that mode
