@@ -48,6 +48,7 @@ OBSERVED_STEPS, OBSERVED_RATE_SHARE = 2, 0.01
 # A learner may begin H steps ahead, and hears of the others late. So it may drift from the run by H
 # steps, or this many, before its part changes, and by SLACK_CYCLES times that before it skips.
 DRIFT_STEPS_MIN, SLACK_CYCLES = 8, 2
+FIRST_CYCLES = 3  # one that it may train alone, and two until the others' pace is known
 DRIFT_SECONDS = 2.0  # for a learner with short steps to make up a delay; then: its part changes
 DRIFT_SHARE_MAX = 0.1  # of all steps, for that time
 SLACK_SHARE = 0.25  # of the remaining steps, so that a learner that skips ends with the others
@@ -372,7 +373,7 @@ class SharedLength(OwnLength):
     def _follow_run(self) -> None:
         lead = self.clock.done - self._run_step if self.clock.total else 0
         # At first the others' tokens are not reported yet, so every learner seems to be ahead.
-        if self.steps <= SLACK_CYCLES * self.member.view.inner_steps:
+        if self.steps <= FIRST_CYCLES * self.member.view.inner_steps:
             lead = min(0, lead)
         before = self.division.size
         self.division.follow(self._share, self._learners, lead / self._drift_max)
