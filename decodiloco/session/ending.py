@@ -96,7 +96,8 @@ class ScriptEnd:
         if self.state not in (State.TRAINING, State.STOPPED):
             return
         stages = self._policy.stages
-        self._has_failed |= sys.exception() not in (None, self._handled)
+        error = sys.exception()
+        self._has_failed |= is_failure(error) and error is not self._handled
         if self._weights.are_converted:
             if not self._is_interrupted:
                 stages.launch.mark("stopped")
@@ -155,3 +156,8 @@ class ScriptEnd:
                     member.hold(bool(signals) or stages.has_sigterm)
             if member.view.is_finished:
                 self.on_finished()
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """`sys.exit(0)` is none."""
+    return bool(error.code) if isinstance(error, SystemExit) else error is not None

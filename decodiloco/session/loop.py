@@ -18,6 +18,7 @@ from streams.errors import UsageError
 UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
 EXTRA_STEPS_MAX = 64  # in a row without a new batch: of further optimizers, or after reading ahead
+LARGER_STEPS_MAX = 8  # a loop that reads ahead has one in each epoch
 UNDONE_STEPS_MIN, UNDONE_SHARE_MAX = 8, 0.1  # of such steps after the run's end
 NO_BATCH_TAKEN = (
     "session.step: no batch was taken since the last step; write the loop as `for epoch, loader in "
@@ -44,6 +45,7 @@ class SharedLoop:
         self._member = policy.member
         self._count_tokens = count_tokens
         self._schedules = schedules
+        self._larger_steps = 0  # in a row, with more batches than declared
         self._first_batch = policy.clock.done
         self._unreported = 0  # batches since the last step
         self._forbid_extra_steps()
@@ -100,8 +102,8 @@ class SharedLoop:
         # A loop that reads ahead has taken more batches for its first step than for its second.
         took_fewer = policy.steps == 1 and self._unreported < policy.taken_batches
         self.reads_ahead |= took_fewer or self._is_read_beside
-        if policy.steps and not self._is_read_beside:
-            self._check_accumulation(min(self._unreported, policy.taken_batches))
+        if not self._is_read_beside:
+            self._check_accumulation(self._unreported)
         policy.taken_batches = self._unreported
         self._unreported = 0
         return cursor
@@ -144,7 +146,9 @@ class SharedLoop:
                 "len(loader) is no multiple of accumulation_steps, so session.global_step and the "
                 "scheduler may be off by one for each epoch in which this learner has missed steps"
             )
-        if self._uses_steps and batches > self._policy.length.accumulation_steps:
+        is_larger = batches > self._policy.length.accumulation_steps
+        self._larger_steps = self._larger_steps + 1 if is_larger else 0
+        if self._uses_steps and self._larger_steps >= LARGER_STEPS_MAX:
             warn(
                 f"the script takes {batches} batches for a step; pass accumulation_steps={batches} "
                 "to join, or session.global_step and the scheduler go by batches"

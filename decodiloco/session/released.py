@@ -22,7 +22,7 @@ SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
 ROUND_STEPS = 50
 # These give way at a lag of USUAL_LAG_MAX steps: with a split batch, and with whole ones.
 SPLIT_PERIODS, WHOLE_PERIODS = (5, 8), (10,)
-USUAL_LAG_MAX = 10
+USUAL_LAG_MAX = 20
 OTHER_STEPS = "this learner does not take each of the script's steps once"
 
 

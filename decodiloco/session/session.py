@@ -30,7 +30,7 @@ from decodiloco.session import at_exit, warn
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches, has_ranks
-from decodiloco.session.ending import ScriptEnd, State
+from decodiloco.session.ending import ScriptEnd, State, is_failure
 from decodiloco.session.epoch_loop import EpochLoop
 from decodiloco.session.evaluation import ShownWeights, ValidationResults
 from decodiloco.session.loop import SharedLoop
@@ -477,7 +477,8 @@ class Session:
             self._shared.stages.note_error(error)
         if isinstance(error, Exception) and not self._member.view.has_ended:
             self._member.fail(error)
-        if error is None and self._loop and self._shared and self._shared.steps:
+        has_looped = self._loop and self._shared and self._shared.steps
+        if has_looped and not is_failure(error):
             self.finish()
         self.leave(self.leave_reason or "asked")
 

@@ -28,7 +28,7 @@ class StepTimes:
 
     def __init__(self) -> None:
         self.speed = 0.0  # tokens per second; 0 at first
-        self.steps_per_second = 0.0
+        self.steps_per_second = 0.0  # the most so far, so that a limit based on it never falls
         self._steps: deque[TimedStep] = deque(maxlen=SPEED_STEPS)
         self._seen_rows: set[int] = set()
 
@@ -49,7 +49,7 @@ class StepTimes:
             counted = [*self._steps]
         _, tokens, seconds = map(sum, zip(*counted, strict=True))
         self.speed = float(min(SPEED_MAX, tokens / max(seconds, 1e-9)))
-        self.steps_per_second = len(counted) / max(seconds, 1e-9)
+        self.steps_per_second = max(self.steps_per_second, len(counted) / max(seconds, 1e-9))
 
 
 class SizeProbe:

@@ -36,7 +36,7 @@ def main():
             optimizer.step()
             session.step(loss=loss)
             time.sleep(0.005)  # as a GPU would take
-            if learner == options.exits and Path("exit").exists():
+            if session.every(5) and learner == options.exits and Path("exit").exists():
                 raise SystemExit(0)
             if learner == options.fails and taken == 20:
                 session.step()  # a usage error, which is not restarted

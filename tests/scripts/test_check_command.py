@@ -17,7 +17,6 @@ BRIEF = ("--", sys.executable, "-m", "tests.scripts.brief")
 @pytest.fixture(autouse=True)
 def _in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
 
 
 def test_a_sound_script_has_no_warnings_and_leaves_no_run():

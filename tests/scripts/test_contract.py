@@ -17,7 +17,7 @@ from decodiloco.session import released
 from streams.errors import UsageError
 from streams.events import EvaluationReported, FragmentMerged, RunClosed
 from tests.parity.virtual import VirtualRun
-from tests.scripts.generated.comparison import RESTART, warnings_of
+from tests.scripts.generated.comparison import LOST_BEST, RESTART, warnings_of
 
 BATCH = 12
 
@@ -352,6 +352,23 @@ def test_a_loop_that_reads_its_whole_epoch_first_is_refused():
 
     with pytest.raises(UsageError, match="read so far ahead"):
         VirtualRun(1).play(script)
+
+
+def test_a_best_result_that_a_kill_has_cost_is_named():
+    def script(loss, process):
+        own = Script(process, steps=40, state=(state := {"best": 9.0}))
+        for _ in own.session.steps():
+            own.train()
+            if own.session.every(20):
+                state["best"] = min(state["best"], own.session.evaluate(float, loss))
+                process.compute("step", 10)  # it saves its model
+        own.session.close()
+
+    run = VirtualRun(1)
+    run.scheduler.call_later(25, run.start("a", partial(script, 1)).kill)
+    run.start("a", partial(script, 2), 27)
+
+    assert any(LOST_BEST in each for each in said_in(run))
 
 
 def test_only_declared_averages_are_shared():

@@ -92,6 +92,7 @@ def test_skipped_batches_count_towards_the_pass_over_the_data(run):
             for _, batch in zip(range(steps), batches, strict=False):
                 session.step(loss=train(model, optimizer, batch))
                 seen.append(tuple(batch["ids"].tolist()))
+            session.leave()
             return session.progress
 
     with pytest.warns(RuntimeWarning, match="the script stops at"):

@@ -12,11 +12,14 @@ from decodiloco.session.handed_loader import EpochBatches, LoaderProxy
 from decodiloco.session.schedules import FollowedSchedule
 from tests.scripts.generated.comparison import compare
 from tests.scripts.generated.parts import MISTAKES, Recipe
+from tests.support.cases import sampled
 
 pytestmark = pytest.mark.long
 
+SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206
 
-@pytest.mark.parametrize("seed", [0, 1, 3, 8, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206])
+
+@pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151))
 def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
     assert compare(Recipe.drawn(seed)) == ([], [])
 
@@ -29,10 +32,6 @@ def test_a_plateau_schedule_agrees_or_the_verdict_that_a_kill_has_cost_is_named(
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_of_a_script_is_named(mistake):
     assert compare(Recipe().with_mistake(mistake)) == (["mistake"], [])
-
-
-def test_a_best_file_that_a_kill_has_cost_is_named():
-    assert compare(Recipe.drawn(373)) == (["file"], [])
 
 
 def nothing(*_):
