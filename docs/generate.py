@@ -10,6 +10,7 @@ import importlib
 import inspect
 import math
 import re
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
@@ -360,7 +361,10 @@ def _signature(name: str, node: Any) -> str:
 
 
 def _docstring(node: Any) -> str:
-    return ast.get_docstring(node) or ""
+    """Plain paragraphs get the width of the other pages; lists and code stay as they are."""
+    paragraphs = (ast.get_docstring(node) or "").split("\n\n")
+    fill = textwrap.TextWrapper(120, break_long_words=False, break_on_hyphens=False).fill
+    return "\n\n".join(x if re.search("^[ -]", x, re.M) else fill(x) for x in paragraphs)
 
 
 def _exceptions() -> list[str]:
