@@ -22,6 +22,7 @@ class EpochLoop(SharedLoop):
     _batches: ResumableBatches
     _handed: EpochBatches | None = None
     _epoch = 0  # from 0, whatever the script calls its first
+    _has_reported_all = False  # then a further step is that of a further optimizer
     _left_out = 0  # batches of earlier epochs that the script did not want
 
     def open(self, data: DataSource, cursor: Any) -> None:
@@ -54,7 +55,10 @@ class EpochLoop(SharedLoop):
 
     def is_extra_step(self) -> bool:
         is_extra = super().is_extra_step()
-        if is_extra and self._handed is not None and self._handed.is_used_up:
+        is_used_up = self._handed is not None and self._handed.is_used_up
+        if not is_extra:
+            self._has_reported_all = is_used_up
+        elif is_used_up and not self._has_reported_all:
             clock = self._policy.clock
             clock.before = clock.done  # its batch was read ahead, and `every` has answered for it
         return is_extra
@@ -77,6 +81,8 @@ class EpochLoop(SharedLoop):
 
     @property
     def is_within_step(self) -> bool:
+        if (declared := self._policy.length.accumulation_steps) > 1:
+            return bool(self._taken % declared)
         return bool(self._unreported) and not self._is_read_beside
 
     @property
@@ -88,12 +94,14 @@ class EpochLoop(SharedLoop):
             return 0
         policy = self._policy
         left = math.ceil((self._end - policy.clock.done) * policy.own_steps - 1e-6)
-        if policy.divides_steps and not self._is_read_beside:
+        if policy.divides_steps and (declared := policy.length.accumulation_steps) > 1:
+            left += -(self._taken - self._unreported + left) % declared
+        elif policy.divides_steps and not self._is_read_beside:
             left += -left % policy.taken_batches  # whole steps of a loop that accumulates
         return left - self._unreported
 
     def next_batch(self) -> Any:
-        if self._handed is not None and self._handed.taken:
+        if self._taken:
             self._after_batch()
         if not self._is_read_beside:  # a slow learner may have been promised too many
             self._schedules.pass_epochs(self._policy.epochs_beyond(self._epoch))
@@ -110,6 +118,10 @@ class EpochLoop(SharedLoop):
             self.open(self._data, self._batches.cursor)
 
     @property
+    def _taken(self) -> int:
+        return 0 if self._handed is None else self._handed.taken
+
+    @property
     def _is_last_epoch(self) -> bool:
         return self._epoch + 1 >= self._policy.length.epochs
 
@@ -119,6 +131,7 @@ class EpochLoop(SharedLoop):
 
     def _begin_epoch(self, epoch: int) -> EpochBatches:
         policy, length = self._policy, self._policy.length
+        self._handed = None
         self.on_resume(True)
         self._epoch = policy.report.epoch = epoch
         self._schedules.begin_epoch(epoch)
