@@ -39,14 +39,14 @@ def train(config, kind, steps):
     )
 
 
-def test_they_come_back_and_a_model_beside_is_named(run):
+def test_they_come_back_and_a_run_does_not_search_for_a_model_beside(run):
     config = run.configure(fragments=2)
     run.start_syncer()
 
-    assert train(config, "plain", 8) == (({0}, {0}), ["ema (2 in all)", "the Embedding"])
+    assert train(config, "plain", 8) == (({0}, {0}), ["ema (2 in all)"])
     sharded = run_ranks(2, train, config, "fsdp", 8)
 
-    assert sharded == 2 * [(({8}, {16}), ["the Embedding"])]
+    assert sharded == 2 * [(({8}, {16}), [])]
     assert train(config, "plain", 0) == (({16}, {32}), [])
 
 
