@@ -63,7 +63,10 @@ def assert_tokens_are(run, records, tokens_of):
     offers = run.events_of(DeltaOffered, learner="a")
     assert offers
     for offer in offers:
-        assert offer.tokens_trained == sum(map(tokens_of, records.steps(0, offer.learner_step)))
+        trained = records.steps(0, offer.learner_step)
+        is_idle = offer.work is not None and offer.work.is_idle
+        idle_steps = offer.learner_step - len(trained) if is_idle else 0  # each may count a token
+        assert 0 <= offer.tokens_trained - sum(map(tokens_of, trained)) <= idle_steps
 
 
 @pytest.mark.parametrize(
