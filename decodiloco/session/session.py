@@ -514,7 +514,7 @@ class Session:
             with suppress(SystemExit):  # it is exiting already
                 self._end_trial()
             self._end.finish(is_exiting=True)
-        self.__exit__(error and type(error), error, None)
+        self.__exit__(None if error is None else type(error), error, None)
         if self.finished:
             Launch.read().mark("replaced" if self._weights.changed() else "kept")
         self._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
