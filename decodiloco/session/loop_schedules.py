@@ -47,8 +47,10 @@ class LoopSchedules:
         if length.has_leftovers:
             epoch_steps = math.ceil(length.pass_batches / length.accumulation_steps)
             steps_max = length.epochs * epoch_steps
-        for schedule in self._schedules if self.are_by_steps else ():
-            schedule.total = min(steps_max, schedule.steps_max)
+        for schedule in self._schedules:
+            schedule.step_batches = length.accumulation_steps
+            if self.are_by_steps:
+                schedule.total = min(steps_max, schedule.steps_max)
         if schedules and self._is_observed and policy.progress > LATE_PROGRESS:
             policy.slowed_steps = OBSERVED_STEPS
         policy.schedules = self._schedules

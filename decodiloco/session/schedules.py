@@ -51,6 +51,7 @@ class FollowedSchedule:
     def __init__(self, scheduler: Any, total: float = 0) -> None:
         self.total = total
         self.origin = 0  # its steps when the run began
+        self.step_batches = 1  # of each optimizer step, if the script has declared them
         self._scheduler = scheduler
         self._built = self._last = self._save()  # a scheduler goes back only by loading a state
         self._seen = self._count()  # so that any further step is known to be the script's
@@ -128,6 +129,8 @@ class FollowedSchedule:
         is_timed = 0 < len(self._calls) < TIMED_CALLS or not self.total
         if steps > 0 and is_timed and not self._is_given_time:
             interval = self._idle_batches - self._early_calls
+            if self.step_batches < interval < 2 * self.step_batches:  # the rest was read ahead
+                interval = self.step_batches
             self._calls.append(max(1, interval))
             self._early_calls = max(0, 1 - interval)
             if self._calls[1:]:
