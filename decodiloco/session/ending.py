@@ -78,6 +78,9 @@ class ScriptEnd:
                 self._state = State.STOPPED
                 with suppress(RuntimeError):  # an error of the device may be what has ended it
                     self._weights.set_aside()
+            elif self.state is State.FINISHED:
+                with suppress(RuntimeError):
+                    self._weights.restore_averages()
             raise
         if self._is_over or not self._is_interrupted:  # it may have cut its epochs short
             self._wait("last step")

@@ -163,6 +163,11 @@ class ShownWeights:
         for live, (_, values) in zip(final, self._copies, strict=False):
             live.data.copy_(values)
 
+    def restore_averages(self) -> None:
+        """A loop updates them once more after its last step. Loaded weights keep their own."""
+        if not self.changed():
+            self.restore_final()
+
     @property
     def _are_overwritten(self) -> bool:
         counts = zip(self._trained.state.trained, self._writes, strict=False)

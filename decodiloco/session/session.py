@@ -436,9 +436,9 @@ class Session:
 
     def resume_training(self, begins_epoch: bool = False) -> None:
         # The learner gets its own weights back, and its averages what the others' steps add.
-        if self.finished and not self._weights.changed():
-            self._weights.restore_final()  # the loop has updated its averages once more
-        elif self._shared and self._end and not self.finished:
+        if self.finished:
+            self._weights.restore_averages()
+        elif self._shared and self._end:
             self._end.resume()
             self._shared.recover_rates()
             self._reporter.has_paused |= begins_epoch

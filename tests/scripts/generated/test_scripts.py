@@ -16,12 +16,16 @@ from tests.support.cases import sampled
 
 pytestmark = pytest.mark.long
 
-SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206
+SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 537, 573, 2023
 
 
-@pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151))
+@pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151, 2023))
 def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
     assert compare(Recipe.drawn(seed)) == ([], [])
+
+
+def test_a_loop_that_reads_ahead_finds_its_rate_after_a_restart_at_an_epochs_end():
+    assert compare(replace(Recipe.drawn(573), stop="none", declares=False)) == ([], [])
 
 
 @pytest.mark.parametrize(("kill", "named"), [(0.5, []), (0.47, ["rate"])])
