@@ -68,7 +68,7 @@ class LearnerJoined(EventBase):
 
 
 class LearnerLeft(EventBase):
-    """A learner stops: the reason, and its progress."""
+    """A learner stops: the reason, and its progress. Its last `idle_steps` trained nothing."""
 
     kind = "learner_left"
     learner: Name
@@ -82,6 +82,7 @@ class LearnerLeft(EventBase):
     adopted: Annotated[tuple[Adoption, ...], Field(max_length=64)]
     digest: Annotated[bytes, Field(max_length=32)]
     traffic: Traffic | None = None
+    idle_steps: Count = 0
 
 
 class LearnerLost(EventBase):

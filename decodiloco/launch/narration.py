@@ -38,8 +38,9 @@ def event_text(event: Event, is_reward: bool = False) -> str:
         case LearnerJoined(learner=learner, learner_step=step):
             fresh = ", with a fresh optimizer state" if event.moments.source == "zero" else ""
             return f"learner {learner} resumed at step {step}{fresh}"
-        case LearnerLeft(learner=learner, reason=reason, learner_step=step):
-            return f"learner {learner} {_DEPARTURES.get(reason, reason)} after {step} steps"
+        case LearnerLeft(learner=learner, reason=reason):
+            steps = event.learner_step - event.idle_steps
+            return f"learner {learner} {_DEPARTURES.get(reason, reason)} after {steps} steps"
         case LearnerLost(learner=learner, reason="silent"):
             seconds = f"{event.silent_seconds:.0f} s"
             return f"learner {learner} was silent for {seconds}; merges no longer wait for it"

@@ -170,6 +170,7 @@ class Transport:
                 values |= {
                     "incarnation": state.incarnation,
                     "learner_step": state.learner_step,
+                    **({"idle_steps": state.idle_steps} if state.idle_steps else {}),
                     "tokens_trained": state.tokens_trained,
                     "step_seconds": state.step_seconds or 0.0,
                     "loss": state.loss,

@@ -15,7 +15,7 @@ import decodiloco
 from decodiloco.learner.checkpoint.registered import RegisteredState
 from decodiloco.session import released
 from streams.errors import UsageError
-from streams.events import EvaluationReported, FragmentMerged, RunClosed
+from streams.events import EvaluationReported, FragmentMerged, LearnerLeft, RunClosed
 from tests.parity.virtual import VirtualRun
 from tests.scripts.generated.comparison import LOST_BEST, RESTART, warnings_of
 
@@ -61,6 +61,7 @@ def counting(process, **options):
         script.train()
         numbers.append(number)
         periodic += [script.session.global_step // 7] * script.session.every(7)
+    script.session.close()
     return numbers, periodic, script.weight()
 
 
@@ -74,6 +75,7 @@ def test_with_a_split_batch_each_learner_takes_each_step_once(slowness, quorum):
 
     assert run.results["a"] == run.results["b"]
     assert run.results["a"][:2] == ([*range(120)], [*range(1, 18)])
+    assert [x.learner_step - x.idle_steps for x in run.events_of(LearnerLeft)] == [120, 120]
     assert not any(each.left_out for each in run.events_of(FragmentMerged))
 
 

@@ -202,6 +202,7 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
     return replace(
         state,
         learner_step=state.learner_step + 1,
+        idle_steps=state.idle_steps + state.is_idle,
         tokens_trained=state.tokens_trained + event.tokens,
         cursor=event.cursor,
         loss=event.loss,

@@ -171,6 +171,7 @@ def _learner_left(state: LearnerState) -> LearnerLeft:
         adopted=state.adoptions[:ADOPTIONS_MAX],
         digest=state.leaving.digest,
         traffic=traffic.to_report(state),
+        idle_steps=state.idle_steps if rules_of(state.rules).counts_script_steps else 0,
     )
 
 

@@ -297,6 +297,7 @@ class LearnerState(Value):
     # One version of each fragment, to be evaluated. Meanwhile no newer one is fetched.
     pinned: tuple[FetchVersion, ...] = ()
     is_idle: bool = False  # its script has made its last step, so further steps train nothing
+    idle_steps: int = 0  # those further steps
     closing: bool = False
     closed: RunClosed | None = None
     # All fragments are to be fetched and overwritten at once: to heal after a bad delta, or to take

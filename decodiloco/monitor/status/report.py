@@ -242,7 +242,7 @@ def _learner_report(
     return {
         **heard,
         "incarnation": learner.incarnation,
-        "step": step,
+        "step": max(0, step - _idle_steps(view, learner, heartbeat)),
         "tokens": max(learner.tokens_trained, heard["tokens"] or 0),
         "lag_versions": max(
             (a - b for a, b in zip(newest, learner.adopted, strict=True)), default=0
@@ -253,6 +253,13 @@ def _learner_report(
         "quarantined_for": learner.marked_for if learner.status == "quarantined" else None,
         "traffic": learner.traffic and traffic_report(learner.traffic, meter),
     }
+
+
+def _idle_steps(view: RunView, learner: Learner, heartbeat: Heartbeat | None) -> int:
+    """Those in which a learner has only answered rounds, after its script's last step."""
+    if learner.status == "left" and (left := view.departures.get(learner.id)):
+        return left.idle_steps
+    return heartbeat.count("idle_steps") if heartbeat else 0
 
 
 def _learner_state(learner: Presence, heartbeat: Heartbeat | None, waiting: str) -> str:

@@ -11,7 +11,7 @@ from tests.support.syncer_driver import SyncerDriver
 from tests.unit.commands.test_run_progress import advance, leave
 
 
-def finished(end_tokens=800, reason="tokens", **work):
+def finished(end_tokens=800, reason="tokens", idle_steps=0, **work):
     """A run of two scripts that have trained 800 tokens."""
     driver = SyncerDriver(
         fragments=2, inner_steps=4, end={"tokens": end_tokens}, training={"script_lr": 0.1}
@@ -25,8 +25,9 @@ def finished(end_tokens=800, reason="tokens", **work):
     driver.merge(number)
     driver.write(closing(reason=reason))
     driver.write(closed(step=1, versions=driver.state.versions, digest=digest("model")))
+    steps = {"learner_step": 4 + idle_steps, "idle_steps": idle_steps}
     for learner in "ab":
-        leave(driver, learner, digest=digest("model"), learner_step=4, tokens_trained=400)
+        leave(driver, learner, digest=digest("model"), tokens_trained=400, **steps)
     progress = RunProgress(driver.opening)
     advance(progress, driver)
     return progress
@@ -47,6 +48,10 @@ def test_scripts_have_the_same_model_only_if_all_have_kept_it(all_kept, replaced
 
     assert ("the same model" in text_of(progress)) == is_said
     assert "all learners" not in text_of(progress)
+
+
+def test_idle_steps_do_not_count_as_trained():
+    assert "2 learners trained 8 steps (a 4, b 4)" in text_of(finished(idle_steps=5))
 
 
 @pytest.mark.parametrize("seconds", [0, 340])
