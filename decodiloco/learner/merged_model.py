@@ -80,9 +80,11 @@ class MergedView:
         """
         state = self._core.state
         if state.work is not None and state.learner_step > self._evaluated_step:
-            needed = 2 if self._own_evaluations else 1
+            needed = self._evaluated_merge + 1
+            if self._own_evaluations:  # a model with untrained fragments would look like a setback
+                needed = max(needed, len(state.fragments)) + 1
             # A run's first round opens before any token, so its merge has hardly a step.
-            has_news = merge.tokens and merge.step - self._evaluated_merge >= needed
+            has_news = merge.tokens and merge.step >= needed
             self._own_evaluations = 0 if has_news else self._own_evaluations + 1
             self._evaluated_step = state.learner_step
             self._evaluated_merge = merge.step

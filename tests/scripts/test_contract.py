@@ -25,9 +25,9 @@ BATCH = 12
 class Script:
     """Each step moves its weights down. A whole batch takes a second."""
 
-    def __init__(self, process, steps=120, schedule=None, **options):
+    def __init__(self, process, steps=120, schedule=None, model=None, **options):
         self.process, self.name = process, process.machine.name
-        self.model = torch.nn.ParameterList([torch.ones(4)])
+        self.model = model or torch.nn.ParameterList([torch.ones(4)])
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.001)
         self.scheduler = schedule and schedule(self.optimizer)
         length = {} if "data" in options else {"steps": steps, "tokens_per_step": BATCH}
@@ -36,7 +36,8 @@ class Script:
 
     def train(self, rows=None, **more):
         self.process.compute("step", (rows or self.session.batch_size(BATCH)) / BATCH)
-        self.model[0].grad = torch.arange(1.0, 5)
+        for weights in self.model:
+            weights.grad = torch.arange(1.0, len(weights) + 1)
         self.optimizer.step()
         if self.scheduler:
             self.scheduler.step()
@@ -170,6 +171,21 @@ def test_evaluations_between_two_merges_are_no_plateau():
 
     assert len({*run.results["a"]}) == 40
     assert "evaluations come faster than merges" in said
+
+
+def test_a_model_with_untrained_fragments_is_not_measured_after_the_learners_own():
+    def script(process):
+        model = torch.nn.ParameterList([torch.ones(16) for _ in range(4)])
+        own, losses = Script(process, steps=48, model=model), []
+        for number in own.session.steps():
+            own.train()
+            if number in (2, 14):
+                losses.append(own.session.evaluate(lambda: torch.cat([*model]).max().item()))
+        return losses
+
+    first, second = VirtualRun(1, inner_steps=24).play(script).results["a"]
+
+    assert second < first < 1
 
 
 def stopping(process, stops, after=lambda script: script.session.is_main):
