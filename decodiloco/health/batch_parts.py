@@ -50,8 +50,8 @@ def _norm_cost(part: BatchPart) -> str:
     if part.limit != "norm" or part.rows >= min(NORM_ROWS_ENOUGH, part.script_rows):
         return ""
     return (
-        f". BatchNorm on fewer than {NORM_ROWS_ENOUGH} rows can raise the loss by over 10 %, as "
-        "under DDP; use fewer learners or a larger batch"
+        f". BatchNorm on fewer than {NORM_ROWS_ENOUGH} rows can raise the loss by 10 to 30 %; "
+        "use fewer learners or a larger batch"
     )
 
 

@@ -234,7 +234,10 @@ class RunProgress:
         tape_seconds = self.view.time_seconds + now_seconds - self._applied_seconds
         low = low_share_problems(merged_shares(self.state, heard, self.view.activity))
         found = diagnose(self.view.activity, quorum_sizes(self.state), heard, tape_seconds, low)
-        return [each for each in found if not (self.starting and each.kind == "no_quorum")]
+        expected = ["no_quorum"] if self.starting else []
+        if self.starting and not self.view.activity.term_merges:  # of a round from the last start
+            expected.append("round_stalled")
+        return [each for each in found if each.kind not in expected]
 
     def _learner_state(self, learner: str, reported: str) -> str:
         if learner in self.given_up:

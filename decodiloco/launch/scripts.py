@@ -41,6 +41,10 @@ JOIN_POLL_SECONDS = 0.05  # for the first script to join, while others wait; the
 RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; then: another look
 RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
 PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
+MAIN_IS_DOWN = (
+    "until it is back, no script here has `session.is_main`, so the files that it saves may miss "
+    "the best model; `decodiloco export --best` has that"
+)
 SECOND_TRAINING = (
     "only the command's first training was run; start each fold, seed or stage with its own "
     "`decodiloco up -- COMMAND`"
@@ -254,6 +258,8 @@ class ScriptLearners:
             if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
                 await self._give_up(spec, failure, 1 + restarts.count)
                 return
+            if has_worked and launch.role != "sibling" and len(self._learners) > 1:
+                self._display.note(MAIN_IS_DOWN)
 
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
         """Waits until some learner has trained, or none is left that could."""

@@ -90,7 +90,8 @@ def print_summary(
             summary, _programs_folder(), with_export=with_export, with_shrink=has_store
         ):
             print(f"  {command}")
-        print(f"To double the training length: {_programs_folder()}{fork_command(summary)}")
+        aim = "train on" if summary.get("stopped_fraction") else "double the training length"
+        print(f"To {aim}: {_programs_folder()}{fork_command(summary)}")
     if summary["digests_equal"] is False:
         raise Disagreement(f"run {summary['run']}: the learners ended with different models")
 
@@ -183,6 +184,7 @@ def _script_values(progress: RunProgress) -> dict[str, Any]:
         "divided_steps": part_lines(parts),
         "split_saved_little": sorted(slow),
         "trained_fraction": fraction if state.closing == "tokens" else None,
+        "stopped_fraction": fraction if state.closing == "asked" and fraction < 1 else None,
     }
 
 
@@ -206,6 +208,8 @@ def _time_lines(summary: Mapping[str, Any]) -> list[str]:
 
 
 def _shortfall_lines(summary: Mapping[str, Any]) -> list[str]:
+    if stopped := summary.get("stopped_fraction"):
+        return [f"the run was stopped early, after {math.floor(100 * stopped)} % of its length"]
     fraction = summary.get("trained_fraction")
     if fraction is None or fraction >= TRAINED_FRACTION_MIN:
         return []

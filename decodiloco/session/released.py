@@ -47,7 +47,7 @@ def wants_promised_length() -> bool:
         return False
     warn(
         f"{OTHER_STEPS}, but calls `next`, so an epoch keeps the length that it had at its start "
-        "and cannot follow the run; write `for batch in loader`"
+        "and may lag the run, like a rate computed from it; write `for batch in loader`"
     )
     return True
 

@@ -107,6 +107,21 @@ def test_a_restart_raises_no_alarm_until_its_processes_have_started():
     assert not progress.starting
 
 
+def test_a_round_from_the_last_start_is_not_stalled_while_learners_start():
+    driver, progress = run_of_two()
+    driver.open_round()
+    driver.write(took_over("syncer-2", 2), fence=2)
+    advance(progress, driver)
+    progress.apply_heartbeat(Heartbeat("syncer", "syncer-2", {"leading": 1, "fence": 2}), 600.0)
+    for learner in "ab":
+        progress.apply_heartbeat(Heartbeat("learner", learner, {}), 600.0)
+    assert "round_stalled" in str(progress.report(600.0)["problems"])
+
+    progress.restart(["a"])
+
+    assert "round_stalled" not in str(progress.report(600.0)["problems"])
+
+
 def test_a_killed_learner_is_live_again_once_it_has_rejoined():
     driver, progress = run_of_two()
     heartbeat(progress, "b", 9, 4.0)

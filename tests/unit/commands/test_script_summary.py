@@ -50,6 +50,11 @@ def test_scripts_have_the_same_model_only_if_all_have_kept_it(all_kept, replaced
     assert "all learners" not in text_of(progress)
 
 
+def test_an_early_stop_is_named_with_its_place():
+    assert "stopped early, after 25 %" in text_of(finished(3200, "asked"))
+    assert "stopped early" not in text_of(finished())
+
+
 def test_idle_steps_do_not_count_as_trained():
     assert "2 learners trained 8 steps (a 4, b 4)" in text_of(finished(idle_steps=5))
 
