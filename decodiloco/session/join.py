@@ -243,7 +243,8 @@ def _warn_of_restart(trained: UserModel) -> None:
         keys = "it had no checkpoint yet"
     warn(
         f"after this restart, of the script's own variables only `state` comes back ({keys}). "
-        "Others start over, so keep a best loss in it, and count with session.global_step"
+        "Others start over, such as a best loss, or a batch's index and a rate computed from it; "
+        "session.global_step goes on"
     )
 
 

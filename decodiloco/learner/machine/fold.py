@@ -249,7 +249,8 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
 def _on_learner_left(state: LearnerState, event: events.LearnerLeft) -> LearnerState:
     if not state.incarnation:
         if state.work and state.work.step:  # only offers have it, and the script has trained on
-            step = state.work.step + event.learner_step - state.learner_step
+            trained = max(0, event.learner_step - event.idle_steps - state.learner_step)
+            step = state.work.step + trained
             state = replace(state, work=state.work.model_copy(update={"step": step}))
         return _continue_counters(state, event)
     if event.incarnation != state.incarnation:
