@@ -42,8 +42,8 @@ RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; the
 RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
 PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
 MAIN_IS_DOWN = (
-    "until it is back, no script here has `session.is_main`, so the files that it saves may miss "
-    "the best model; `decodiloco export --best` has that"
+    "no script here has `session.is_main` until the main learner is back, so its files may miss "
+    "the best model; `decodiloco export RUN --best -o best` writes that"
 )
 SECOND_TRAINING = (
     "only the command's first training was run; start each fold, seed or stage with its own "
