@@ -109,6 +109,17 @@ def test_a_script_that_trains_nowhere_ends_with_our_code_and_is_not_restarted(co
     assert notes() == [f"{id_} starts" for id_ in starts]
 
 
+@pytest.mark.parametrize("failing", ["a", "b"])
+def test_a_restart_of_the_main_learner_says_what_its_files_may_miss(failing):
+    printed, _, error = launch(
+        f"{PREAMBLE}\ntrain()\nif ID == '{failing}' and not Path('failed').exists():\n"
+        "    Path('failed').touch(); 1 / 0"
+    )
+
+    assert error is None
+    assert ("may miss the best model" in printed) == (failing == "a")
+
+
 def test_a_failure_while_saving_lets_the_others_save_first():
     _, _, error = launch(
         f"{PREAMBLE}\ntrain(); mark('finished')\n"
