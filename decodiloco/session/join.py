@@ -244,7 +244,7 @@ def _warn_of_restart(trained: UserModel) -> None:
     warn(
         f"after this restart, of the script's own variables only `state` comes back ({keys}). "
         "Others start over, such as a best loss, or a batch's index and a rate computed from it; "
-        "session.global_step goes on"
+        "if the script has any, put them in `state` or use session.global_step"
     )
 
 
