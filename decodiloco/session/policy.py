@@ -51,7 +51,7 @@ DRIFT_STEPS_MIN, SLACK_CYCLES = 8, 2
 FIRST_CYCLES = 3  # one that it may train alone, and two until the others' pace is known
 DRIFT_SECONDS = 2.0  # for a learner with short steps to make up a delay; then: its part changes
 DRIFT_SHARE_MAX = 0.1  # of all steps, for that time
-SLACK_SHARE = 0.25  # of the remaining steps, so that a learner that skips ends with the others
+SLACK_SHARE_MIN = 0.25  # of the remaining steps, so that a learner that skips ends with the others
 
 
 class OwnLength:
@@ -109,6 +109,7 @@ class SharedLength(OwnLength):
         self._rank_share = rank_share
         self._owed_tokens = 0.5  # what rounding has left over
         self._trained_batches = 0  # of this incarnation
+        self._slack_share = SLACK_SHARE_MIN  # of the remaining steps; fixed at its first skip
         self._is_seeded = False
         self._hooked_step = 0  # the last one whose rates the hooks could scale
         self._scaled: list[ScaledSteps] = []
@@ -267,6 +268,8 @@ class SharedLength(OwnLength):
         self._trained_batches += self._step_count
         if clock.total:
             clock.total = max(clock.done + 1, self._total_steps())
+        if not clock.has_skipped:  # a slack that then fell at once would skip many steps in a row
+            self._slack_share = max(SLACK_SHARE_MIN, self._slack / max(1, self._run_steps_left))
         # The first step of a loop that accumulates may be short, and shows no `unit` to skip by.
         clock.advance(self._step_count, self._run_step - self._slack if self.steps > 1 else 0)
         *_, is_closing = view.clock
@@ -275,7 +278,7 @@ class SharedLength(OwnLength):
         if view.is_finished:
             clock.done = max(clock.done, clock.total)
         # Near the end, learners drop out of the shares because they have trained their part.
-        is_ending = clock.total and clock.total - self._run_step <= self._drift_max
+        is_ending = clock.total and self._run_steps_left <= self._drift_max
         if not is_ending:
             self._read_shares()
             self._follow_run()
@@ -326,6 +329,10 @@ class SharedLength(OwnLength):
         return int(self._run_progress * self.clock.total + 1e-6)
 
     @property
+    def _run_steps_left(self) -> int:
+        return self.clock.total - self._run_step
+
+    @property
     def _step_count(self) -> int:
         return 1 if self.length.trainer_steps else self.taken_batches
 
@@ -342,7 +349,7 @@ class SharedLength(OwnLength):
             return 0
         slack = SLACK_CYCLES * self._drift_max
         if self.clock.has_skipped:
-            return min(slack, int(SLACK_SHARE * (self.clock.total - self._run_step)))
+            return min(slack, int(self._slack_share * self._run_steps_left))
         return slack
 
     def _total_steps(self) -> int:

@@ -178,3 +178,24 @@ def test_a_loop_that_accumulates_by_its_numbers_gets_whole_groups(whole):
 
     for numbers in run.results.values():
         assert [each % 4 for each in numbers] == [each % 4 for each in range(len(numbers))]
+
+
+def outrun(step_seconds, process):
+    """Each step counts for three, so it falls behind the run and cannot make that up."""
+    model, numbers = torch.nn.ParameterList([torch.zeros(1)]), []
+    optimizer = torch.optim.SGD(model.parameters())
+    session = decodiloco.join(None, None, model, optimizer, steps=2000, tokens_per_step=8)
+    for step in session.steps():
+        numbers.append(step)
+        process.compute("step", step_seconds)
+        session.step(24, 1.0)
+    return numbers
+
+
+@pytest.mark.parametrize("step_seconds", [0.002, 0.1])
+def test_a_learner_that_has_fallen_behind_skips_evenly_at_any_speed(step_seconds):
+    with pytest.warns(RuntimeWarning, match="session.every"):
+        run = VirtualRun(1, inner_steps=96).play(partial(outrun, step_seconds))
+
+    numbers = run.results["a"]
+    assert {*range(0, 2000, 10), 1999} <= {*numbers}
