@@ -30,7 +30,8 @@ from tests.support.connections import no_leaked_loops
 from tests.support.watchdog import start_watchdog
 
 SERVER_FOLDERS = ("chaos", "contract", "containers", "geo")
-NO_COVERAGE_FOLDERS = ("simulation", "fuzz", "ranks", "trainers", *SERVER_FOLDERS, "tidy")  # slow
+# Tracing would slow these most.
+NO_COVERAGE_FOLDERS = ("simulation", "fuzz", "parity", "ranks", "trainers", *SERVER_FOLDERS, "tidy")
 LONG_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.long\b", re.MULTILINE)
 SLOWEST_FILES = 20
 MEMORY_FOLDER, MEMORY_BYTES_MIN = "/dev/shm", 10 * 2**30
