@@ -32,6 +32,7 @@ STEPS_PER_SYNC = 12
 VENV = Path(".venv/bench")
 # torchft imports a class that newer releases of OpenTelemetry lack.
 PACKAGES = ("torch==2.13.0", "torchft-nightly==2026.10.26", "opentelemetry-sdk<1.42", "numpy")
+PACKAGES += ("safetensors", "matplotlib")  # for tests/bench/failures
 PLAN = KillPlan(tuple(STEP_SECONDS), "a", warm_steps=24, before_seconds=30.0, after_seconds=40.0)
 MODEL = {"layers": 5, "width": 128, "heads": 4, "context": 16}
 

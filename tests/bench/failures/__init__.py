@@ -1,0 +1,1 @@
+"""One script under one schedule of failures, with decodiloco, elastic DDP and torchft."""

@@ -1,0 +1,76 @@
+"""What each system runs: its coordinator, which never fails, and the command of a machine."""
+
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+from decodiloco.launch.folder import write_config
+from streams.nats.server import NatsServer
+from tests.bench.bench_torchft import PACKAGES, VENV
+from tests.bench.comparison import environment
+from tests.bench.failures.schedule import MACHINES
+from tests.support.hosted_run import free_port
+
+ROOT = Path(__file__).parents[3]
+SCRIPT = str(Path(__file__).with_name("train.py"))
+OURS = sys.executable, "-m", "decodiloco"
+STORE = """
+import sys, threading, torch.distributed
+store = torch.distributed.TCPStore("127.0.0.1", int(sys.argv[1]), is_master=True)
+threading.Event().wait()
+"""
+# The defaults wait 30 s for latecomers, and 15 s for a dead machine.
+RENDEZVOUS = "is_host=0,last_call_timeout=2,keep_alive_interval=1,keep_alive_max_attempt=3"
+
+
+@contextmanager
+def decodiloco(folder, steps, start):
+    """With default settings. Afterwards, the folder has the run's tape."""
+    server = NatsServer.start(folder / "nats")
+    try:
+        here = {"nats": server.url, "store": f"file://{folder}/store", "disk": f"{folder}/disk"}
+        write_config(folder, {"run": {"name": "gpt", "learners_min": len(MACHINES)}, "here": here})
+        config = folder / "run.toml"
+        script = sys.executable, SCRIPT, "decodiloco", folder
+        assert start("open", *OURS, "open", config, "--", *script, "open", steps).wait() == 0
+        start("syncer", *OURS, "syncer", config, "--id", "syncer-1")
+        run = f"DECODILOCO_RUN={config}"
+        yield lambda machine: ("env", run, f"DECODILOCO_LEARNER={machine}", *script, machine, steps)
+        record = sys.executable, "-m", "replay.cli", "record", config, "-o", folder / "run.tape"
+        subprocess.run(record, check=True, capture_output=True)
+    finally:
+        server.stop()
+
+
+@contextmanager
+def ddp(folder, steps, start):
+    port = free_port()
+    start("store", sys.executable, "-c", STORE, port)
+    torchrun = (
+        # With the agent's store, workers of a later round would read the keys of an earlier one.
+        *("env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"),
+        *(sys.executable, "-m", "tests.bench.failures.elastic_agent"),
+        *("--nnodes", f"1:{len(MACHINES)}", "--max-restarts", 10_000, "--local-addr", "127.0.0.1"),
+        *("--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{port}", "--rdzv-id", "gpt"),
+        *("--rdzv-conf", RENDEZVOUS, "--start-method", "fork", "--run-path"),
+    )
+    yield lambda machine: (*torchrun, SCRIPT, "ddp", folder, machine, steps)
+
+
+@contextmanager
+def torchft(folder, steps, start):
+    python, address = peers_python(), f"127.0.0.1:{free_port()}"
+    # The defaults wait 5 s for a dead replica, and 60 s for a late one.
+    times = "--heartbeat_timeout_ms", 1000, "--join_timeout_ms", 10_000, "--quorum_tick_ms", 20
+    lighthouse = python.with_name("torchft_lighthouse")
+    start("lighthouse", lighthouse, "--bind", address, "--min_replicas", 1, *times)
+    command = "env", f"TORCHFT_LIGHTHOUSE=http://{address}", python, SCRIPT, "torchft", folder
+    yield lambda machine: (*command, machine, steps)
+
+
+def peers_python():
+    return environment(ROOT / VENV, *PACKAGES)
+
+
+SYSTEMS = {each.__name__: each for each in (decodiloco, ddp, torchft)}
