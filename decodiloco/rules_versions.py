@@ -125,6 +125,9 @@ class RuleSet:
     """Scripts report their step, and the run waits for their last one. Otherwise it closes as soon
     as it has its tokens."""
 
+    keeps_journals: bool = _since(6)
+    """Scripts record what timing has decided for them, so that they can be retrained."""
+
 
 def _rule_set(version: int) -> RuleSet:
     return RuleSet(**{each.name: version in each.metadata["versions"] for each in fields(RuleSet)})

@@ -8,6 +8,7 @@ from pydantic import BaseModel, ConfigDict, Field, StringConstraints
 
 CURSOR_BYTES_MAX = 1024
 FRAGMENTS_MAX = 1024
+JOURNAL_BYTES_MAX = 2048  # in one message
 PARTICIPATION_MIN = 0.001
 LOW_RATE_MIN = 1e-6
 RESIDUALS_MAX = 64  # in one delta; usually there is one
@@ -27,6 +28,7 @@ Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]
 Remark = Annotated[str, StringConstraints(max_length=200)]
 Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
+JournalPiece = Annotated[bytes, Field(max_length=JOURNAL_BYTES_MAX)]
 # Relative speeds by slot; 0 for a learner that is absent.
 Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(max_length=1024)]
 # Of length, order, split, and each item of the samples; 0 where it is unknown.

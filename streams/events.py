@@ -21,6 +21,7 @@ from streams.event_parts import (
     Duration,
     Finite,
     Integer,
+    JournalPiece,
     LeftOut,
     LineRates,
     Moments,
@@ -112,7 +113,8 @@ class DeltaOffered(EventBase):
     `low_rate` is its highest learning rate of the last H to 2 H steps over a tenth of its peak, at
     most 1. Under Adam it has a second such factor: the root mean square of the delta's active
     elements over a tenth of lr * √`inner_steps`. Only a script that shares its length reports
-    `work`.
+    `work`, and from rules 6 on its `journal` for `replay retrain`: a big-endian offset of five
+    bytes, and the bytes from there on.
     """
 
     kind = "delta_offered"
@@ -140,6 +142,7 @@ class DeltaOffered(EventBase):
     cooldown: Annotated[float, Field(ge=0.1, le=1)] = 1.0
     low_rate: Annotated[float, Field(ge=LOW_RATE_MIN, le=1)] = 1.0
     work: ScriptWork | None = None
+    journal: JournalPiece = b""
 
     def __eq__(self, other: object) -> bool:
         """Two copies of a delta are equal even if its loss is NaN."""
@@ -186,6 +189,7 @@ class CheckpointStored(EventBase):
     residuals: Annotated[tuple[Count, ...], Field(max_length=KEPT_MAX)] = ()
     manifest: Manifest
     parts: Annotated[tuple[Manifest, ...], Field(max_length=PARTS_MAX)] = ()
+    journal: JournalPiece = b""
 
 
 class CheckpointWritten(EventBase):
@@ -207,6 +211,7 @@ class CheckpointWritten(EventBase):
     residuals: Annotated[tuple[Count, ...], Field(max_length=KEPT_MAX)] = ()
     manifest: Manifest
     parts: Annotated[tuple[Manifest, ...], Field(max_length=PARTS_MAX)] = ()
+    journal: JournalPiece = b""
 
 
 class RunOpened(EventBase):

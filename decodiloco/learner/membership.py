@@ -28,7 +28,7 @@ from decodiloco.health.batch_parts import part_text
 from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.learner.machine import checkpoints, commands
 from decodiloco.learner.machine.local_events import CaptureTimed, TrainingEnded
-from decodiloco.learner.machine.state import LearnerState, LeaveReason
+from decodiloco.learner.machine.state import LearnerState, LeaveReason, OthersTokens
 from decodiloco.learner.merged_model import MergedView
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
@@ -65,6 +65,7 @@ class StepReport(NamedTuple):
     stays: bool = False
     work: ScriptWork | None = None
     has_new_state: bool = False  # a registered number has changed, so a checkpoint is due
+    steps_per_second: int = 0  # the most so far
 
 
 class SessionView(NamedTuple):
@@ -92,6 +93,22 @@ class SessionView(NamedTuple):
     inner_steps: int = 1  # the current H
     merges_left: int | None = None  # if the run ends after a number of merges
     is_restart: bool = False
+    steps_per_second: int = 0  # as last reported; a journal has it, so decisions may rest on it
+
+
+class HeardProgress(NamedTuple):
+    """What a learner has heard of the run's progress."""
+
+    others: OthersTokens
+    end_tokens: int | None
+    progress_min: float | None  # by merges, or 1 once the run is closing; None without an end
+
+    def at(self, own_tokens: int, run_tokens: int) -> tuple[int, float | None]:
+        """The run's tokens and progress. They stay above `run_tokens`, to rewind no schedule."""
+        tokens = max(run_tokens, self.others.estimate(own_tokens) + own_tokens)
+        if self.end_tokens is None:
+            return tokens, self.progress_min
+        return tokens, min(1.0, max(self.progress_min or 0.0, tokens / self.end_tokens))
 
 
 class Member(Protocol):
@@ -140,6 +157,7 @@ class Membership:
         self._logged_part = ""
         self._idle: Idle | None = None  # after the script's last step
         self._rate_share = 0.0  # of the last step
+        self._steps_per_second = 0
         self._ended = self._finished = self._has_left = self._stays = False
         self._unsent_digest = b""  # of the final model, while the learner stays
         try:
@@ -177,7 +195,7 @@ class Membership:
             run_tokens=self._run_tokens,
             progress=self._progress,
             skipped_tokens=state.opening.parent.skipped_tokens if state.opening.parent else 0,
-            end_tokens=state.end.tokens,
+            end_tokens=self._heard.end_tokens,
             stripe=self._stripe if rules_of(state.rules).shares_by_speed else None,
             last_step=self._last_step,
             script_step=state.work.step if state.work else 0,
@@ -186,6 +204,7 @@ class Membership:
             inner_steps=state.settings.inner_steps,
             merges_left=state.end.steps and max(0, state.end.steps - state.step),
             is_restart=bool(state.joined and state.joined.learner_step),
+            steps_per_second=self._steps_per_second,
         )
 
     def step(self, report: StepReport) -> None:
@@ -194,6 +213,7 @@ class Membership:
         self._leave_reason = self._leave_reason or report.leave
         self._stays = report.stays
         self._rate_share = report.rate_share
+        self._steps_per_second = report.steps_per_second
         now_seconds = self._runtime.host.monotonic()
         before = self._core.state
         self._runtime.waits.learning_rate = report.rate
@@ -306,10 +326,10 @@ class Membership:
         self.leave("failed", LEAVE_SECONDS_MAX)
 
     def _update_progress(self) -> None:
-        """Updates the progress. Tokens never fall, so a corrected estimate rewinds no schedule."""
         state = self._core.state
-        self._run_tokens = max(self._run_tokens, state.run_tokens)
-        self._progress = 1.0 if state.closing else progress(state.end, state.step, self._run_tokens)
+        progress_min = 1.0 if state.closing else progress(state.end, state.step, tokens=0)
+        self._heard = HeardProgress(state.others, state.end.tokens, progress_min)
+        self._run_tokens, self._progress = self._heard.at(state.tokens_trained, self._run_tokens)
         slot = state.joined.slot if state.joined is not None else 0
         self._stripe = stripe_of(state.shares, slot, commands.learners_needed(state))
         self._learners = sharing_learners(state.shares, slot, commands.learners_needed(state))

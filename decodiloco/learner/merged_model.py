@@ -59,6 +59,11 @@ class MergedView:
         self._in_order = asyncio.Lock()
         self._sending: Future[Any] | None = None
 
+    @property
+    def shown_merge(self) -> int | None:
+        """None while the model holds its own weights."""
+        return None if self._shown is None else self._shown[0].step
+
     def show(self) -> None:
         """Puts the parameters of one merge into the model, until `hide`.
 

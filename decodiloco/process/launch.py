@@ -56,6 +56,8 @@ class Launch:
     check: str = ""  # set by `up --check`
     files: str = ""  # the code and configs that the command names, as words of a shell
     advice: str = ""  # how to continue and how to start anew, if the script is not the run's
+    # Set by `replay retrain`: `module:class` of a `Member` that is made from `run`, and joins none.
+    member: str = ""
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> Launch:

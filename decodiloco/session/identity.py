@@ -49,15 +49,18 @@ class ScriptIdentity:
         """For the run that this script creates."""
         return {"script.files": [*self.files], "script.optimizers": [*self.optimizers]}
 
-    def compare(self, run: RunConfig, launch: Launch) -> None:
-        """Warns of each difference. A fork and a run of an older release have nothing recorded."""
+    def differences(self, run: RunConfig) -> str:
+        """Empty if there are none. A fork and a run of an older release have nothing recorded."""
         found = _file_differences(self.files, run.script.files)
         found += _optimizer_differences(self.optimizers, run.script.optimizers)
-        if found:
+        return sanitize("; ".join(found))
+
+    def compare(self, run: RunConfig, launch: Launch) -> None:
+        """Warns of each difference."""
+        if differences := self.differences(run):
             warn(
                 f"this script differs from the one that created run {run.name}, but gets that "
-                f"run's weights and progress: {sanitize('; '.join(found))}. "
-                f"{launch.advice or ADVICE}"
+                f"run's weights and progress: {differences}. {launch.advice or ADVICE}"
             )
 
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from numbers import Real
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, get_args
 
 import torch
@@ -31,6 +32,7 @@ from decodiloco.connect.guest import await_host
 from decodiloco.errors import ConfigDiffers
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.joining import as_config
+from decodiloco.learner.journal import JournaledMembership
 from decodiloco.learner.members import join_as_rank
 from decodiloco.learner.membership import Member, Membership
 from decodiloco.learner.ranks.wire import RankGroup, Wire, find_group
@@ -199,6 +201,8 @@ def _own_session(
     group: dist.ProcessGroup | None,
     is_score: bool,
 ) -> Session:
+    if Launch.read().member:
+        raise UsageError("this script would join a live run; retrain with the run's own script")
     learner, ranks = _meet_ranks(config, learner, trained, places, group)
     member = _join_member(config, learner, trained, places, ranks)
     host = REAL_HOST if places is None else places.host
@@ -306,6 +310,7 @@ def _join_member(
     trained: UserModel,
     places: Backends | None,
     ranks: RankGroup | None,
+    membership: type[Membership] = Membership,
 ) -> Member:
     """Joins as a whole learner, or as one of its ranks."""
     mark_kept(trained.module, trained.masters.values())
@@ -318,7 +323,7 @@ def _join_member(
         trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
         return tensors
 
-    return Membership(LearnerRuntime(config, learner, places), open_tensors)
+    return membership(LearnerRuntime(config, learner, places), open_tensors)
 
 
 def join_script(
@@ -336,8 +341,10 @@ def join_script(
     `defaults` are further settings with which the script creates the run.
     """
     launch = Launch.read()
-    if launch.stage_file:
+    if launch.stage_file or launch.member:
         shorten_own_errors()
+    if launch.member:
+        return _retrained_policy(launch, trained, length)
     is_launched = config is None
     parameter = next(trained.module.parameters(), None)
     if is_launched:
@@ -362,11 +369,10 @@ def join_script(
         identity.compare(check_model(config, trained, is_whole=ranks is None), launch)
         launch.mark("finished")
         raise SystemExit(0)
-    member = _join_member(config, learner, trained, places, ranks)
+    member = _join_member(config, learner, trained, places, ranks, JournaledMembership)
     if is_launched:
         _launched[:] = [(member, parameter)]
-    length = with_resumed_epochs(length, member)
-    length = length._replace(batch=allowed_batch(length.batch, member.opened, trained))
+    length = _length_in_run(length, member, trained)
     if ranks is None or not ranks.rank:
         identity.compare(member.opened, launch)
         compare_reference(member.opened, (defaults or {}).get("reference_digest"))
@@ -374,6 +380,21 @@ def join_script(
             compare_with_run(config, member, trained, length, may_set_end=places is None)
     rank_share = rank_tokens / (length.batch_tokens or 1)
     return SharedLength(member, length, trained.optimizers, config.here.batch_size_max, rank_share)
+
+
+def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) -> SharedLength:
+    identity = ScriptIdentity.of(launch, trained.optimizers)
+    mark_kept(trained.module, trained.masters.values())
+    member = resolve_name(launch.member)(launch.run, trained)
+    if differences := identity.differences(member.opened):
+        warn(f"this script differs from the one that created the run: {differences}")
+    length = _length_in_run(length, member, trained)
+    return SharedLength(member, length, trained.optimizers, member.rows_max, rank_share=1.0)
+
+
+def _length_in_run(length: ScriptLength, member: Member, trained: UserModel) -> ScriptLength:
+    length = with_resumed_epochs(length, member)
+    return length._replace(batch=allowed_batch(length.batch, member.opened, trained))
 
 
 def _check_first_join(parameter: Any) -> None:

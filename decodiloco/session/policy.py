@@ -339,7 +339,7 @@ class SharedLength(OwnLength):
     @property
     def _drift_max(self) -> int:
         steps = max(DRIFT_STEPS_MIN, self.member.view.inner_steps) * self._step_count
-        in_time = DRIFT_SECONDS * self.report.times.steps_per_second * self._step_count
+        in_time = DRIFT_SECONDS * self.member.view.steps_per_second * self._step_count
         return max(steps, int(min(in_time, DRIFT_SHARE_MAX * self.clock.total)))
 
     @property

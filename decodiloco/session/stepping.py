@@ -74,8 +74,10 @@ class StepReporter:
     def _report_shared(self, policy: SharedLength, report: StepReport) -> None:
         tokens, work = policy.begin_report(report.tokens)
         leave = "preempted" if policy.stages.has_sigterm else report.leave
+        pace = round(policy.report.times.steps_per_second)
+        report = report._replace(tokens=tokens, leave=leave, work=work, steps_per_second=pace)
         with policy.stages.following_forks():
-            self._member.step(report._replace(tokens=tokens, leave=leave, work=work))
+            self._member.step(report)
             if self._member.view.is_held:  # perhaps for a learner that has failed
                 policy.stages.launch.mark("steady")
                 self._hold()

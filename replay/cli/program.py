@@ -5,6 +5,7 @@ Heavy modules are imported inside the commands to keep `replay --help` fast.
 
 from __future__ import annotations
 
+from decodiloco.cli.options import TakesCommand
 from decodiloco.process.command_line import (
     examples,
     new_program,
@@ -92,8 +93,10 @@ app.command(
 )(diff)
 app.command(
     short_help="Repeat a run's training and compare every delta.",
+    cls=TakesCommand,
     epilog=examples(
         "replay retrain runs/demo",
+        "replay retrain runs/train --learner b --until-merge 40 -- python train.py",
         "replay retrain demo.tape --learner b --until 400 --data 'texts/**/*.txt' --json",
     ),
 )(retrain)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.cli.options import given_command
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
 from decodiloco.process.progress import progress
 from replay.cli.options import (
@@ -252,6 +253,7 @@ def _report_alarm(alarm: Alarm, path: Path | None, as_json: bool) -> None:
 
 
 def retrain(
+    context: typer.Context,
     place: TapeArgument = DEFAULT_RUN,
     data: Annotated[
         str | None,
@@ -267,6 +269,9 @@ def retrain(
     until: Annotated[
         int | None, typer.Option(min=1, metavar="POSITION", help="Stop after this position.")
     ] = None,
+    until_merge: Annotated[
+        int | None, typer.Option(min=1, metavar="MERGE", help="Stop after this merge.")
+    ] = None,
     evaluate: Annotated[
         int | None,
         typer.Option(min=1, metavar="MERGES", help="Report validation loss every MERGES merges."),
@@ -277,13 +282,13 @@ def retrain(
 ) -> None:
     """Retrain the learners of a run and compare every delta with the tape.
 
-    The learners read the same text from the same cursors, apply the same merges at the same
-    steps, and stop and rejoin as recorded. Each merge is recomputed from their deltas.
+    The learners read the same data, apply the same merges at the same steps, and stop and rejoin as
+    recorded. For a script's run, add `-- COMMAND`: it runs in a temporary copy of this folder, and
+    may use a debugger. For the built-in trainer, each merge is recomputed too.
 
-    If this machine has the recorded fingerprint (processor, versions, threads), every delta, every
-    merge and the final model must match bit for bit. Otherwise the command reports the first
-    difference and exits 1. On another machine it only measures the distance to the stored deltas,
-    which proves nothing, and exits 0.
+    If this machine has the recorded fingerprint (processor, versions, threads), all must match bit
+    for bit, or the command reports the first difference and exits 1. On another machine it only
+    measures the distance to the stored deltas, which proves nothing, and exits 0.
 
     A blob that differs is replaced by the stored one so that the rest can still be compared. If
     that is missing, the exit code is 1, or 3 if retention deleted it. On a synthetic tape nothing
@@ -291,12 +296,20 @@ def retrain(
     """
     from replay.retrain.result import report_lines, result_as_json
     from replay.retrain.retraining import RetrainScope, retrain_source
+    from replay.retrain.script_retraining import retrain_script
 
     started_seconds = time.perf_counter()
+    if until and until_merge:
+        raise UsageError("give only one of --until and --until-merge")
     source = find_tape(place, store, store_endpoint)
-    scope = RetrainScope(tuple(learner or ()), until, evaluate)
-    with progress("retraining") as report_progress:
-        result = retrain_source(source, data, scope, report_progress)
+    scope = RetrainScope(tuple(learner or ()), until, evaluate, until_merge)
+    if command := given_command(context):
+        if data or evaluate:
+            raise UsageError("--data and --evaluate are for the built-in trainer, not for a script")
+        result = retrain_script(source, scope, command, print_note)
+    else:
+        with progress("retraining") as report_progress:
+            result = retrain_source(source, data, scope, report_progress)
     for line in report_lines(result):
         print(line)
     if as_json:

@@ -16,7 +16,7 @@ from decodiloco.learner.checkpoint.format import MOMENT_PREFIX, RawArrays
 from decodiloco.learner.machine.residuals import RESIDUAL_PREFIX
 from decodiloco.merge.order import MergedFragment, MergeOrder, VersionName
 from decodiloco.merge.versions import VersionReader
-from decodiloco.store.formats.tensors import read_raw, read_tensors
+from decodiloco.store.formats.tensors import PreparedBlob, read_raw, read_tensors
 from decodiloco.store.keys import (
     VersionManifests,
     key_of_checkpoint,
@@ -26,6 +26,7 @@ from decodiloco.store.keys import (
 from decodiloco.store.run.opening import Opening
 from replay.retrain.merged_model import tensors_of
 from replay.retrain.result import (
+    DeltaDistance,
     IncarnationResult,
     RetrainDifference,
     RetrainResult,
@@ -33,7 +34,7 @@ from replay.retrain.result import (
 )
 from replay.retrain.retrained_learner import RecomputedCheckpoint, RecomputedDelta
 from streams.codec import pack
-from streams.events import FragmentMerged, RunClosed
+from streams.events import DeltaOffered, FragmentMerged, RunClosed
 from streams.manifest import Manifest
 
 
@@ -55,27 +56,34 @@ class TapeComparator:
         offer, actual = recomputed.offer, recomputed.encoded.manifest
         if self._result.synthetic:
             return actual
-        row.deltas.compared += 1
-        where = offer.learner, offer.learner_step, offer.fragment
-        must_match = not row.fingerprint_differences
         if pack(recomputed.cursor) != offer.cursor:
             description = f"the recomputed data cursor {recomputed.cursor} differs from the tape"
-            difference = RetrainDifference(recomputed.position, description, *where)
-            self._result.add_difference(difference, must_match)
-        if actual == offer.manifest:
-            row.deltas.identical += 1
+            self._add_difference(row, recomputed.position, offer, description)
+        if self.compare_delta(row, recomputed.position, offer, recomputed.encoded) is None:
             return actual
-        description = _other_digest("delta", actual, offer.manifest)
-        difference = RetrainDifference(recomputed.position, description, *where)
-        self._result.add_difference(difference, must_match)
+        self._result.replaced_by_stored += 1
+        return offer.manifest
+
+    def compare_delta(
+        self, row: IncarnationResult, position: int, offer: DeltaOffered, encoded: PreparedBlob
+    ) -> DeltaDistance | None:
+        """Returns the distance if the stored delta differs and is readable."""
+        row.deltas.compared += 1
+        if encoded.manifest == offer.manifest:
+            row.deltas.identical += 1
+            return None
+        description = _other_digest("delta", encoded.manifest, offer.manifest)
         try:
             recorded = read_tensors(self._store, key_of_offer(self._run, offer), offer.manifest)
         except (BlobMissing, BlobCorrupt):
             row.deltas.unread += 1
-            return actual
-        row.distances.append(delta_distance(tensors_of(recomputed.encoded), recorded))
-        self._result.replaced_by_stored += 1
-        return offer.manifest
+            self._add_difference(row, position, offer, description)
+            return None
+        distance = delta_distance(tensors_of(encoded), recorded)
+        row.distances.append(distance)
+        description += f" (relative error {distance.relative:.2e})"
+        self._add_difference(row, position, offer, description)
+        return distance
 
     def choose_moments(
         self, row: IncarnationResult, recomputed: RecomputedCheckpoint
@@ -158,6 +166,13 @@ class TapeComparator:
                 f"{closed.digest.hex()[:16]}"
             )
             self._result.add_difference(RetrainDifference(position, description), True)
+
+    def _add_difference(
+        self, row: IncarnationResult, position: int, offer: DeltaOffered, description: str
+    ) -> None:
+        where = offer.learner, offer.learner_step, offer.fragment
+        difference = RetrainDifference(position, description, *where)
+        self._result.add_difference(difference, not row.fingerprint_differences)
 
     def _can_read(self, version: VersionName) -> bool:
         try:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import Changes, with_change
-from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
+from decodiloco.learner.machine.outbox import ADOPTIONS_MAX, split_journal_piece
 from decodiloco.learner.machine.rounds import needs_healing
 from decodiloco.learner.machine.state import RUN_START, RunClock
 from decodiloco.merge.gates import NOT_FINITE
@@ -93,6 +93,7 @@ class IncarnationHistory:
     reported_step: int = 0
     reported_position: int = 0
     written: set[int] = field(default_factory=set)
+    journal: bytearray = field(default_factory=bytearray)  # of a script
 
     def is_fully_reported(self, position: int, step: int) -> bool:
         """Whether the tape has all adoptions before the checkpoint at this position and step.
@@ -158,6 +159,7 @@ class TrainingHistory:
     """
 
     incarnations: dict[int, IncarnationHistory] = field(default_factory=dict)
+    checkpoints: dict[int, CheckpointStored] = field(default_factory=dict)  # by position
     clocks: dict[Version, RunClock] = field(default_factory=dict)
     merged_at: dict[int, int] = field(default_factory=dict)
     version_uses: Counter[Version] = field(default_factory=Counter)
@@ -231,6 +233,7 @@ class _HistoryReader:
         self._offers: dict[int, DeltaOffered] = {}
         self._is_fork = opening.parent is not None
         self._inherited = inherited_checkpoints(opening)
+        self._history.checkpoints |= self._inherited
         self._checkpoints: list[tuple[int, CheckpointStored]] = list(self._inherited.items())
         # By the position of each event that names a checkpoint: that of the first, and its learner.
         self._named: dict[int, tuple[int, str]] = {}
@@ -309,7 +312,7 @@ class _HistoryReader:
         self._note_adoptions(incarnation, position, event)
         incarnation.tokens_by_step[event.learner_step] = event.tokens_trained
         incarnation.boundary_after(event.learner_step).offers[position] = event
-        self._extend(incarnation, position, event.learner_step)
+        self._extend(incarnation, position, event)
 
     def _check_residual(self, position: int, event: DeltaOffered, at: int) -> None:
         """A residual must come from a merged offer of the same learner and fragment."""
@@ -345,8 +348,9 @@ class _HistoryReader:
         boundary = incarnation.boundary_after(event.learner_step)
         if boundary.checkpoint is None or boundary.checkpoint[1].manifest != event.manifest:
             boundary.checkpoint = position, event
+            self._history.checkpoints[position] = event
         self._named[position] = boundary.checkpoint[0], event.learner
-        self._extend(incarnation, position, event.learner_step)
+        self._extend(incarnation, position, event)
 
     def _left(self, position: int, event: LearnerLeft) -> None:
         incarnation = self._incarnation_of(position, event)
@@ -382,9 +386,15 @@ class _HistoryReader:
             )
         return incarnation
 
-    def _extend(self, incarnation: IncarnationHistory, position: int, step: int) -> None:
-        incarnation.last_step = max(incarnation.last_step, step)
+    def _extend(
+        self, incarnation: IncarnationHistory, position: int, event: DeltaOffered | CheckpointStored
+    ) -> None:
+        incarnation.last_step = max(incarnation.last_step, event.learner_step)
         incarnation.last_position = position
+        offset, piece = split_journal_piece(event.journal)
+        if offset > len(incarnation.journal):
+            raise Differs(f"the journal of learner {event.learner} has a gap", position)
+        incarnation.journal[offset : offset + len(piece)] = piece
 
     def _note_adoptions(
         self,
@@ -512,23 +522,23 @@ class _HistoryReader:
         """For carry: finds the learner's newest offer that each adopted version contains."""
         versions = list(incarnation.joined.versions)
         bases = [incarnation.joined.learner_step] * self._fragments
+        merged_steps: dict[Version, int] = {}
+        for position, offer in events.offers:
+            key = offer.fragment, self._versions.get(position, -1)
+            merged_steps[key] = max(merged_steps.get(key, 0), offer.learner_step)
         for step, boundary in sorted(incarnation.boundaries.items()):
             for index, adoption in enumerate(boundary.adoptions):
                 fragment = adoption.fragment
-                merged = [
-                    offer.learner_step
-                    for position, offer in events.offers
-                    if offer.fragment == fragment
-                    and versions[fragment] < self._versions.get(position, -1) <= adoption.version
-                    and offer.learner_step > bases[fragment]
-                ]
+                new_versions = range(versions[fragment] + 1, adoption.version + 1)
+                steps = (merged_steps.get((fragment, version), 0) for version in new_versions)
+                merged = [each for each in steps if each > bases[fragment]]
                 merged_step = None if boundary.is_reset else max(merged, default=None)
                 boundary.adoptions[index] = replace(adoption, merged_step=merged_step)
                 versions[fragment] = adoption.version
                 bases[fragment] = step if boundary.is_reset else merged_step or bases[fragment]
 
     def _count_uses(self, incarnation: IncarnationHistory) -> None:
-        """Drops adoptions after the last step to retrain, and computes the reference counts."""
+        """Computes the reference counts, without the adoptions after the last step to retrain."""
         history = self._history
         if incarnation.last_position == incarnation.incarnation:
             return  # no offers or checkpoints, so it is not retrained
@@ -537,9 +547,8 @@ class _HistoryReader:
         if incarnation.moments_position:
             history.checkpoint_uses[incarnation.moments_position] += 1
         for step, boundary in sorted(incarnation.boundaries.items()):
-            if step >= incarnation.last_step and not boundary.is_reset:
-                boundary.adoptions = []
-            for adoption in boundary.adoptions:
+            is_applied = step < incarnation.last_step or boundary.is_reset
+            for adoption in boundary.adoptions if is_applied else ():
                 history.version_uses[(adoption.fragment, adoption.version)] += 1
             for at in boundary.residuals(history.merged_at if history.is_synthetic else None):
                 history.residual_uses[at] += 1

@@ -151,6 +151,7 @@ class RetrainResult:
     horizon: BlobHorizon = NO_HORIZON
     first_difference: RetrainDifference | None = None
     first_failure: RetrainDifference | None = None  # the first difference where a match is required
+    is_script: bool = False  # then the merges are the stored ones
 
     def add_difference(self, difference: RetrainDifference, is_failure: bool) -> None:
         """Keeps the difference and the failure with the lowest tape positions."""
@@ -253,7 +254,7 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         IncarnationResult("all", len(rows), (), steps, adoptions, result.deltas, result.checkpoints)
     )
     yield ""
-    if not result.synthetic:
+    if not (result.synthetic or result.is_script):
         merges = result.merges
         yield f"merges     {merges.compared:,} recomputed, {merges.identical:,} identical"
         if result.models.compared:
@@ -280,7 +281,10 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         yield (f"validation loss {point.loss:.4f} at merge {point.step:,}, {point.tokens:,} tokens")
     if result.first_difference is not None and result.first_failure is None:
         yield f"first difference: {format_difference(result.first_difference)}"
-    if not (result.ok or result.is_text_checked):
+    if result.is_script and result.first_failure is not None:
+        yield "either the script, its arguments or its data have changed, or it is not"
+        yield "deterministic: seed all generators, and see torch.use_deterministic_algorithms"
+    elif not (result.ok or result.is_text_checked or result.is_script):
         yield "the tape has no digest of the training text; check that it is the right one (--data)"
     yield verdict(result)
 

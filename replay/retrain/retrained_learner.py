@@ -8,7 +8,7 @@ A `Workload` is what is trained under a tape: the model, its optimizer and its d
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Protocol
 
 import torch
@@ -22,11 +22,9 @@ from decodiloco.fragments.trained_tensors import layout_difference, trained_tens
 from decodiloco.learner.checkpoint.format import RawArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState
 from decodiloco.learner.device_link import DeviceLink, HostTensors, formats_of
-from decodiloco.learner.machine.residuals import EncodedResidual, residuals_to_arrays
+from decodiloco.learner.machine.residuals import residuals_to_arrays
 from decodiloco.learner.machine.state import RunClock
-from decodiloco.learner.tensors.anchors import Anchors, Arrays, HostCopy
-from decodiloco.learner.tensors.delta import encode_delta
-from decodiloco.rules_versions import rules_of
+from decodiloco.learner.tensors.anchors import Anchors, Arrays
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats.tensors import PreparedBlob, encode_raw, read_raw
 from decodiloco.store.run.opening import Opening
@@ -36,6 +34,7 @@ from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import Corpus
 from decodiloco.training.text.shards import Cursor
 from decodiloco.training.trainer import open_batches, seed_random_states, train_one_step
+from replay.retrain.delta_encoder import DeltaEncoder
 from replay.retrain.history import BatchSizes, IncarnationHistory, StepBoundary, TrainingHistory
 from streams.codec import unpack
 from streams.errors import Unreadable, UsageError
@@ -50,13 +49,13 @@ TakeVersion = Callable[[int, int], Arrays]
 
 @dataclass(frozen=True, slots=True)
 class RunContext:
-    """State shared by all incarnations. `residuals` is keyed by offer position."""
+    """State shared by all incarnations."""
 
     opening: Opening
     workload: Workload
     history: TrainingHistory
     take_version: TakeVersion
-    residuals: dict[int, EncodedResidual] = field(default_factory=dict)
+    encoder: DeltaEncoder
 
     def __post_init__(self) -> None:
         """Raises UsageError if the run does not train the workload's model."""
@@ -64,17 +63,8 @@ class RunContext:
         difference = layout_difference(built_in.layout(run), self.opening.layout)
         if difference is not None:
             raise UsageError(
-                f"run {run.name} trains a custom model ({difference}); only runs of the "
-                "built-in trainer can be retrained"
+                f"run {run.name} trains a custom model ({difference}); pass its script after `--`"
             )
-
-    def take_residual(self, position: int) -> EncodedResidual:
-        """Consumes one use of an offer's residual, and frees it after the last use."""
-        residual, uses = self.residuals[position], self.history.residual_uses
-        uses[position] -= 1
-        if not uses[position]:
-            del self.residuals[position]
-        return residual
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +149,7 @@ class RetrainedLearner:
             if history.is_synthetic and position not in history.merged_at:
                 continue
             copy = self._anchors.copy(self._live[offer.fragment], offer.fragment, self.step)
-            encoded = self._encode_delta(copy, position, offer)
+            encoded = self._context.encoder.encode(copy, position, offer)
             yield RecomputedDelta(position, offer, encoded, self._loop.cursor)
         if boundary.is_reset:
             self._adopt(boundary)
@@ -172,7 +162,7 @@ class RetrainedLearner:
             arrays = self._capture()
             if not history.is_synthetic:
                 arrays |= residuals_to_arrays(
-                    {at: self._context.take_residual(at) for at in stored.residuals}
+                    {at: self._context.encoder.take_residual(at) for at in stored.residuals}
                 )
             is_reported = self.incarnation.is_fully_reported(position, self.step)
             yield RecomputedCheckpoint(position, stored, encode_raw(arrays), arrays, is_reported)
@@ -180,18 +170,6 @@ class RetrainedLearner:
     def _capture(self) -> RawArrays:
         store = MemoryStore(_KEY)
         return read_raw(store, _KEY, self._inner.capture().store(store, lambda _: _KEY, {}))
-
-    def _encode_delta(self, copy: HostCopy, position: int, offer: DeltaOffered) -> PreparedBlob:
-        """Encodes a delta with the offer's residuals, and keeps the new residual if it is used."""
-        context, codecs = self._context, self._context.opening.run.codecs
-        residuals = (
-            tuple(map(context.take_residual, offer.residuals)) if codecs.feeds_back else None
-        )
-        with_activity = rules_of(context.history.rules).compares_like_work
-        encoded, residual = encode_delta(copy, offer.manifest.codec, residuals, with_activity)
-        if residual is not None and context.history.residual_uses[position]:
-            context.residuals[position] = residual
-        return encoded
 
     def _adopt(self, boundary: StepBoundary | None) -> None:
         if boundary is None or not boundary.adoptions:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -30,11 +30,10 @@ from decodiloco.training.text.corpus import Corpus, read_corpus
 from decodiloco.training.text.shards import Cursor
 from replay.errors import Differs, NotReached
 from replay.retrain.comparator import TapeComparator
+from replay.retrain.delta_encoder import DeltaEncoder
 from replay.retrain.history import (
     IncarnationHistory,
     TrainingHistory,
-    as_stored,
-    inherited_checkpoints,
     read_history,
 )
 from replay.retrain.merged_model import RetrainedModel
@@ -72,6 +71,7 @@ from streams.events import (
     LearnerJoined,
     RoundOpened,
     RunClosed,
+    RunOpened,
 )
 
 
@@ -86,6 +86,25 @@ class RetrainScope:
     learners: Sequence[str] = ()
     until: int | None = None
     evaluate_merges: int | None = None
+    until_merge: int | None = None  # in place of `until`
+
+    def on_tape(self, run: str, records: Sequence[Envelope]) -> RetrainScope:
+        """With the last position in `until`. Raises NotReached for what the tape lacks."""
+        known = sorted({x.event.learner for x in records if isinstance(x.event, LearnerJoined)})
+        for name in self.learners:
+            if name not in known:
+                raise NotReached(
+                    f"run {run}: no learner {name} on this tape; there are {', '.join(known)}"
+                )
+        if self.until_merge is None:
+            return replace(self, until=min(self.until or len(records), len(records)))
+        merges = {x.event.step: x.position for x in records if isinstance(x.event, FragmentMerged)}
+        if self.until_merge not in merges:
+            raise NotReached(
+                f"run {run}: no merge {self.until_merge} on this tape; it has merges "
+                f"{min(merges, default=0)} to {max(merges, default=0)}"
+            )
+        return replace(self, until=merges[self.until_merge])
 
     def includes(self, learner: str) -> bool:
         return not self.learners or learner in self.learners
@@ -100,25 +119,17 @@ def retrain_source(
     """Retrains a tape. `data` overrides the location of the training text."""
     records = list(source.envelopes())
     opened = opening_event(records[0] if records else None, source)
-    events = (record.event for record in records)
-    known = sorted({event.learner for event in events if isinstance(event, LearnerJoined)})
-    for name in scope.learners:
-        if name not in known:
-            raise NotReached(
-                f"run {source.run}: no learner {name} on this tape; there are {', '.join(known)}"
-            )
+    scope = scope.on_tape(source.run, records)
     horizon = horizon_of(records)
-    if scope.learners and horizon.position:
-        raise horizon.beyond_horizon(
-            source.run, "the stored work of the learners that are not retrained"
-        )
     store = source.open_store(opened)
     try:
-        opening = read_opening(store, opened)
-        for _ in fold_checked(records, opening):
-            pass  # reject an invalid tape before training
+        opening = checked_opening(records, store, opened)
         run = opening.run
         check_reproducible(run)
+        if scope.learners and horizon.position:
+            raise horizon.beyond_horizon(
+                source.run, "the stored work of the learners that are not retrained"
+            )
         training = run.training if data is None else run.training.model_copy(update={"data": data})
         try:
             corpus = read_corpus(training, run.model.context)
@@ -132,6 +143,14 @@ def retrain_source(
         raise horizon.beyond_horizon(source.run, f"a required blob ({error})") from error
     finally:
         store.close()
+
+
+def checked_opening(records: Sequence[Envelope], store: BlobStore, opened: RunOpened) -> Opening:
+    """Raises Differs for an invalid tape, before any training."""
+    opening = read_opening(store, opened)
+    for _ in fold_checked(records, opening):
+        pass
+    return opening
 
 
 def retrain_tape(
@@ -151,7 +170,9 @@ def retrain_tape(
     tape is inconsistent. Raises BlobMissing or BlobCorrupt if the initial fragments, or the deltas
     of learners outside the scope, cannot be read.
     """
-    _check_one_rank(records, scope)
+    for record in records[: scope.until]:
+        if isinstance(record.event, LearnerJoined) and scope.includes(record.event.learner):
+            check_one_rank(record.position, record.event)
     is_text_checked = check_text(records, corpus) | _check_cursors(records, corpus, scope)
     workload = BuiltInWorkload(opening.run, corpus)
     result = train_under_tape(records, opening, store, workload, scope, report_progress)
@@ -216,19 +237,16 @@ def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainSc
     return is_confirmed
 
 
-def _check_one_rank(records: Sequence[Envelope], scope: RetrainScope) -> None:
-    """Raises UsageError for an incarnation of several ranks within the scope."""
-    for record in records[: scope.until]:
-        event = record.event
-        if isinstance(event, LearnerJoined) and scope.includes(event.learner):
-            ranks = fingerprint_fields(event.fingerprint).get("ranks", "1")
-            if ranks != "1":
-                raise UsageError(
-                    f"learner {event.learner}, which joined at position {record.position}, trained "
-                    f"on {ranks} ranks; one process cannot repeat the order in which they summed "
-                    "gradients. Choose other learners with --learner, or stop earlier with "
-                    "--until; `replay verify` checks every merge"
-                )
+def check_one_rank(position: int, joined: LearnerJoined) -> None:
+    """Raises UsageError for an incarnation of several ranks."""
+    ranks = fingerprint_fields(joined.fingerprint).get("ranks", "1")
+    if ranks != "1":
+        raise UsageError(
+            f"learner {joined.learner}, which joined at position {position}, trained on {ranks} "
+            "ranks; one process cannot repeat the order in which they summed gradients. Choose "
+            "other learners with --learner, or stop earlier with --until; `replay verify` checks "
+            "every merge"
+        )
 
 
 class _Retraining:
@@ -244,12 +262,12 @@ class _Retraining:
         self._workload = workload
         recorded = VersionReader(store)
         self._model = RetrainedModel(opening, recorded, history)
-        self._context = RunContext(opening, workload, history, self._model.take_version)
+        encoder = DeltaEncoder(opening, history)
+        self._context = RunContext(opening, workload, history, self._model.take_version, encoder)
         self._comparator = TapeComparator(opening, recorded, self.result)
         self._evaluated = workload.model()
         self._learners: dict[int, RetrainedLearner] = {}
         self._moments: dict[int, RawArrays] = {}
-        self._checkpoints = inherited_checkpoints(opening)
         self._cursors: dict[str, Cursor] = {}
         self._tokens = opening.tokens
 
@@ -281,8 +299,6 @@ class _Retraining:
                 self._model.add_delta(position, event, event.manifest)
                 self.result.stored_deltas += 1
             case CheckpointStored() | CheckpointWritten():
-                if position in self._history.checkpoint_uses:
-                    self._checkpoints[position] = as_stored(event)
                 if event.incarnation in self._history.incarnations:
                     self._train_to(event.incarnation, event.learner_step)
                     self._drop_if_finished(position, event.incarnation)
@@ -319,7 +335,7 @@ class _Retraining:
         position = incarnation.moments_position
         moments = self._moments.get(position)
         if moments is None:
-            stored = self._checkpoints[position]
+            stored = self._history.checkpoints[position]
             if is_deleted_from(self._store, self._opening.run, stored):
                 raise deleted_checkpoint_error(self._opening.run, stored)
             key = key_of_checkpoint(self._opening.run.name, stored)
@@ -414,6 +430,10 @@ def check_reproducible(run: RunConfig) -> None:
 
     Activation checkpointing changes no bit.
     """
+    if run.is_scripted:
+        raise UsageError(
+            f"a script trained run {run.name}; add its command: `replay retrain RUN -- COMMAND`"
+        )
     used = {
         "model.from": run.model.source,
         "training.micro_batch_sequences": run.training.micro_batch_sequences,

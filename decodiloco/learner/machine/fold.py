@@ -93,6 +93,8 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return checkpoints.on_upload(state, event)
         case local.DiskPruned():
             return checkpoints.on_pruned(state, event)
+        case local.JournalExtended():
+            return replace(state, journal=state.journal + event.entry)
         case local.MessageSent():
             return outbox.on_message_sent(state, event.message)
         case local.InFlightReleased():
@@ -276,6 +278,7 @@ def _on_delta_offered(state: LearnerState, event: events.DeltaOffered) -> Learne
         return state
     sent = (*state.sent, residuals.sent_offer(state.position, event))
     tokens = max(state.offered_tokens, event.tokens_trained)
+    state = outbox.on_journal_recorded(state, event.journal)
     return replace(outbox.on_message_recorded(state, event.said), sent=sent, offered_tokens=tokens)
 
 
@@ -308,5 +311,6 @@ def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -
 def _on_own_checkpoint(
     state: LearnerState, event: events.CheckpointStored | events.CheckpointWritten
 ) -> LearnerState:
-    is_ours = event.incarnation == state.incarnation
-    return outbox.on_message_recorded(state, event.said) if is_ours else state
+    if event.incarnation != state.incarnation:
+        return state
+    return outbox.on_message_recorded(outbox.on_journal_recorded(state, event.journal), event.said)

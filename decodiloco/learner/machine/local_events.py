@@ -192,6 +192,12 @@ class Downloaded(Value):
     busy_seconds: float = 0.0
 
 
+class JournalExtended(Value):
+    """The script's journal has a further entry."""
+
+    entry: bytes
+
+
 class MessageSent(Value):
     """This message is in flight to the inbox."""
 
@@ -232,6 +238,7 @@ LocalEvent = (
     | DiskPruned
     | LatencyMeasured
     | Downloaded
+    | JournalExtended
     | MessageSent
     | InFlightReleased
     | LeaveRequested

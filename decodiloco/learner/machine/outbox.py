@@ -14,7 +14,7 @@ from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
 from decodiloco.learner.machine.state import DraftCheckpoint, DraftOffer, LearnerState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import LOW_RATE_MIN, Adoption, Moments, ScriptWork
+from streams.event_parts import JOURNAL_BYTES_MAX, LOW_RATE_MIN, Adoption, Moments, ScriptWork
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -26,6 +26,8 @@ from streams.events import (
 from streams.value import replace
 
 ADOPTIONS_MAX = 64  # the limit of `adopted` and `held` in an event
+OFFSET_BYTES = 5  # at the start of a piece of the journal
+RESIDUALS_BESIDE_JOURNAL_MAX = 512  # more leave it no room in the message of a checkpoint
 
 
 def has_message(state: LearnerState) -> bool:
@@ -96,6 +98,26 @@ def on_message_recorded(state: LearnerState, number: int) -> LearnerState:
     return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
 
 
+def on_journal_recorded(state: LearnerState, piece: bytes) -> LearnerState:
+    """Pieces overlap if a leaving learner has sent one before the tape had the last."""
+    offset, recorded = split_journal_piece(piece)
+    end = offset + len(recorded)
+    if end <= state.journal_offset:
+        return state
+    return replace(state, journal=state.journal[end - state.journal_offset :], journal_offset=end)
+
+
+def split_journal_piece(piece: bytes) -> tuple[int, bytes]:
+    """Its offset in the incarnation's journal, and its bytes."""
+    return int.from_bytes(piece[:OFFSET_BYTES]), piece[OFFSET_BYTES:]
+
+
+def _journal_piece(state: LearnerState) -> bytes:
+    if not state.journal:
+        return b""
+    return (state.journal_offset.to_bytes(OFFSET_BYTES) + state.journal)[:JOURNAL_BYTES_MAX]
+
+
 def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
     copy, adopted = draft.copy, _reportable_adoptions(state, draft)
     return DeltaOffered(
@@ -124,6 +146,7 @@ def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
         cooldown=state.cooldown,
         low_rate=_low_rate(state, draft.movement, copy.inner_steps),
         work=_work_to_report(state),
+        journal=_journal_piece(state),
     )
 
 
@@ -149,6 +172,8 @@ def _checkpoint_message(state: LearnerState, draft: DraftCheckpoint) -> LearnerM
         "manifest": record.manifest,
         "parts": record.parts,
     }
+    if len(record.residuals) <= RESIDUALS_BESIDE_JOURNAL_MAX:
+        fields["journal"] = _journal_piece(state)
     if not draft.is_on_disk:
         return CheckpointStored(**fields)
     held = tuple(each for each in state.adoptions if each.learner_step <= record.learner_step)

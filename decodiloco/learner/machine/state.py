@@ -283,6 +283,8 @@ class LearnerState(Value):
     # Merges name offers by position only, so the learner remembers which ones are its own.
     sent: tuple[SentOffer, ...] = ()
     adoptions: tuple[Adoption, ...] = ()  # not reported yet; the next offer or leave carries them
+    journal: bytes = b""  # the part that the tape lacks; a refused offer does not record its piece
+    journal_offset: int = 0  # the bytes that the tape has
     step: int = 0  # the newest merge on the tape
     # Of the newest merge in the model. It changes at joins and adoptions only, so that the learning
     # rate of every step can be recomputed from the tape.

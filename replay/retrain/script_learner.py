@@ -1,0 +1,207 @@
+"""The tensors of a script's incarnation under its history: deltas, merges and checkpoints.
+
+Merged versions come from the store, so the other learners need not be retrained.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from decodiloco.errors import BlobMissing
+from decodiloco.learner.device_link import HostTensors
+from decodiloco.learner.joining import fingerprint
+from decodiloco.learner.machine.residuals import (
+    EncodedResidual,
+    residuals_from_arrays,
+    residuals_to_arrays,
+)
+from decodiloco.learner.machine.state import Residual
+from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.learner.tensors.version_part import Version
+from decodiloco.merge.order import VersionName
+from decodiloco.merge.versions import VersionReader
+from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.store.backends.open_store import open_store
+from decodiloco.store.formats.tensors import read_tensors
+from decodiloco.store.keys import checkpoint_key, key_of_buffers, manifests_of
+from decodiloco.store.run.opening import Opening
+from replay.retrain.comparator import TapeComparator
+from replay.retrain.delta_encoder import DeltaEncoder
+from replay.retrain.history import StepBoundary, read_history
+from replay.retrain.result import IncarnationResult, RetrainResult, fingerprint_differences
+from replay.retrain.script_job import JobFolder, ScriptOutcome
+from replay.state.rebuild import read_opening
+from streams.envelope import Envelope
+from streams.events import BuffersStored, DeltaOffered, FragmentMerged, RunOpened
+
+ByFragment = Callable[[int], bool]
+
+
+class ScriptLearner:
+    """Call `load` first. Its methods raise BlobMissing for what the store no longer has."""
+
+    def __init__(self, folder: JobFolder, trained: UserModel) -> None:
+        self._folder = folder
+        self._job = job = folder.read_job()
+        self._records = folder.read_tape()
+        self._store = open_store(job.store, job.store_endpoint)
+        self._recomputed = open_store(folder.path.as_uri())  # checkpoints
+        opened = self._records[0].event
+        assert isinstance(opened, RunOpened)
+        self.opening = read_opening(self._store, opened)
+        self.tensors = LearnerTensors(self.opening, trained)
+        self.has_unmatched_checkpoint = False  # of this step; its digest is not the tape's
+        self._history = read_history(self._records, self.opening)
+        self.incarnation = self._history.incarnations[job.incarnation]
+        self._step = self.incarnation.joined.learner_step
+        self._versions = RecordedVersions(self._records, self.opening)
+        self._reader = VersionReader(self._store)
+        self._encoder = DeltaEncoder(self.opening, self._history)
+        self._checkpoint_residuals: dict[int, EncodedResidual] = {}
+        device = next(iter(self.tensors.parameters.values())).device
+        others = fingerprint_differences(fingerprint(device), self.incarnation.joined.fingerprint)
+        self._row = IncarnationResult(self.incarnation.learner, job.incarnation, others)
+        self._result = RetrainResult(self.opening.run.name)
+        self._comparator = TapeComparator(self.opening, self._reader, self._result)
+
+    @property
+    def is_at_last_step(self) -> bool:
+        return self._step >= self._job.last_step
+
+    def load(self) -> None:
+        """As a join does: the versions, then a checkpoint, then the running statistics."""
+        for fragment, version in enumerate(self.incarnation.joined.versions):
+            self.tensors.adopt(fragment, self._fetch(fragment, version), None, overwrite=True)
+        if self.incarnation.moments_position:
+            self._restore(self.incarnation.moments_position)
+        elif self.opening.parent and self.opening.parent.is_rollback:
+            self.tensors.reset_optimizers()
+        self._load_statistics()
+
+    def end_step(self, script_step: int, is_late: ByFragment) -> None:
+        """Does what the learner did after its next step. A late fragment waits for `adopt`."""
+        self._step += 1
+        self._row.steps += 1
+        self.has_unmatched_checkpoint = False
+        boundary = self._boundary
+        for position, offer in boundary.offers.items():
+            self._compare(position, offer, script_step)
+        self.adopt(lambda fragment: not is_late(fragment))
+        if boundary.is_reset:
+            self.tensors.reset_optimizers()
+        if boundary.checkpoint is not None:
+            position, stored = boundary.checkpoint
+            take = self._encoder.take_residual
+            self._checkpoint_residuals = {at: take(at) for at in stored.residuals}
+            if position in self._job.checkpoints:
+                self.capture()
+
+    def adopt(self, is_due: ByFragment) -> None:
+        """Applies those of the current step's merges whose fragment is due."""
+        boundary = self._boundary
+        for each in boundary.adoptions:
+            if is_due(each.fragment):
+                version = self._fetch(each.fragment, each.version)
+                self.tensors.adopt(each.fragment, version, each.merged_step, boundary.is_reset)
+                self._row.adoptions += 1
+
+    def show(self, merge: int) -> None:
+        versions = enumerate(self._versions.at_merge(merge))
+        self.tensors.show_merged({index: self._fetch(index, number) for index, number in versions})
+
+    def capture(self) -> None:
+        """Its digest differs if a generator is not seeded. The deltas show whether that matters."""
+        assert self._boundary.checkpoint is not None
+        position, stored = self._boundary.checkpoint
+        extra = residuals_to_arrays(self._checkpoint_residuals)
+        captured = self.tensors.capture()
+        [manifest], _ = self.tensors.save_checkpoint(
+            self._recomputed, captured, stored.learner, stored.learner_step, extra
+        )
+        self._folder.write_manifest(position, manifest)
+        self.has_unmatched_checkpoint = manifest != stored.manifest
+
+    def write_outcome(self, missing_blob: str) -> None:
+        first = self._result.first_difference
+        outcome = ScriptOutcome(self._row, first, self.is_at_last_step, missing_blob)
+        self._folder.write_outcome(outcome)
+
+    @property
+    def _boundary(self) -> StepBoundary:
+        return self.incarnation.boundaries.get(self._step) or StepBoundary()
+
+    def _compare(self, position: int, offer: DeltaOffered, script_step: int) -> None:
+        copy = self.tensors.copy(offer.fragment, self._step)
+        encoded = self._encoder.encode(copy.value, position, offer)
+        if position > self._job.compared_position:
+            return
+        self._comparator.compare_delta(self._row, position, offer, encoded)
+        first = self._result.first_difference
+        if first is not None and first.position == position:
+            text = f"{first.description}; it has the {offer.inner_steps} steps of this learner "
+            text += f"up to the script's step {script_step}"
+            self._result.first_difference = replace(first, description=text)
+
+    def _fetch(self, fragment: int, version: int) -> Handle[HostTensors]:
+        name = self._versions.name(fragment, version)
+        blobs = self._reader.weights(name)
+        return self.tensors.download(blobs, fragment, Version(*name.weights_blob), None)
+
+    def _restore(self, position: int) -> None:
+        stored, run = self._history.checkpoints[position], self.opening.run
+        place, manifests = self._store, [stored.manifest, *stored.parts]
+        if recomputed := self._folder.read_manifest(position):
+            place, manifests = self._recomputed, [recomputed]
+        blobs = [
+            (checkpoint_key(run.name, stored.learner, stored.learner_step, manifest), manifest)
+            for manifest in manifests
+        ]
+        is_own = self.incarnation.joined.moments.source == "own"
+        loaded = self.tensors.read_checkpoint(place, blobs, is_own)
+        wanted = [*map(self._residual_at, stored.residuals)] if is_own else []
+        self._encoder.residuals |= residuals_from_arrays(
+            loaded.value.extra, wanted, self.opening.layout, run.codecs.delta
+        )
+        self.tensors.restore(loaded)
+
+    def _residual_at(self, position: int) -> Residual:
+        offer = self._records[position - 1].event
+        assert isinstance(offer, DeltaOffered)
+        return Residual(position, offer.fragment, offer.learner_step)
+
+    def _load_statistics(self) -> None:
+        events = self.opening.buffers, *(x.event for x in self._records[: self._job.incarnation])
+        stored = [each for each in events if isinstance(each, BuffersStored)]
+        if not stored:
+            return
+        newest = max(stored, key=lambda each: each.step)
+        with suppress(BlobMissing):  # few scripts train with them, and then the deltas show it
+            key = key_of_buffers(self.opening.run.name, newest)
+            arrays = read_tensors(self._store, key, newest.manifest)
+            self.tensors.write_statistics({name: each.tobytes() for name, each in arrays.items()})
+
+
+class RecordedVersions:
+    """The versions of each fragment that a tape names."""
+
+    def __init__(self, records: Sequence[Envelope], opening: Opening) -> None:
+        state = fold(initial_state(opening), records[0])
+        self._names = [[state.version_name(index)] for index in range(opening.layout.fragments)]
+        self._merges: list[list[int]] = [[] for _ in self._names]  # of each later version
+        for record in records:
+            if isinstance(event := record.event, FragmentMerged):
+                names = self._names[event.fragment]
+                names.append(names[-1].after(event.round, manifests_of(event)))
+                self._merges[event.fragment].append(event.step)
+
+    def name(self, fragment: int, version: int) -> VersionName:
+        names = self._names[fragment]
+        return names[version - names[0].version]
+
+    def at_merge(self, merge: int) -> list[int]:
+        fragments = zip(self._names, self._merges, strict=True)
+        return [names[bisect_right(merges, merge)].version for names, merges in fragments]

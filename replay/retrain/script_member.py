@@ -1,0 +1,143 @@
+"""The `Member` of a script under `replay retrain`: it answers from the journal, not from servers.
+
+The session, its loops and the trainers' callbacks are those of a live run. This ends the process
+once its job is done, so the script never gets to save a final model.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NoReturn
+
+from decodiloco.errors import BlobMissing
+from decodiloco.learner.journal import HOLD_CALL, STEP_CALL, decode_journal, next_call
+from decodiloco.learner.machine.state import LeaveReason, OthersTokens
+from decodiloco.learner.membership import Ending, HeardProgress, SessionView, StepReport
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.session.data_order import has_ranks
+from replay.retrain.script_job import JobFolder
+from replay.retrain.script_learner import ScriptLearner
+from streams.errors import UsageError
+
+DONE_EXIT_CODE = 75  # not 0, so that a shell does not go on to what follows a whole training
+
+
+class RetrainedMember:
+    """Its constructor loads what the incarnation began with."""
+
+    def __init__(self, folder: str, trained: UserModel) -> None:
+        if has_ranks():
+            raise UsageError("retraining runs one rank; start the script without torchrun")
+        self._learner = learner = ScriptLearner(JobFolder(Path(folder)), trained)
+        joined, parent = learner.incarnation.joined, learner.opening.parent
+        self._entries = deque(decode_journal(bytes(learner.incarnation.journal)))
+        self._entry = self._entries[0]
+        self._late = {(each.step, index) for each in self._entries for index in each.adopted}
+        self._step = 0
+        self._call = STEP_CALL
+        self._tokens = joined.tokens_trained
+        self.opened = learner.opening.run
+        self.rows_max = self._entry.rows_max
+        self.view = SessionView(
+            **self._entry.view_fields(),
+            incarnation=learner.incarnation.incarnation,
+            slot=joined.slot,
+            cursor=joined.cursor,
+            is_finished=False,
+            has_ended=False,
+            has_left=False,
+            skipped_tokens=parent.skipped_tokens if parent else 0,
+            script_step=self._entry.script_step,
+            script_epoch=self._entry.script_epoch,
+            is_restart=bool(joined.learner_step),
+        )
+        self._follow_journal(STEP_CALL)
+        with self._reading_store():
+            learner.load()
+
+    def step(self, report: StepReport) -> None:
+        learner = self._learner
+        if learner.is_at_last_step:  # it has not left here, so its checkpoint is as good as it gets
+            self._exit()
+        self._step += 1
+        self._tokens += report.tokens
+        self.view = self.view._replace(cursor=report.cursor, last_step=(report.tokens, 0.0))
+        if work := report.work:
+            self.view = self.view._replace(script_step=work.step, script_epoch=work.epoch)
+        learner.tensors.check()
+        with self._reading_store():
+            learner.end_step(self.view.script_step, lambda index: (self._step, index) in self._late)
+        if learner.is_at_last_step and not learner.has_unmatched_checkpoint:
+            self._exit()
+        self._follow_journal(STEP_CALL)
+        self._follow_journal(HOLD_CALL)
+
+    def hold(self, has_signal: bool) -> None:
+        raise AssertionError("`step` passes the holds of the journal, so the view is never held")
+
+    def end_training(self, ending: Ending) -> None:
+        """The remaining deltas are those of idle steps."""
+        with self._reading_store():
+            while not self._learner.is_at_last_step:
+                self._learner.end_step(self.view.script_step, lambda _: False)
+        self._exit()
+
+    def show_merged(self) -> None:
+        has_entry = self._follow_journal(next_call(self._call))
+        if has_entry and self._entry.shown_merge is not None:
+            with self._reading_store():
+                self._learner.show(self._entry.shown_merge)
+
+    def hide_merged(self) -> None:
+        self._learner.tensors.show_own()
+        if self._follow_journal(next_call(self._call)):
+            with self._reading_store():
+                self._learner.adopt(self._entry.adopted.__contains__)
+
+    def conclude(self, loss: float | None) -> None:
+        """Does nothing: the tape has the losses already."""
+
+    report_loss = conclude
+
+    def leave(self, reason: LeaveReason, seconds: float) -> None:
+        """A leaving learner makes its checkpoint only now, after further lines of the script."""
+        if self._learner.has_unmatched_checkpoint:
+            self._learner.capture()
+        self._end()
+
+    def fail(self, error: BaseException) -> None:
+        self.leave("failed", 0.0)
+
+    def _follow_journal(self, call: int) -> bool:
+        """Moves the view to this call of the current step. Returns whether that has an entry."""
+        self._call = call
+        moment = self._step, call
+        while self._entries and self._entries[0].moment <= moment:
+            self._entry = self._entries.popleft()
+            self._update_view()
+        self._update_view()
+        return self._entry.moment == moment
+
+    def _update_view(self) -> None:
+        entry = self._entry
+        heard = HeardProgress(OthersTokens(*entry.others), entry.end_tokens, entry.progress_min)
+        tokens, progress = heard.at(self._tokens, self.view.run_tokens)
+        self.view = self.view._replace(**entry.view_fields(), run_tokens=tokens, progress=progress)
+
+    @contextmanager
+    def _reading_store(self) -> Iterator[None]:
+        try:
+            yield
+        except BlobMissing as error:
+            self._exit(missing_blob=str(error))
+
+    def _end(self, missing_blob: str = "") -> None:
+        self.view = self.view._replace(has_ended=True)
+        self._learner.write_outcome(missing_blob)
+
+    def _exit(self, missing_blob: str = "") -> NoReturn:
+        self._end(missing_blob)
+        raise SystemExit(DONE_EXIT_CODE)

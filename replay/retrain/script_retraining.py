@@ -1,0 +1,150 @@
+"""`replay retrain RUN -- COMMAND`: runs the command once for each incarnation that is needed.
+
+Learners delete their older checkpoints. So if an incarnation began from one that the store lacks,
+the incarnation that wrote it is retrained first, even if it is that of another learner.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+from decodiloco.errors import BlobMissing
+from decodiloco.launch.supervisor import ProcessFailed, how_it_ended
+from decodiloco.learner.journal import decode_journal
+from decodiloco.process.launch import Launch
+from decodiloco.process.progress import Notify
+from decodiloco.store.blobs import BlobStore
+from decodiloco.store.keys import key_of_checkpoint
+from replay.errors import BeyondHorizon
+from replay.retrain.history import IncarnationHistory, TrainingHistory, read_history
+from replay.retrain.result import RetrainResult, fingerprint_threads
+from replay.retrain.retraining import RetrainScope, check_one_rank, checked_opening
+from replay.retrain.sandbox import open_sandbox
+from replay.retrain.script_job import JobFolder, ScriptJob, ScriptOutcome
+from replay.state.rebuild import opening_event
+from replay.tape.horizon import horizon_of
+from replay.tape.source import TapeSource
+from streams.errors import UsageError
+
+MEMBER = "replay.retrain.script_member:RetrainedMember"
+
+
+def retrain_script(
+    source: TapeSource, scope: RetrainScope, command: Sequence[str], notify: Notify
+) -> RetrainResult:
+    """Raises UsageError before the command starts if an incarnation cannot be retrained."""
+    records = list(source.envelopes())
+    opened = opening_event(records[0] if records else None, source)
+    scope = scope.on_tape(source.run, records)
+    with closing(source.open_store(opened)) as store:
+        history = read_history(records, checked_opening(records, store, opened))
+        jobs = plan_jobs(history, scope, store, source)
+    result = RetrainResult(source.run, is_script=True, horizon=horizon_of(records))
+    result.tape_events = len(records)
+    result.events = scope.until or len(records)
+    result.learners = tuple(sorted(set(scope.learners)))
+    with open_sandbox(command, records[0].time_seconds, notify) as sandbox:
+        folder = JobFolder(sandbox.own_folder)
+        folder.write_tape(records)
+        for job in jobs:
+            incarnation = history.incarnations[job.incarnation]
+            notify(_announcement(incarnation, job))
+            folder.write_job(job)
+            status = sandbox.run(_variables(incarnation, folder))
+            outcome = folder.read_outcome()
+            if outcome is None or not (outcome.is_complete or outcome.missing_blob):
+                _raise_unless_explained(outcome, f"`{shlex.join(command)}`", status, notify)
+            assert outcome is not None
+            _add_outcome(result, outcome)
+    return result
+
+
+def plan_jobs(
+    history: TrainingHistory, scope: RetrainScope, store: BlobStore, source: TapeSource
+) -> list[ScriptJob]:
+    """In the order of their joins. It plans from the last, which may need earlier ones."""
+    assert scope.until is not None
+    jobs = []
+    needed: dict[int, list[int]] = defaultdict(list)  # checkpoints, by their incarnation
+    endpoint = source.stores.endpoint if store.url.startswith("s3://") else None
+    for position, incarnation in sorted(history.incarnations.items(), reverse=True):
+        steps = [history.checkpoints[each].learner_step for each in needed[position]]
+        if scope.includes(incarnation.learner):
+            steps += _offered_steps(incarnation, scope.until)
+        if not steps:
+            continue
+        check_one_rank(position, incarnation.joined)
+        _check_journal(incarnation, history)
+        checkpoints = tuple(needed[position])
+        jobs.append(ScriptJob(position, max(steps), scope.until, checkpoints, store.url, endpoint))
+        start = history.checkpoints.get(incarnation.moments_position)
+        if start is not None and store.size(key_of_checkpoint(source.run, start)) is None:
+            needed[start.incarnation].append(incarnation.moments_position)
+    return jobs[::-1]
+
+
+def _offered_steps(incarnation: IncarnationHistory, until: int) -> Iterator[int]:
+    for step, boundary in incarnation.boundaries.items():
+        if any(position <= until for position in boundary.offers):
+            yield step
+
+
+def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) -> None:
+    if history.is_synthetic:
+        raise UsageError(
+            "a synthetic tape has no script's steps; to train a script under its failures, pass "
+            "it to `decodiloco up --faults TAPE -- COMMAND`"
+        )
+    if not [*decode_journal(bytes(incarnation.journal))]:
+        raise UsageError(
+            f"the tape does not have the steps of learner {incarnation.learner}. A script records "
+            "them in a run of release 0.6 or later, if it gets its run from the launcher or states "
+            "its length. For a run of the built-in trainer, leave out the command"
+        )
+
+
+def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
+    steps = f"steps {incarnation.joined.learner_step + 1} to {job.last_step}"
+    reason = "; a later join needs its checkpoint" if job.checkpoints else ""
+    return f"retraining {steps} of learner {incarnation.learner}{reason}"
+
+
+def _variables(incarnation: IncarnationHistory, folder: JobFolder) -> dict[str, str]:
+    role = next(decode_journal(bytes(incarnation.journal))).role
+    launch = Launch(run=str(folder.path), learner=incarnation.learner, role=role, member=MEMBER)
+    threads = fingerprint_threads(incarnation.joined.fingerprint)
+    return launch.variables() | ({"OMP_NUM_THREADS": str(threads)} if threads else {})
+
+
+def _raise_unless_explained(
+    outcome: ScriptOutcome | None, command: str, status: int, notify: Notify
+) -> None:
+    """For a script that has ended early. After a difference, that is what the report shows."""
+    if outcome is None and not status:
+        raise UsageError(f"{command} ended without joining; pass the command that trained the run")
+    text = f"{command} {how_it_ended(status)} before the learner's last step"
+    if outcome is None or outcome.first_difference is None:
+        compared = outcome.row.deltas.compared if outcome else 0
+        raise ProcessFailed(
+            f"{text}, after {compared} identical deltas. If it was denied a write, give it a "
+            "relative output path: it may write only to a copy of this folder"
+        )
+    notify(text)
+
+
+def _add_outcome(result: RetrainResult, outcome: ScriptOutcome) -> None:
+    row = outcome.row
+    if outcome.missing_blob and result.horizon.position:
+        raise BeyondHorizon(
+            f"run {result.run}: retraining learner {row.learner} needs every merge since its join, "
+            f"but retention has deleted some ({outcome.missing_blob}). Name a store that has them "
+            "with --store, or keep all merges of the next run: retention.keep_merges=0"
+        )
+    if outcome.missing_blob:
+        raise BlobMissing(outcome.missing_blob)
+    result.incarnations[row.incarnation] = row
+    if outcome.first_difference is not None:
+        result.add_difference(outcome.first_difference, not row.fingerprint_differences)
