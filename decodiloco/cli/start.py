@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -29,6 +31,8 @@ from streams.sanitize import sanitize_lines
 if TYPE_CHECKING:
     from decodiloco.config import Config, RunConfig
     from decodiloco.config.origins import Setting
+    from decodiloco.gateway.address import ListenAddress
+    from decodiloco.launch.plan import ClusterSize
 
 WithPage = Annotated[bool, typer.Option(help="Serve the dashboard on 127.0.0.1.")]
 PagePort = Annotated[
@@ -45,6 +49,14 @@ Syncers = Annotated[
 SpotTrace = Annotated[
     Path | None,
     typer.Option(metavar="TRACE", help="A trace file with the number of extra learners over time."),
+]
+FaultTape = Annotated[
+    str | None,
+    typer.Option(metavar="TAPE", help="Repeat the failures of this tape file or run folder."),
+]
+Kills = Annotated[
+    list[str] | None,
+    typer.Option(metavar="ID@MERGE", help="kill -9 at a merge: b@40, learner@40 or syncer@60."),
 ]
 Listen = Annotated[
     str | None,
@@ -150,6 +162,8 @@ def up(
     guests: Guests = None,
     restore: Restore = False,
     check: Check = False,
+    faults: FaultTape = None,
+    kill: Kills = None,
 ) -> None:
     """Run a whole cluster on this machine, to the end of its run.
 
@@ -160,27 +174,20 @@ def up(
 
     --listen opens one port, with TLS, for machines that have an invitation; --learners may be 0.
 
-    --spot adds learners spot-1, spot-2 ... that start and get SIGTERM as the trace says. The trace
+    --spot adds learners spot-1, spot-2 ... that join and get SIGTERM as the trace says. The trace
     begins with each start of this command, and repeats.
     """
     from decodiloco.config.spot_trace import read_trace
-    from decodiloco.gateway.address import ListenAddress
     from decodiloco.launch.check import check_script
-    from decodiloco.launch.invitations import check_guest_name
     from decodiloco.launch.plan import ClusterSize
     from decodiloco.launch.up import up
 
-    if (bind is not None or guests) and listen is None:
-        option = "--invite" if guests else "--bind"
-        raise UsageError(f"{option} needs --listen, the address that other machines use")
-    for name in guests or ():
-        check_guest_name(name)
-    address = None if listen is None else ListenAddress.parse(listen, bind)
+    address = _listen_address(listen, bind, guests or ())
     trace = read_trace(spot) if spot else None
     command = given_command(context)
-    if command and (ranks != 1 or spot):
+    if command and ranks != 1:
         raise UsageError(
-            "--ranks and --spot are for the built-in trainer; for several ranks, make your command "
+            "--ranks is for the built-in trainer; for several ranks, make your command "
             "`torchrun --nproc-per-node N ...`"
         )
     if check and (not command or any((listen, folder, restore))):
@@ -192,12 +199,56 @@ def up(
     )
     size = replace(size, has_idle_standby=syncers is not None or not command)
     size = replace(size, guests=tuple(guests or ()), restore=restore)
+    size = _with_faults(size, faults, kill or (), bool(command), check)
     path = None
     if run or config or not command or Path(DEFAULT_RUN).exists():
         folder, path = find_folder(run, folder, config, settings), find_config(run, config)
     if check:
         raise typer.Exit(check_script(path, settings or (), size, command, as_json))
     raise typer.Exit(up(path, settings or (), folder, size, command, as_json))
+
+
+def _listen_address(
+    listen: str | None, bind: str | None, guests: Sequence[str]
+) -> ListenAddress | None:
+    from decodiloco.gateway.address import ListenAddress
+    from decodiloco.launch.invitations import check_guest_name
+
+    if (bind is not None or guests) and listen is None:
+        option = "--invite" if guests else "--bind"
+        raise UsageError(f"{option} needs --listen, the address that other machines use")
+    for name in guests:
+        check_guest_name(name)
+    return None if listen is None else ListenAddress.parse(listen, bind)
+
+
+def _with_faults(
+    size: ClusterSize, tape: str | None, kills: Sequence[str], is_script: bool, is_check: bool
+) -> ClusterSize:
+    from decodiloco.launch.faults.schedule import parse_kills
+    from decodiloco.launch.plan import syncer_ids
+
+    if is_check and (tape or kills or size.spot):
+        raise UsageError("--check injects no faults; leave out --faults, --kill and --spot")
+    if is_script and size.spot and not size.learners:
+        raise UsageError("--spot needs a learner that stays; pass --learners 1")
+    if tape is None:
+        ids = *size.learner_ids, *syncer_ids(size.syncers)
+        return replace(size, faults=parse_kills(kills, None, ids))
+    if kills:
+        raise UsageError("--faults and --kill are two schedules; give only one of them")
+    notify = partial(typer.echo, err=True)
+    # That package builds on this one, so it is named here like a plug-in and not imported.
+    recorded = import_module("replay.state.faults").faults_of(tape, notify)
+    faults = recorded.for_learners(size.learner_ids[: size.learners])
+    if not faults:
+        raise UsageError(
+            "--faults: this tape shows no failure (a pause shows only if it outlasts "
+            "times.lost_seconds); use --kill, or write a tape with `replay goodput --tape`"
+        )
+    place = "merges" if faults[0].fraction is None else "progress"
+    notify(f"repeating the tape's {len(faults)} faults at the same {place}")
+    return replace(size, faults=faults)
 
 
 def show_config(

@@ -1,19 +1,17 @@
-"""The workload of the built-in trainer: its checks, its learners, evaluator and spot learners."""
+"""The workload of the built-in trainer: its checks, its learners and its evaluator."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
-from typing import Any
 
 from blake3 import blake3
 
 from decodiloco.config import Config
-from decodiloco.config.availability import Availability
 from decodiloco.config.resolving import continued_config, resolve_config
 from decodiloco.config.times import LEARNERS_LEAVE_SECONDS_MAX, TAPE_IDLE_SECONDS_MAX
 from decodiloco.launch.cluster import LocalMachine
@@ -43,8 +41,6 @@ from streams.tape import Tape
 SLOW_TAPE_IDLE_SECONDS_MAX = 1800.0
 TENSORS_PER_LAYER = 6  # of the built-in decoder
 
-ProcessAction = Callable[[ProcessSpec], Coroutine[Any, Any, None]]
-
 
 class BuiltInTrainer:
     """A `ClusterWorkload`. Raises UsageError for a wrong folder, config or text."""
@@ -61,8 +57,7 @@ class BuiltInTrainer:
         planned = learner_processes(str(folder), size.learners, size.ranks)
         planned += spot_processes(str(folder), size.learners_max - size.learners, size.ranks)
         placed = [*map(_on_device, planned, devices)] or planned  # unchanged without devices
-        self.learners: Sequence[ProcessSpec] = placed[: size.learners]
-        self._spot_learners = placed[size.learners :]
+        self.learners: Sequence[ProcessSpec] = placed
         self._machine = machine
 
     async def create_run(self, tape: Tape) -> None:
@@ -91,7 +86,6 @@ class BuiltInTrainer:
             group.create_task(keep_noting(logs, machine.display.note))
             for process in processes:
                 group.create_task(machine.supervisor.keep_running(process))
-            await self._run_spot_learners(progress)
 
     def is_finished(self, progress: RunProgress) -> bool:
         return progress.is_finished()
@@ -107,61 +101,13 @@ class BuiltInTrainer:
 
     async def stop(self, progress: RunProgress | None) -> None:
         supervisor = self._machine.supervisor
-        learners = [each.name for each in (*self.learners, *self._spot_learners)]
+        learners = [each.name for each in self.learners]
         if progress and progress.state.closed is not None:  # they exit by themselves
             await supervisor.wait_ended(learners)
         # To SIGTERM a learner answers that it was preempted. One that has joined handles SIGINT.
         joined = {*progress.live_learners} - progress.starting if progress else ()
         asked = [each.name for each in self.learners if each.id in joined]
         await supervisor.stop([*learners, "evaluator", "open", "tokenize"], interrupted=asked)
-
-    async def _run_spot_learners(self, progress: RunProgress) -> None:
-        """Start and stop spot learners by their trace; none joins a run that is closing."""
-        supervisor = self._machine.supervisor
-
-        async def start(process: ProcessSpec) -> None:
-            if not progress.state.closing:
-                await supervisor.keep_running(process)
-
-        async def stop(process: ProcessSpec) -> None:
-            await supervisor.stop([process.name])
-
-        if (spot := self._machine.size.spot) is not None:
-            now = asyncio.get_running_loop().time()
-            await run_spot_learners(spot, self._spot_learners, start, stop, now)
-
-
-async def run_spot_learners(
-    availability: Availability,
-    processes: Sequence[ProcessSpec],
-    start: ProcessAction,
-    stop: ProcessAction,
-    begun_seconds: float,
-) -> None:
-    """Start and stop one process per slot. Returns only if the trace never stops a learner.
-
-    `start` runs as long as the process does; `stop` returns when the process has exited.
-    `begun_seconds` is second 0 of the trace on the event loop's clock.
-    """
-    assert len(processes) == availability.learners_max
-    clock = asyncio.get_running_loop().time
-
-    async def run_slot(slot: int) -> None:
-        """Skips a period that ends before the previous process has exited."""
-        for begin, end in availability.presence(slot):
-            await asyncio.sleep(begun_seconds + begin - clock())
-            left_seconds = begun_seconds + end - clock()
-            if left_seconds <= 0:
-                continue
-            async with asyncio.TaskGroup() as visit:
-                visit.create_task(start(processes[slot]))
-                if not math.isinf(end):
-                    await asyncio.sleep(left_seconds)
-                    await stop(processes[slot])
-
-    async with asyncio.TaskGroup() as group:
-        for slot in range(len(processes)):
-            group.create_task(run_slot(slot))
 
 
 def _on_device(learner: ProcessSpec, device: str) -> ProcessSpec:

@@ -70,7 +70,7 @@ def check_script(
         trial = Trial(machine, trial_config(requested, folder, size.learners), command)
         cluster = Cluster(machine, trial.config, trial)
         with lock_folder(folder), diverted_logging(partial(append_entry, folder / "logs/up.log")):
-            if not run_until_stopped(cluster.run(kills=())):
+            if not run_until_stopped(cluster.run()):
                 return INTERRUPTED
     assert cluster.progress is not None
     warnings = trial.warnings(cluster.progress)

@@ -22,9 +22,9 @@ from decodiloco.health.budget import ThinningNotice
 from decodiloco.health.relay import needs_syncer
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
+from decodiloco.launch.faults.injector import FaultInjector, hold_absent
 from decodiloco.launch.folder import existing_config
 from decodiloco.launch.invitations import invite, provision_guests
-from decodiloco.launch.kills import Kill, KillInjector, pending_kills
 from decodiloco.launch.logs import keep_rotating
 from decodiloco.launch.lost_host import refuse_lost_tape, restore_lost_tape
 from decodiloco.launch.plan import ClusterSize, ProcessSpec, merger_processes, syncer_processes
@@ -105,7 +105,7 @@ class Cluster:
         self._standby_needed = asyncio.Event()
         self._syncer_needed = asyncio.Event()
 
-    async def run(self, kills: Sequence[Kill]) -> None:
+    async def run(self) -> None:
         """Start or continue the run and follow it to its end; always stop all processes."""
         folder, supervisor = self._machine.folder, self._machine.supervisor
         for name in await asyncio.to_thread(stop_leftover_processes, folder):
@@ -127,7 +127,7 @@ class Cluster:
             is_finished = False
             try:
                 async with asyncio.TaskGroup() as self._group:
-                    await self._run_to_end(backends, servers, kills)
+                    await self._run_to_end(backends, servers)
                     for task in self._tasks:
                         task.cancel()
                 is_finished = True
@@ -135,12 +135,13 @@ class Cluster:
                 self.selector.may_doze = False
                 await asyncio.shield(self._stop(backends, is_finished))
 
-    async def _run_to_end(
-        self, backends: Backends, servers: AsyncExitStack, kills: Sequence[Kill]
-    ) -> None:
+    async def _run_to_end(self, backends: Backends, servers: AsyncExitStack) -> None:
         folder, size = self._machine.folder, self._machine.size
+        supervisor = self._machine.supervisor
         if self._is_new_folder:  # it loads while the run is created
             self._start(self._keep_syncer(self._syncers[0]))
+        if size.has_faults:  # scripts start with the run's creation
+            hold_absent(supervisor, size, size.faults)
         progress, earlier_end = await self._open(backends)
         self.progress = progress
         if size.listen is not None:
@@ -151,11 +152,11 @@ class Cluster:
             return
         self._note_missing_learners(progress)
         if size.page:  # it sees the others stop, and delays none
-            page = running_page(
-                folder, size.page_port, self._machine.supervisor, self._machine.display
-            )
+            page = running_page(folder, size.page_port, supervisor, self._machine.display)
             await servers.enter_async_context(page)
         inbox, is_closed = backends.inboxes[self._config.here.region], bool(progress.state.closed)
+        if size.has_faults:
+            self._start(FaultInjector(progress, supervisor, inbox, size, self._note).run())
         self._start(self._workload.train(progress, inbox))
         self._start(self._wait_for_learners(inbox, progress))
         for syncer in self._syncers[1:] if self._is_new_folder else self._syncers:
@@ -163,15 +164,13 @@ class Cluster:
         if not is_closed:
             for merger in self._mergers:
                 self._start(self._keep_merger(merger))
-            coming = pending_kills(kills, progress.injected_faults, [x.id for x in self._syncers])
-            injector = KillInjector(progress, self._machine.supervisor, inbox, self._note)
-            self._start(injector.run(coming))
         self._start(self._follow_tape(backends, progress))
         self._start(self._follow_heartbeats(backends, progress))
         self._start(keep_rotating(folder, self._note))
         with self._machine.display.showing():
-            # Planned kills are timed, and a distant server would answer only after a doze.
-            await self._wait_until_finished(progress, may_lag=bool(self._nats and not kills))
+            # Planned faults are timed, and a distant server would answer only after a doze.
+            may_lag = self._nats is not None and not size.has_faults
+            await self._wait_until_finished(progress, may_lag)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(self._group.create_task(work))
@@ -231,7 +230,7 @@ class Cluster:
             text = f"continuing run {state.run} at merge {state.step}"
             for_author = f"{text}; for a new run, use another --dir"
             self._machine.display.detail(f"{text} (position {state.position})", for_author)
-        progress.restart(each.id for each in self._workload.learners)
+        progress.restart(self._starting_learners())
 
     def _note_missing_learners(self, progress: RunProgress) -> None:
         run, size = progress.state.config, self._machine.size
@@ -270,7 +269,7 @@ class Cluster:
         """
         state = progress.state
         if state.closing and state.closed is None:
-            missing = {x.id for x in self._workload.learners if not progress.has_finished(x.id)}
+            missing = {id_ for id_ in self._starting_learners() if not progress.has_finished(id_)}
             read_to = state.inboxes.get(self._config.here.region, ("", 0))
             with suppress(TimeoutError):
                 async with (
@@ -342,8 +341,12 @@ class Cluster:
             await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
         self._machine.display.tick(progress)
 
+    def _starting_learners(self) -> list[str]:
+        is_held = self._machine.supervisor.is_held
+        return [each.id for each in self._workload.learners if not is_held(each.name)]
+
     def _expected_learners(self) -> list[str]:
-        ids = [each.id for each in self._workload.learners]
+        ids = self._starting_learners()
         with suppress(OSError, Failure):  # `invite` may be writing a key
             keys = AccessFolder(self._machine.folder).guests() if self._machine.size.listen else ()
             ids += [key.identity.id for key in keys if key.identity.role == "learner"]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +12,8 @@ from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import flatten
 from decodiloco.connect.backends import check_backends
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
+from decodiloco.launch.faults.schedule import ANY_LEARNER, LEADER, Fault, parse_kills
 from decodiloco.launch.folder import existing_config, is_reachable, lock_folder
-from decodiloco.launch.kills import plan_kills
 from decodiloco.launch.plan import ClusterSize, learner_ids, syncer_ids
 from decodiloco.launch.up import run_cluster
 from streams.address import redacted_address
@@ -49,7 +49,16 @@ def demo(options: DemoOptions, size: ClusterSize, kill: Sequence[str], as_json: 
     with lock_folder(options.folder):
         ids = (*learner_ids(options.learners), *syncer_ids(size.syncers))
         kills = plan_kills(kill, config.run.end.steps or options.steps, ids)
-        return run_cluster(options.folder, config, size, as_json, kills=kills)
+        return run_cluster(options.folder, config, replace(size, faults=kills), as_json)
+
+
+def plan_kills(options: Sequence[str], merges: int, ids: Sequence[str]) -> tuple[Fault, ...]:
+    """By default a learner after a quarter of the merges, and the leading syncer after a half."""
+    if options:
+        return parse_kills(options, merges, ids)
+    return Fault("kill", ANY_LEARNER, max(1, merges // 4)), Fault(
+        "kill", LEADER, max(1, merges // 2)
+    )
 
 
 def demo_config(options: DemoOptions) -> Config:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from decodiloco.config.availability import Availability
 from decodiloco.errors import ConfigInvalid
 from decodiloco.gateway.address import ListenAddress
+from decodiloco.launch.faults.schedule import Fault
 
 LEARNERS_MAX = 200
 MERGERS_MAX = 16
@@ -30,6 +31,7 @@ class ClusterSize:
     has_idle_standby: bool = True  # otherwise a standby starts when the leader has fallen silent
     guests: tuple[str, ...] = ()  # they get invitations at the start
     restore: bool | None = None  # --restore; None for a command without that option
+    faults: tuple[Fault, ...] = ()
 
     def __post_init__(self) -> None:
         """Raises ConfigInvalid for a number that one machine does not run."""
@@ -43,6 +45,19 @@ class ClusterSize:
     @property
     def learners_max(self) -> int:
         return self.learners + (self.spot.learners_max if self.spot else 0)
+
+    @property
+    def spot_ids(self) -> tuple[str, ...]:
+        return spot_ids(self.learners_max - self.learners)
+
+    @property
+    def learner_ids(self) -> tuple[str, ...]:
+        """Of this machine, with the spot learners last."""
+        return (learner_ids(self.learners) if self.learners else ()) + self.spot_ids
+
+    @property
+    def has_faults(self) -> bool:
+        return bool(self.faults or self.spot)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +91,11 @@ def learner_ids(count: int) -> tuple[str, ...]:
     return tuple(f"l{number:03}" for number in range(1, count + 1))
 
 
+def spot_ids(count: int) -> tuple[str, ...]:
+    """spot-1, spot-2 ..."""
+    return tuple(f"spot-{number}" for number in range(1, count + 1))
+
+
 def syncer_ids(count: int) -> tuple[str, ...]:
     """syncer-1, syncer-2 ..."""
     if not 1 <= count <= 16:
@@ -88,6 +108,11 @@ def merger_ids(count: int) -> tuple[str, ...]:
     if not 0 <= count <= MERGERS_MAX:
         raise ConfigInvalid(f"--mergers {count}: one machine runs 0 to {MERGERS_MAX}")
     return tuple(f"m{number}" for number in range(1, count + 1))
+
+
+def process_name(id_: str) -> str:
+    """The supervisor's name for the process of a syncer or learner."""
+    return id_ if id_.startswith("syncer-") else f"learner-{id_}"
 
 
 def role_process(folder: str, command: str, *options: str, id_: str = "") -> ProcessSpec:
@@ -115,7 +140,7 @@ def learner_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessS
 
 def spot_processes(folder: str, count: int, ranks: int = 1) -> tuple[ProcessSpec, ...]:
     """Learners spot-1, spot-2 ..."""
-    return tuple(_learner_process(folder, f"spot-{n}", ranks) for n in range(1, count + 1))
+    return tuple(_learner_process(folder, id_, ranks) for id_ in spot_ids(count))
 
 
 def _learner_process(folder: str, id_: str, ranks: int) -> ProcessSpec:

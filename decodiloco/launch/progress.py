@@ -13,6 +13,7 @@ from decodiloco.health.batch_parts import part_lines, part_text
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
+from decodiloco.launch.faults.goodput import GoodputMeter
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import empty_view
@@ -51,7 +52,7 @@ class LeaderOutage:
 
 
 class RunProgress:
-    """What the display, the planned kills and the summary are made from."""
+    """What the display, the planned faults and the summary are made from."""
 
     def __init__(self, opening: Opening) -> None:
         self.view = empty_view(opening)
@@ -65,6 +66,9 @@ class RunProgress:
         self.has_second_training = False  # the command went on to one, which was refused
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
         self.injected_faults: list[HardshipInjected] = []
+        self.missed_faults = 0  # planned ones that have not happened, so far
+        self.late_faults = 0  # by more than a cycle
+        self.goodput = GoodputMeter(opening.layout.fragments)
         self.outages: list[LeaderOutage] = []
         self.merge_gap_seconds = 0.0
         self._silent_seconds = faded_seconds(opening.run.times)
@@ -95,6 +99,7 @@ class RunProgress:
         self._event_seconds = envelope.time_seconds
         self.view.apply(envelope)
         self.kept.add(envelope)
+        self.goodput.apply(envelope)
         self._applied_seconds = now_seconds
         description = describe(envelope.event)
         text = None if description.level == "detail" else str(description)

@@ -177,6 +177,10 @@ class ScriptLearners:
         if self.main_lock is not None and not self.main_lock.take():
             self._display.note("another learner in this folder has `session.is_main`")
             self._learners[0] = _in_role(self._learners[0], "sibling")
+        held = {spec.id for spec in self._learners if self._supervisor.is_held(spec.name)}
+        self._hopeful -= held  # they join only if the others train
+        if self._learners[0].id in held:
+            self.start_all()
         async with asyncio.TaskGroup() as group:
             for spec in self._learners:
                 group.create_task(self._keep_running(spec))
@@ -231,6 +235,9 @@ class ScriptLearners:
         while True:
             status = await self._attempt(spec, launch)
             stages = launch.stages()
+            if self._supervisor.was_struck(spec.name) and (status or not stages["finished"]):
+                self._note_if_main(launch)
+                continue
             if (ending := ending_of(status, stages)) == "done":
                 self.done[spec.id] = stages
                 self._rule_out(spec)
@@ -258,8 +265,13 @@ class ScriptLearners:
             if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
                 await self._give_up(spec, failure, 1 + restarts.count)
                 return
-            if has_worked and launch.role != "sibling" and len(self._learners) > 1:
-                self._display.note(MAIN_IS_DOWN)
+            if has_worked:
+                self._note_if_main(launch)
+
+    def _note_if_main(self, launch: Launch) -> None:
+        """For a learner that is restarted."""
+        if launch.role != "sibling" and len(self._learners) > 1:
+            self._display.note(MAIN_IS_DOWN)
 
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
         """Waits until some learner has trained, or none is left that could."""

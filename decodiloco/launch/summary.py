@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from shlex import quote
@@ -14,6 +15,7 @@ from decodiloco.errors import Disagreement
 from decodiloco.health.batch_parts import part_lines
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
+from decodiloco.launch.faults.goodput import fault_lines
 from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_beside
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.rollback import ForkSource, rollback_report
@@ -33,6 +35,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     outages = [outage for outage in progress.outages if outage.seconds is not None]
     matches = progress.view.finished_digests().values()
     best = min(progress.view.comparable_evaluations(), key=lambda each: each.loss, default=None)
+    kills = [each for each in progress.injected_faults if each.hardship == "kill"]
     source = ForkSource(quote(folder), progress.kept.ranges())
     return {
         "dir": folder,
@@ -45,7 +48,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         **({"parent": report["parent"]} if report["parent"] else {}),
         "later_end": _later_end(state),
         "refused": progress.refused,
-        "kills": len(progress.injected_faults),
+        "kills": len(kills),
         "loss_first": report["loss_first"],
         "loss_last": report["loss_last"],
         "loss_best": best.loss if best else None,
@@ -57,7 +60,8 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "problems": [each for each in report["problems"] if each["kind"] in SHOWN_PROBLEMS],
         "incidents": rollback_report(progress.view, source)["incidents"],
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
-        "struck": [{"target": kill.target, "step": kill.seed} for kill in progress.injected_faults],
+        "struck": [{"target": kill.target, "step": kill.seed} for kill in kills],
+        **_fault_values(progress),
         "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
         "outages": [
             {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
@@ -118,13 +122,14 @@ def summary_lines(summary: Mapping[str, Any]) -> list[str]:
         *_incident_lines(summary),
         *_time_lines(summary),
         *_shortfall_lines(summary),
+        *fault_lines(summary),
         *_kill_lines(summary),
         *_rejoin_lines(summary),
     ]
     if parent := summary.get("parent"):
         lines.insert(0, f"a fork of {parent['run']} from merge {parent['step']}; since then:")
         lines[2] = f"{summary['merges'] - parent['step']} merges, of a total of {lines[2]}"
-    if not is_script:
+    if not (is_script or summary.get("faults")):
         lines.append(f"longest time between merges: {summary['longest_merge_gap_seconds']:.1f} s")
     lines.extend(_end_lines(summary))
     return lines
@@ -166,6 +171,17 @@ def fork_command(summary: Mapping[str, Any]) -> str:
     name = free_name_beside(Path(summary["dir"]), summary["run"]).name
     settings = "".join(f" --set end.{key}={value}" for key, value in end.items())
     return f"decodiloco fork {quote(summary['dir'])} --name {name}{settings}"
+
+
+def _fault_values(progress: RunProgress) -> dict[str, Any]:
+    if not (progress.injected_faults or progress.missed_faults):
+        return {}
+    return {
+        "faults": dict(Counter(each.hardship for each in progress.injected_faults)),
+        "late_faults": progress.late_faults,
+        "missed_faults": progress.missed_faults,
+        **progress.goodput.as_plain(),
+    }
 
 
 def _script_values(progress: RunProgress) -> dict[str, Any]:

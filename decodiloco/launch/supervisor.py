@@ -22,8 +22,9 @@ import psutil
 
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS
 from decodiloco.launch.plan import ProcessSpec
+from decodiloco.process.launch import HOLD_FILE_VARIABLE
 from streams.atomic_file import write_atomically
-from streams.errors import TransientError
+from streams.errors import TransientError, os_errors_as
 from streams.times import doubling_pauses
 
 LEARNER_EXIT_SECONDS_MAX = 10.0  # for a learner that has left to exit; then: it gets SIGTERM
@@ -74,6 +75,8 @@ class Supervisor:
         self._running: dict[str, asyncio.subprocess.Process] = {}
         self._external_pids: dict[str, int] = {}
         self._stopping: set[str] = set()
+        self._struck: set[str] = set()  # their last process has got an injected fault
+        self._held: dict[str, bool] = {}  # only the learners of a run with planned faults
 
     def register_external(self, name: str, pid: int) -> None:
         """Add a process that was started elsewhere to the pid file, for clean-up after a crash."""
@@ -100,17 +103,58 @@ class Supervisor:
         restarts = Restarts(self._log_line)
         while spec.name not in self._stopping:
             status = await self.run_process(spec, stdin)
+            if self.was_struck(spec.name):
+                continue
             if status == 0 or spec.name in self._stopping:
                 return
             if status == 2 or not await restarts.pause(self._exit_message(spec, status)):
                 raise self._failure(spec, status)
 
     def kill(self, name: str) -> int | None:
-        """Send SIGKILL to a process. Returns its pid, or None if it is not running."""
-        pid = self.pid(name)
-        if pid is not None:
-            os.kill(pid, signal.SIGKILL)
-        return pid
+        """Inject SIGKILL. Returns the pid, or None if the process is not running."""
+        self._struck.add(name)
+        self.signal_all(name, signal.SIGKILL)
+        return self.pid(name)
+
+    def preempt(self, name: str) -> None:
+        """Inject SIGTERM, and SIGKILL if the process outlasts its notice."""
+
+        def end_notice() -> None:
+            if self.pid(name) == pid:
+                self.signal_all(name, signal.SIGKILL)
+
+        if (pid := self.pid(name)) is not None:
+            self._struck.add(name)
+            _signal_group(pid, signal.SIGTERM)
+            self.signal_all(name, signal.SIGCONT)
+            asyncio.get_running_loop().call_later(SIGTERM_SECONDS, end_notice)
+
+    def was_struck(self, name: str) -> bool:
+        """Whether it has ended by an injected fault. That is no reason to pause or give up."""
+        return name in self._struck
+
+    def signal_all(self, name: str, number: signal.Signals) -> None:
+        """To a process and its descendants: the ranks of torchrun have groups of their own."""
+        if (pid := self.pid(name)) is None:
+            return
+        with suppress(psutil.NoSuchProcess):
+            parent = psutil.Process(pid)
+            for process in (parent, *parent.children(recursive=True)):
+                with suppress(psutil.Error):
+                    process.send_signal(number)
+
+    def set_held(self, name: str, is_held: bool) -> None:
+        """A held learner starts, but waits before its join. Set it before the first start."""
+        self._held[name] = is_held
+        with os_errors_as(TransientError, f"folder {self._logs}", "check the disk"):
+            self._logs.mkdir(parents=True, exist_ok=True)
+            if is_held:
+                self._hold_file(name).touch()
+            else:
+                self._hold_file(name).unlink(missing_ok=True)
+
+    def is_held(self, name: str) -> bool:
+        return self._held.get(name, False)
 
     async def wait_ended(self, names: list[str], seconds: float = LEARNER_EXIT_SECONDS_MAX) -> None:
         """Give these processes some time to exit by themselves."""
@@ -131,6 +175,9 @@ class Supervisor:
         processes = [self._running[name] for name in names]
         for name, process in zip(names, processes, strict=True):
             _signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
+            if name in self._held:  # it may be paused, or take no step at which it would leave
+                is_waiting = self.is_held(name) and not self.was_struck(name)
+                self.signal_all(name, signal.SIGKILL if is_waiting else signal.SIGCONT)
         for timeout_seconds in (seconds, SIGKILL_SECONDS):
             await self.wait_ended(names, timeout_seconds)
             for process in processes:
@@ -144,12 +191,16 @@ class Supervisor:
 
     async def run_process(self, spec: ProcessSpec, stdin: Input = DEVNULL) -> int:
         """Run a process to its end. Returns its exit code, or a signal's number below zero."""
+        self._struck.discard(spec.name)
+        variables = dict(spec.variables)
+        if spec.name in self._held:
+            variables[HOLD_FILE_VARIABLE] = str(self._hold_file(spec.name))
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
             with self.log_path(spec).open("ab") as log:
                 process = await asyncio.create_subprocess_exec(
                     *spec.command,
-                    env={**os.environ, **dict(spec.variables)},
+                    env={**os.environ, **variables},
                     stdin=cast("int | None", stdin),  # a socket has the `fileno` that it needs
                     stdout=log,
                     stderr=log,
@@ -166,6 +217,9 @@ class Supervisor:
 
     def log_path(self, spec: ProcessSpec) -> Path:
         return self._logs / f"{spec.name}.log"
+
+    def _hold_file(self, name: str) -> Path:
+        return self._logs.resolve() / f"{name}.hold"
 
     def _failure(self, spec: ProcessSpec, status: int) -> ProcessFailed:
         message = f"{self._exit_message(spec, status)} (full log: {self.log_path(spec)})"
@@ -245,6 +299,7 @@ def _stop_processes(processes: Sequence[psutil.Process]) -> None:
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.terminate()
+            process.resume()  # an injected fault may have paused it
     _, alive = psutil.wait_procs(processes, timeout=SIGTERM_SECONDS)
     for process in alive:
         with suppress(psutil.NoSuchProcess):

@@ -21,6 +21,7 @@ from decodiloco.launch.cluster import Cluster, ClusterWorkload, LocalMachine
 from decodiloco.launch.config import folder_store, hosted_config, local_config, with_learners
 from decodiloco.launch.display import Display
 from decodiloco.launch.earlier_run import check_finished_run, script_tables, settings_if_readable
+from decodiloco.launch.faults.schedule import late_joiners
 from decodiloco.launch.folder import (
     OPTIONS_FILE,
     FolderInUse,
@@ -32,7 +33,6 @@ from decodiloco.launch.folder import (
     write_file,
     write_summary,
 )
-from decodiloco.launch.kills import Kill
 from decodiloco.launch.logs import append_entry
 from decodiloco.launch.lost_host import check_no_other_host
 from decodiloco.launch.plan import ClusterSize
@@ -81,7 +81,6 @@ def run_cluster(
     size: ClusterSize,
     as_json: bool,
     command: Sequence[str] = (),
-    kills: Sequence[Kill] = (),
 ) -> int:
     """Run a cluster to the end of its run, and print the summary. Returns an exit code.
 
@@ -101,7 +100,7 @@ def run_cluster(
         else:
             display = Display(sys.stderr if as_json else sys.stdout, time.monotonic, bool(command))
             machine = LocalMachine(folder, size, Supervisor(folder, display.note), display)
-            if (summary := _train(machine, config, command, kills)) is None:
+            if (summary := _train(machine, config, command)) is None:
                 return INTERRUPTED
             write_summary(folder, summary)
     print_summary(summary, folder, as_json, has_source=bool(config.run.model.source))
@@ -111,7 +110,7 @@ def run_cluster(
 
 
 def _train(
-    machine: LocalMachine, requested: Config, command: Sequence[str], kills: Sequence[Kill]
+    machine: LocalMachine, requested: Config, command: Sequence[str]
 ) -> dict[str, Any] | None:
     """Returns the summary, or None if it was interrupted."""
     if moved_from(machine.folder):
@@ -126,15 +125,13 @@ def _train(
     folder, config = machine.folder, workload.config
     if existing_config(folder) is None:
         opened = settings_if_readable(config)  # the run may have been created by hand
-        learners = opened.learners_min if opened else max(1, machine.size.learners)
+        present = machine.size.learners - len(late_joiners(machine.size.faults))
+        learners = opened.learners_min if opened else max(1, present)
         config = with_learners(config, learners, bool(command))
     _note_options(folder, machine.size)
     cluster = Cluster(machine, config, workload)
     on_stop = partial(print, "stopping all processes ...", file=sys.stderr)
-    if (
-        run_until_stopped(cluster.run(kills), on_stop, cluster.selector.new_loop)
-        and cluster.progress
-    ):
+    if run_until_stopped(cluster.run(), on_stop, cluster.selector.new_loop) and cluster.progress:
         return summarize(cluster.progress, str(folder))
     step = cluster.progress.state.step if cluster.progress else 0
     when = "while restoring" if machine.size.restore and not step else f"at merge {step}"

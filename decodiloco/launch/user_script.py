@@ -35,7 +35,7 @@ from decodiloco.launch.folder import (
 )
 from decodiloco.launch.narration import STAND_IN
 from decodiloco.launch.placement import script_variables, shares_device
-from decodiloco.launch.plan import ProcessSpec, learner_ids
+from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.scripts import ScriptLearners, check_own_model, check_port, script_process
 from decodiloco.launch.working_folder import creating_run, open_main_lock, read_run_id
@@ -55,7 +55,7 @@ class UserScript:
 
     def __init__(self, machine: LocalMachine, requested: Config, command: Sequence[str]) -> None:
         folder, note = machine.folder, machine.display.note
-        check_port(command, machine.size.learners)
+        check_port(command, machine.size.learners_max)
         advice = up_advice(sys.argv, folder, requested.run.name, command)
         self.config = _prepare_folder(folder, requested, command, note, advice)
         processes = script_processes(machine, self.config, command, Launch(advice=advice))
@@ -191,7 +191,7 @@ def script_processes(
     machine: LocalMachine, config: Config, command: Sequence[str], for_all: Launch
 ) -> list[ProcessSpec]:
     """The learners of this machine; for a host without any, the one that creates the run."""
-    ids = learner_ids(machine.size.learners) if machine.size.learners else ("opener",)
+    ids = machine.size.learner_ids if machine.size.learners else ("opener",)
     first_role = "" if machine.size.learners else "opener"
     placed = script_variables(config.here, len(ids), machine.display.note)
     processes = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import time
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
@@ -15,6 +16,8 @@ from decodiloco.config import Config, load_config
 from streams.errors import UsageError
 
 PREFIX = "DECODILOCO_"
+HOLD_FILE_VARIABLE = f"{PREFIX}HOLD_FILE"
+HELD_POLL_SECONDS = 0.02  # for the planned return of a learner that is down; then: another look
 GPU_MARK = "gpu:"
 ARGUMENTS_MARK = "arguments:"
 
@@ -58,6 +61,7 @@ class Launch:
     advice: str = ""  # how to continue and how to start anew, if the script is not the run's
     # Set by `replay retrain`: `module:class` of a `Member` that is made from `run`, and joins none.
     member: str = ""
+    hold_file: str = ""  # while it exists, an injected fault keeps this learner down
 
     @classmethod
     def read(cls, environment: Mapping[str, str] = os.environ) -> Launch:
@@ -74,6 +78,10 @@ class Launch:
                 "`join` is given `epochs` or `steps`"
             )
         return load_config(self.run, shlex.split(self.settings))
+
+    def wait_while_held(self) -> None:
+        while self.hold_file and Path(self.hold_file).exists():
+            time.sleep(HELD_POLL_SECONDS)
 
     def mark(self, stage: Stage, gpu: str = "") -> None:
         """`gpu` is a word that identifies this rank's. `stages` has it after GPU_MARK."""

@@ -313,6 +313,7 @@ def _join_member(
     membership: type[Membership] = Membership,
 ) -> Member:
     """Joins as a whole learner, or as one of its ranks."""
+    Launch.read().wait_while_held()
     mark_kept(trained.module, trained.masters.values())
     if ranks is not None:
         host = REAL_HOST if places is None else places.host

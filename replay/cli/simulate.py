@@ -55,7 +55,9 @@ TapeOption = Annotated[
 ]
 RunOption = Annotated[
     Path | None,
-    typer.Option(metavar="run.toml", help="With --tape: the run's config. It must set run.end."),
+    typer.Option(
+        metavar="run.toml", help="With --tape: a config that sets run.end; else 1,000 steps."
+    ),
 ]
 FailuresOption = Annotated[
     float | None,
@@ -281,7 +283,7 @@ def goodput(
 
     Without --table, --bandwidth, --checkpoints or --scavenge, simulates one cluster and its merge
     rounds. The same seed gives the same figures on any machine. --tape writes a synthetic tape
-    with the same failures, on which `replay retrain` can train a small model.
+    with the same failures, for `decodiloco up --faults` or `replay retrain`.
     """
     from replay.goodput import reporting
     from replay.goodput.experiments import RunLength
@@ -294,13 +296,14 @@ def goodput(
     overrides = {name: value for name, value in cluster.items() if value is not None}
     scenario = parse_scenario(settings or [], {"cluster": overrides})
     started, length = time.perf_counter(), RunLength(days, seeds, seed)
-    if tape is not None and run is not None:
+    if tape is not None:
         from replay.goodput.synthetic_tape import summary_lines, write_tape  # loads torch
 
         scenario = scenario.with_clock(_parse_clocks(clock)[0])
         extra = None if scavenge is None else reporting.load_availability(scenario, scavenge)
         result = write_tape(scenario, tape, run, failures, seed, extra)
-        print(*summary_lines(run, result), sep="\n")
+        count = scenario.cluster.learners + (extra.learners_max if extra else 0)
+        print(*summary_lines(count, result), sep="\n")
     elif table:
         result = reporting.report_table(scenario, _parse_clocks(clock), length, plot or [])
     elif bandwidth:
@@ -340,8 +343,6 @@ def _check_tape_options(
         if run is not None or failures is not None:
             raise UsageError("--run and --failures require --tape")
         return
-    if run is None:
-        raise UsageError("--tape requires a run config: pass --run run.toml")
     if has_other_mode:
         raise UsageError("--tape cannot be combined with --table, --bandwidth or --checkpoints")
     if length != (DAYS, SEEDS, ROUNDS_DAYS):

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import Literal
@@ -285,6 +285,13 @@ class StepSchedule(Timeline):
     def __init__(self, intervals: SteppingIntervals, lifetimes: Sequence[Lifetime]) -> None:
         super().__init__(intervals)
         self.lifetimes = tuple(lifetimes)
+
+    def pauses(self, lifetime: Lifetime) -> Iterator[tuple[float, float]]:
+        """Begin and end of each reconfiguration within an incarnation."""
+        first = bisect_right(self._begins, lifetime.begins_seconds)
+        for index in range(max(1, first), bisect_left(self._begins, lifetime.ends_seconds)):
+            if self._begins[index] - self._ends[index - 1] > PAUSE_SECONDS_MIN:
+                yield self._ends[index - 1], self._begins[index]
 
     def step_end(self, begin_seconds: float, length_seconds: float) -> float:
         """The time at which a step completes; infinity if it never does."""

@@ -324,6 +324,10 @@ class LearnerSlot:
             self._scheduler.call_later(seconds, partial(self._kill, process))
         elif lifetime.ends == "preempted":
             self._scheduler.call_later(seconds, process.leave)
+        for pause in self._plan.schedule.pauses(lifetime):
+            for kind, at_seconds in zip(("pause", "resume"), pause, strict=True):
+                record = partial(self._syncer.record_fault, kind, self._plan.learner)
+                self._scheduler.call_later(max(0.0, at_seconds - self._scheduler.now), record)
         process.begin()
 
     def _send(self, message: LearnerMessage) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from decodiloco.launch.faults.schedule import SENDER
 from decodiloco.merge.self_test import self_test
 from decodiloco.protocol.admission import InvalidMessage
 from decodiloco.protocol.commands import (
@@ -35,7 +36,7 @@ from replay.goodput.synthetic_context import SyntheticContext
 from replay.tape.synthetic_marker import FINGERPRINT, NAME
 from streams.codec import encode_event, make_envelope
 from streams.envelope import Envelope, Source, genesis_digest
-from streams.events import LearnerMessage, RunOpened, SyncerTookOver, sender_of
+from streams.events import HardshipInjected, LearnerMessage, RunOpened, SyncerTookOver, sender_of
 from streams.inbox import InboxMessage
 
 BEGIN_SECONDS = 1_700_000_000.0  # Unix time of the first event; for display only
@@ -76,6 +77,13 @@ class SyntheticSyncer:
         source = Source(region, NAME, self._sequences[region])
         received = InboxMessage(source, sender_of(message), message.kind, encode_event(message))
         self.write(from_message(received, self._refuse))
+
+    def record_fault(self, kind: str, learner: str) -> None:
+        """For `decodiloco up --faults`, which could not tell a pause from the other events."""
+        if not self.state.closing:
+            numbers = {"life": 1, "said": self.state.position, "seed": self.state.step}
+            fault = HardshipInjected(speaker=SENDER, hardship=kind, target=learner, **numbers)
+            self.receive(fault, self._context.config.regions[0])
 
     def declare_lost(self, learner: str, is_running: Callable[[int], bool]) -> None:
         """Handles a heartbeat timeout, unless the learner's current incarnation is running."""

@@ -7,6 +7,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from itertools import cycle
 from pathlib import Path
+from shlex import quote
 
 from decodiloco.config import RunConfig, load_config
 from decodiloco.config.availability import Availability
@@ -47,13 +48,14 @@ from streams.events import FragmentMerged, LearnerJoined, RunClosed
 STORE_URL = "memory://synthetic"  # a placeholder: readers use the store next to the tape
 ATTEMPTS_MAX = 7  # each attempt doubles the time limit
 EXTRA_DRAWS = 1 << 20  # offset that separates the random streams of extra learners
+DEFAULT_STEPS = 1000  # of each learner, without a config
 SLACK_STEPS = 200.0
 
 
 def write_tape(
     scenario: Scenario,
     folder: Path,
-    config: Path,
+    config: Path | None,
     failures: float | None,
     seed: int,
     availability: Availability | None,
@@ -63,8 +65,7 @@ def write_tape(
     If `failures` is None, time is not scaled. With `availability`, no chips fail, as in the
     scavenging model. Raises ConfigInvalid if the options, the run and the cluster are incompatible.
     """
-    # The files go into `folder`, so a config without a store will do, as `init` writes it.
-    run = load_config(config, ["here.store=memory://unused"]).run
+    run = _run_of(config, scenario)
     check_same_rounds(run, scenario)
     steps = inner_steps_of(run, scenario.cluster.learners)
     big_steps = 1.0
@@ -84,7 +85,23 @@ def write_tape(
     return {**written, "inner_steps": round(steps, 3), "big_steps": big_steps}
 
 
-def summary_lines(run_file: Path, summary: dict[str, object]) -> Iterator[str]:
+def _run_of(config: Path | None, scenario: Scenario) -> RunConfig:
+    if config is not None:
+        # The files go into the tape's folder, so a config without a store will do.
+        return load_config(config, ["here.store=memory://unused"]).run
+    tables = {
+        "name": "synthetic",
+        "fragments": 4,
+        "model": {"layers": 2, "width": 64},
+        "training": {"batch_sequences": 2},
+        "window": {"step_seconds": scenario.costs.step_seconds},
+    }
+    run = RunConfig.model_validate(tables)
+    step_tokens = scenario.cluster.learners * run.training.batch_sequences * run.model.context
+    return RunConfig.model_validate(tables | {"end": {"tokens": DEFAULT_STEPS * step_tokens}})
+
+
+def summary_lines(learners: int, summary: dict[str, object]) -> Iterator[str]:
     """Formats the result of `write_tape`."""
     yield (
         f"{summary['tape']}: {summary['events']} events, {summary['merges']} merges, "
@@ -93,7 +110,11 @@ def summary_lines(run_file: Path, summary: dict[str, object]) -> Iterator[str]:
     )
     yield (
         f"goodput {summary['goodput']:.1f} %; about {summary['inner_steps']:.0f} inner steps per "
-        f"learner; cluster steps per inner step: {summary['big_steps']:.3g} (config {run_file})"
+        f"learner; cluster steps per inner step: {summary['big_steps']:.3g}"
+    )
+    yield (
+        "its model is the built-in GPT; to train your script under its failures: decodiloco up "
+        f"--learners {learners} --faults {quote(str(summary['tape']))} -- COMMAND"
     )
 
 

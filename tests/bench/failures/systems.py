@@ -20,8 +20,8 @@ import sys, threading, torch.distributed
 store = torch.distributed.TCPStore("127.0.0.1", int(sys.argv[1]), is_master=True)
 threading.Event().wait()
 """
-# The defaults wait 30 s for latecomers, and 15 s for a dead machine.
-RENDEZVOUS = "is_host=0,last_call_timeout=2,keep_alive_interval=1,keep_alive_max_attempt=3"
+# The defaults wait 30 s for latecomers, 15 s for a dead machine, and 60 s for one in a rendezvous.
+RENDEZVOUS = "is_host=0,last_call_timeout=2,keep_alive_interval=1,read_timeout=5"
 
 
 @contextmanager
@@ -51,7 +51,7 @@ def ddp(folder, steps, start):
         # With the agent's store, workers of a later round would read the keys of an earlier one.
         *("env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1"),
         *(sys.executable, "-m", "tests.bench.failures.elastic_agent"),
-        *("--nnodes", f"1:{len(MACHINES)}", "--max-restarts", 10_000, "--local-addr", "127.0.0.1"),
+        *("--nnodes", f"4:{len(MACHINES)}", "--max-restarts", 10_000, "--local-addr", "127.0.0.1"),
         *("--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{port}", "--rdzv-id", "gpt"),
         *("--rdzv-conf", RENDEZVOUS, "--start-method", "fork", "--run-path"),
     )

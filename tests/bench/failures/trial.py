@@ -20,6 +20,7 @@ from tests.bench.failures import schedule
 from tests.bench.failures.systems import ROOT, SYSTEMS
 
 TOKENS_PER_ROW = 64
+CRASHES_MAX = 8
 LOAD_SECONDS_MAX = 300.0
 VARIABLES = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": str(ROOT)}
 
@@ -101,6 +102,7 @@ def follow(failures, began, processes, command_of):
                 processes.kill(machine)
             elif machine in up and (process is None or process.poll()):
                 crashes += process is not None
+                assert crashes < CRASHES_MAX, f"{machine} keeps failing; see {processes.folder}"
                 processes.start(machine, *command_of(machine))
         NEVER.wait(0.05)
     return crashes

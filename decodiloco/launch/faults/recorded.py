@@ -1,0 +1,170 @@
+"""Finds the failures on a tape, as a schedule for another run. Pure.
+
+An injected fault has an event of its own. The others show in what follows them:
+
+    kill     a learner joins again without having left, or stays lost; a syncer takes over
+    pause    a learner is declared lost, and then its process sends again
+    leave    a learner leaves before the run's end, or is quarantined
+    join     a learner joins after the first merge, or for a second time
+
+Such a kill or pause is placed at the learner's last message. A pause that is too short for the
+learner to be declared lost leaves no event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from decodiloco.config.rate_schedule import progress
+from decodiloco.config.settings import EndConfig
+from decodiloco.launch.faults.schedule import LEADER, SENDER, Fault, FaultKind, late_joiners
+from streams import events
+from streams.envelope import Envelope
+from streams.errors import UsageError
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedFaults:
+    """`learners` are in the order of their first joins."""
+
+    faults: tuple[Fault, ...]
+    learners: tuple[str, ...]
+
+    def for_learners(self, ids: Sequence[str]) -> tuple[Fault, ...]:
+        """With these ids as targets. Raises UsageError if they are too few."""
+        if len(self.learners) > len(ids):
+            raise UsageError(
+                f"--faults: the tape has {len(self.learners)} learners, but this command starts "
+                f"{len(ids)}; pass --learners {len(self.learners)}"
+            )
+        names = dict(zip(self.learners, ids, strict=False))
+        # The first learner creates the run, so it cannot be a late one.
+        if set(self.learners) <= set(ids) and not {*ids[:1]} & {*late_joiners(self.faults)}:
+            names = {}
+        return tuple(replace(x, target=names.get(x.target, x.target)) for x in self.faults)
+
+
+def read_faults(records: Iterable[Envelope], end: EndConfig | None) -> RecordedFaults:
+    """`end` is the one that the run was created with, if that is known."""
+    reader = _FaultReader(end)
+    for record in records:
+        reader.read(record)
+    return reader.finish()
+
+
+class _Place(NamedTuple):
+    position: int = 0
+    seconds: float = 0.0
+    merge: int = 0
+    tokens: int = 0
+    round_seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class _Learner:
+    heard: _Place  # its last message
+    tokens: int = 0
+    is_down: bool = False
+    is_lost: bool = False
+    is_paused: bool = False  # on purpose, so its silence is explained
+
+
+class _FaultReader:
+    def __init__(self, end: EndConfig | None) -> None:
+        self._end = end
+        self._place = _Place()
+        self._closing_position: int | None = None
+        self._learners: dict[str, _Learner] = {}
+        self._found: list[tuple[_Place, FaultKind, str]] = []
+        self._has_leader = False
+
+    def read(self, record: Envelope) -> None:
+        self._place = self._place._replace(position=record.position, seconds=record.time_seconds)
+        match event := record.event:
+            case events.RoundOpened(tokens=tokens, pace_seconds=seconds):
+                self._place = self._place._replace(tokens=tokens, round_seconds=seconds)
+            case events.FragmentMerged():
+                self._place = self._place._replace(merge=event.step)
+            case events.SettingsChanged() if any(x.key.startswith("end.") for x in event.values):
+                self._end = None
+            case events.RunClosing() if self._closing_position is None:
+                self._closing_position = record.position
+                if self._end is None and event.reason != "asked":
+                    self._end = EndConfig(tokens=max(1, self._place.tokens))
+            case events.SyncerTookOver():
+                if self._has_leader:
+                    self._found.append((self._place, "kill", LEADER))
+                self._has_leader = True
+            case events.HardshipInjected() if event.speaker == SENDER:
+                self._on_injected(event)
+            case events.LearnerJoined():
+                self._on_joined(event.learner)
+            case _ if (name := events.learner_of(event)) in self._learners:
+                self._on_event(str(name), event)
+
+    def finish(self) -> RecordedFaults:
+        for name, learner in self._learners.items():
+            if learner.is_lost and not learner.is_paused:
+                self._take_down(name, "kill", learner.heard)
+        faults = []
+        before = None
+        for place, kind, target in sorted(self._found, key=lambda each: each[0].position):
+            if self._closing_position is not None and place.position > self._closing_position:
+                break
+            gap_seconds = max(0.0, place.seconds - (before or place).seconds)
+            fault = Fault(
+                kind,
+                target,
+                place.merge,
+                fraction=progress(self._end or EndConfig(), place.merge, place.tokens),
+                gap_rounds=gap_seconds / place.round_seconds if place.round_seconds else 0.0,
+                stays_down=kind in ("kill", "leave") and target != LEADER,
+            )
+            faults.append(fault)
+            before = place
+        return RecordedFaults(tuple(faults), tuple(self._learners))
+
+    def _on_injected(self, event: events.HardshipInjected) -> None:
+        name, learner = event.target, self._learners.get(event.target)
+        match event.hardship:
+            case "kill" if learner is None:
+                self._found.append((self._place, "kill", LEADER))
+                self._has_leader = False
+            case "kill" | "leave" if learner is not None:
+                self._take_down(name, "kill" if event.hardship == "kill" else "leave", self._place)
+            case "pause" | "resume" if learner is not None and not learner.is_down:
+                learner.is_paused = event.hardship == "pause"
+                learner.is_lost = False
+                learner.heard = self._place
+                self._found.append((self._place, "pause" if learner.is_paused else "resume", name))
+
+    def _on_joined(self, name: str) -> None:
+        known = self._learners.get(name)
+        if known is not None:
+            self._take_down(name, "kill", known.heard)
+        if known is not None or self._place.merge:
+            self._found.append((self._place, "join", name))
+        self._learners[name] = _Learner(self._place, known.tokens if known else 0)
+
+    def _on_event(self, name: str, event: events.Event) -> None:
+        learner = self._learners[name]
+        if isinstance(event, events.LearnerLost) and event.reason == "silent":
+            learner.is_lost = True
+            return
+        if isinstance(event, events.DeltaOffered | events.LearnerLeft):
+            gain = max(0, event.tokens_trained - learner.tokens)
+            learner.tokens += gain
+            self._place = self._place._replace(tokens=self._place.tokens + gain)
+        if learner.is_lost and not (learner.is_down or learner.is_paused):
+            self._found += [(learner.heard, "pause", name), (self._place, "resume", name)]
+        learner.is_lost = False
+        learner.heard = self._place
+        if isinstance(event, events.LearnerLeft | events.LearnerLost):
+            self._take_down(name, "leave", self._place)
+
+    def _take_down(self, name: str, kind: FaultKind, place: _Place) -> None:
+        if not self._learners[name].is_down:
+            self._learners[name].is_down = True
+            self._found.append((place, kind, name))

@@ -1,0 +1,31 @@
+"""Reads a tape for `decodiloco up --faults`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from decodiloco.config.settings import EndConfig
+from decodiloco.launch.faults.recorded import RecordedFaults, read_faults
+from decodiloco.process.progress import Notify, ignore_progress
+from replay.state.rebuild import opening_event, read_opening
+from replay.tape.source import SinglePass, TapeSource, find_source
+from streams.errors import Failure
+from streams.events import RunOpened
+
+
+def faults_of(place: str, notify: Notify) -> RecordedFaults:
+    """Checks the whole chain. The tape of a killed run, which has no seal, gets a note."""
+    source = find_source(place)
+    records = iter(SinglePass(source, ignore_progress, notify))
+    first = next(records, None)
+    opened = opening_event(first, source)
+    return read_faults(records, _planned_end(source, opened))
+
+
+def _planned_end(source: TapeSource, opened: RunOpened) -> EndConfig | None:
+    """None without the store. The tape of a finished run shows its length nearly as well."""
+    try:
+        with closing(source.open_store(opened)) as store:
+            return read_opening(store, opened).run.end
+    except Failure:
+        return None
