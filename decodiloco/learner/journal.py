@@ -100,8 +100,12 @@ class JournaledMembership(Membership):
         self._note(self._entry.step, HOLD_CALL)
 
     def end_training(self, ending: Ending) -> None:
-        self._is_writing = False  # what the script does from here on is in no delta
         super().end_training(ending)
+        # The script may have changed the weights since its last report, as with batches that it
+        # had read ahead. An idle step keeps those out of the deltas of the last reported step.
+        if self._is_writing and self._idle is not None and not self._core.state.closed:
+            self._idle.step()
+        self._is_writing = False  # what the script does from here on is in no delta
 
     def show_merged(self) -> None:
         super().show_merged()

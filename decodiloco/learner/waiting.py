@@ -100,9 +100,11 @@ class Idle:
     def wait(self) -> None:
         """Waits for one poll interval."""
         core, runtime = self._core, self._runtime
+        if core.state.final:
+            return
         runtime.waits.held_for = commands.awaited(core.state)
         if runtime.wait(self._has_action, HOLD_POLL_SECONDS) and core.hold() == "train":
-            self._step()
+            self.step()
         runtime.notify()
         if not core.state.closing and self._has_waited_enough():
             self.is_active = False
@@ -128,7 +130,7 @@ class Idle:
         has_stopped = state.work is not None and state.work.speed == STOPPED_SPEED
         return has_stopped and now_seconds - self._trained_seconds > DESERTED_SECONDS
 
-    def _step(self) -> None:
+    def step(self) -> None:
         core, state = self._core, self._core.state
         if is_empty := commands.has_nothing_to_offer(state):
             self._empty_seconds = self._runtime.host.monotonic()

@@ -228,7 +228,7 @@ def _shared_session(
     policy = enter(defaults={"script.schedules": counts, "evaluates_reward": is_score})
     if not policy.length.batches:  # a launched loop that counts its own tokens, until the run's end
         return Session(trained, policy, greater_is_better=is_score)
-    if policy.member.view.is_restart:
+    if policy.member.view.is_restart and not policy.stages.launch.member:
         _warn_of_restart(trained)
     schedules = LoopSchedules(policy, passed, stepping.interval)
     if data is None:

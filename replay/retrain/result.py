@@ -282,8 +282,9 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
     if result.first_difference is not None and result.first_failure is None:
         yield f"first difference: {format_difference(result.first_difference)}"
     if result.is_script and result.first_failure is not None:
-        yield "either the script, its arguments or its data have changed, or it is not"
-        yield "deterministic: seed all generators, and see torch.use_deterministic_algorithms"
+        yield "possible causes: another script, other arguments or other data; a checkpoint of its"
+        yield "own that it loads (move that away); a generator without a seed; or kernels that are"
+        yield "not deterministic (see torch.use_deterministic_algorithms)"
     elif not (result.ok or result.is_text_checked or result.is_script):
         yield "the tape has no digest of the training text; check that it is the right one (--data)"
     yield verdict(result)

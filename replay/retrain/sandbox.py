@@ -36,6 +36,8 @@ COPY_ADVICE = "set TMPDIR to a larger disk, or start in a folder without the run
 CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446
 RULESET_VERSION, RULE_PATH_BENEATH, SET_NO_NEW_PRIVS = 1, 1, 38
 WRITE_RIGHTS = {1: 0x1FF2, 2: 0x3FF2, 3: 0x7FF2}  # by version: all but executing and reading
+FILE_RIGHTS = 0x4002  # writing and truncating
+OPEN_PATH = getattr(os, "O_PATH", 0)  # only Linux has it
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ def open_sandbox(command: Sequence[str], run_seconds: float, notify: Notify) -> 
             _mirror(Path(original.anchor), root / "copy", copied)  # so that `../data` is there
         folder = root / "copy" / original.relative_to(original.anchor)
         words = [word.replace(f"{original}/", f"{folder}/") for word in command[1:]]
-        ruleset = _allow_only([root, *_shared_folders()])
+        ruleset = _allow_only([root, *_shared_paths()])
         if ruleset is None:
             notify(
                 "WARNING: this system has no Landlock, so only this folder is protected. If the "
@@ -130,13 +132,13 @@ def _mirror(source: Path, target: Path, copied: set[Path]) -> None:
         shutil.copy2(source, target)
 
 
-def _shared_folders() -> list[Path]:
+def _shared_paths() -> list[Path]:
     """Devices, and the caches of libraries, which lock even what they only read."""
     caches = [Path(os.environ[name]) for name in CACHE_VARIABLES if os.environ.get(name)]
     caches += [Path.home() / name for name in (".cache", ".triton", ".nv")]
-    caches = [each for each in caches if not Path.cwd().is_relative_to(each.resolve())]
     kernels = Path(decodiloco.__file__).parent.rglob("__pycache__")
-    return [Path("/dev"), Path("/proc"), *caches, *kernels]
+    shared = [Path("/proc"), *Path("/dev").iterdir(), *caches, *kernels]
+    return [each for each in shared if not Path.cwd().is_relative_to(each.resolve())]
 
 
 def _allow_only(writable: Iterable[Path]) -> int | None:
@@ -146,12 +148,13 @@ def _allow_only(writable: Iterable[Path]) -> int | None:
     call = ctypes.CDLL(None).syscall
     if (version := call(CREATE_RULESET, None, 0, RULESET_VERSION)) < 1:
         return None
-    rights = struct.pack("=Q", WRITE_RIGHTS[min(version, max(WRITE_RIGHTS))])
-    ruleset: int = call(CREATE_RULESET, rights, len(rights), 0)
-    for folder in writable:
+    rights = WRITE_RIGHTS[min(version, max(WRITE_RIGHTS))]
+    ruleset: int = call(CREATE_RULESET, struct.pack("=Q", rights), struct.calcsize("=Q"), 0)
+    for path in writable:
         with suppress(OSError):  # a cache may not exist
-            opened = os.open(folder, os.O_DIRECTORY)
-            call(ADD_RULE, ruleset, RULE_PATH_BENEATH, rights + struct.pack("=i", opened), 0)
+            opened = os.open(path, OPEN_PATH)
+            rule = struct.pack("=Qi", rights if path.is_dir() else rights & FILE_RIGHTS, opened)
+            call(ADD_RULE, ruleset, RULE_PATH_BENEATH, rule, 0)
             os.close(opened)
     return ruleset
 

@@ -41,7 +41,7 @@ def retrain_script(
     scope = scope.on_tape(source.run, records)
     with closing(source.open_store(opened)) as store:
         history = read_history(records, checked_opening(records, store, opened))
-        jobs = plan_jobs(history, scope, store, source)
+        jobs = plan_jobs(history, scope, store, source.run, source.stores.endpoint)
     result = RetrainResult(source.run, is_script=True, horizon=horizon_of(records))
     result.tape_events = len(records)
     result.events = scope.until or len(records)
@@ -53,7 +53,7 @@ def retrain_script(
             incarnation = history.incarnations[job.incarnation]
             notify(_announcement(incarnation, job))
             folder.write_job(job)
-            status = sandbox.run(_variables(incarnation, folder))
+            status = sandbox.run(script_variables(incarnation, folder))
             outcome = folder.read_outcome()
             if outcome is None or not (outcome.is_complete or outcome.missing_blob):
                 _raise_unless_explained(outcome, f"`{shlex.join(command)}`", status, notify)
@@ -63,13 +63,13 @@ def retrain_script(
 
 
 def plan_jobs(
-    history: TrainingHistory, scope: RetrainScope, store: BlobStore, source: TapeSource
+    history: TrainingHistory, scope: RetrainScope, store: BlobStore, run: str, endpoint: str | None
 ) -> list[ScriptJob]:
     """In the order of their joins. It plans from the last, which may need earlier ones."""
     assert scope.until is not None
     jobs = []
     needed: dict[int, list[int]] = defaultdict(list)  # checkpoints, by their incarnation
-    endpoint = source.stores.endpoint if store.url.startswith("s3://") else None
+    endpoint = endpoint if store.url.startswith("s3://") else None
     for position, incarnation in sorted(history.incarnations.items(), reverse=True):
         steps = [history.checkpoints[each].learner_step for each in needed[position]]
         if scope.includes(incarnation.learner):
@@ -81,7 +81,7 @@ def plan_jobs(
         checkpoints = tuple(needed[position])
         jobs.append(ScriptJob(position, max(steps), scope.until, checkpoints, store.url, endpoint))
         start = history.checkpoints.get(incarnation.moments_position)
-        if start is not None and store.size(key_of_checkpoint(source.run, start)) is None:
+        if start is not None and store.size(key_of_checkpoint(run, start)) is None:
             needed[start.incarnation].append(incarnation.moments_position)
     return jobs[::-1]
 
@@ -96,7 +96,7 @@ def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) ->
     if history.is_synthetic:
         raise UsageError(
             "a synthetic tape has no script's steps; to train a script under its failures, pass "
-            "it to `decodiloco up --faults TAPE -- COMMAND`"
+            "it to `decodiloco up --learners N --faults TAPE -- COMMAND`"
         )
     if not [*decode_journal(bytes(incarnation.journal))]:
         raise UsageError(
@@ -112,7 +112,7 @@ def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
     return f"retraining {steps} of learner {incarnation.learner}{reason}"
 
 
-def _variables(incarnation: IncarnationHistory, folder: JobFolder) -> dict[str, str]:
+def script_variables(incarnation: IncarnationHistory, folder: JobFolder) -> dict[str, str]:
     role = next(decode_journal(bytes(incarnation.journal))).role
     launch = Launch(run=str(folder.path), learner=incarnation.learner, role=role, member=MEMBER)
     threads = fingerprint_threads(incarnation.joined.fingerprint)
@@ -130,7 +130,8 @@ def _raise_unless_explained(
         compared = outcome.row.deltas.compared if outcome else 0
         raise ProcessFailed(
             f"{text}, after {compared} identical deltas. If it was denied a write, give it a "
-            "relative output path: it may write only to a copy of this folder"
+            "relative output path: it may write only to a copy of this folder. If it has loaded a "
+            "checkpoint of its own, move that away"
         )
     notify(text)
 

@@ -1,8 +1,9 @@
 """Time, loss and traffic of `tests/parity/scripts.py` under the launcher, against each one alone.
 
-python -m tests.bench.bench_sooner [cores] [halves] [starts] [paced] [ddp] [scripts]
+python -m tests.bench.bench_sooner [cores] [halves] [starts] [paced] [ddp] [powersgd] [scripts]
 
-Times are from the command to its exit, so this needs two idle cores. `paced` also needs root.
+Times are from the command to its exit, so this needs two idle cores. `paced` and `powersgd` also
+need root.
 """
 
 import json
@@ -21,8 +22,9 @@ import psutil
 
 from replay import open_tape
 from streams.events import DeltaOffered, LearnerLeft
+from tests.bench import delayed_link
 from tests.geo.test_scripts import LISTEN, far_machines
-from tests.geo.two_machines import ROUTER, install
+from tests.geo.two_machines import HOME, ROUTER, install
 from tests.parity import scripts
 from tests.support.hosted_run import free_port
 
@@ -32,6 +34,7 @@ LARGE = "--width", 128, "--layers", 4, "--lr", 0.25  # 0.8 M parameters
 GPT = "gpt", *LARGE, "--batch", 12
 PACED = *GPT, "--length", 1.2, "--step_seconds", 0.5
 DDP_STEPS = 40
+TUNNEL = "198.18.9.1", "198.18.9.2"
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 ENVIRONMENT = os.environ | {"PATH": PATH, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
@@ -118,23 +121,40 @@ def paced(root):
         found |= {name: each.result() for name, each in running.items()}
         for name, result in found.items():
             compare("paced gpt", alone.result(), name, result)
-        short, long = (far_ddp(far, steps) for steps in (2, 2 + DDP_STEPS))
+        short, long = (far_ddp(far, steps).seconds for steps in (2, 2 + DDP_STEPS))
         print(f"DDP at 20 Mbit/s, without the delay: {(long - short) / DDP_STEPS:.2f} s a step")
 
 
 def paced_ddp(root):
-    """The controls of `paced` that need no slow connection. Ranks take equal parts of a batch."""
-    for step_seconds in ((0.5,) * 4, (0.5, 1.5)):
-        group = f"WORLD_SIZE={len(step_seconds)}", "MASTER_ADDR=127.0.0.1"
-        group += (f"MASTER_PORT={free_port()}",)
-        commands = [
-            ("env", *group, f"RANK={rank}", *SCRIPT, *PACED, "--step_seconds", seconds)
-            for rank, seconds in enumerate(step_seconds)
-        ]
-        others = [Folder(root).start("output", *each) for each in commands[1:]]
-        result = timed(Folder(root), *commands[0])
-        assert not any(each.wait(60) for each in others)
-        print(f"DDP, {step_seconds} s a batch: {result.seconds:.0f} s, loss {result.loss:.3f}")
+    """The controls of `paced` that need no slow connection."""
+    local_ddp(root, (0.5,) * 4, rows=(3,) * 4)
+    local_ddp(root, (0.5, 1.5), rows=(6, 6))
+    local_ddp(root, (0.5, 1.5), rows=(9, 3))
+
+
+def local_ddp(root, step_seconds, rows):
+    group = f"WORLD_SIZE={len(rows)}", "MASTER_ADDR=127.0.0.1", f"MASTER_PORT={free_port()}"
+    commands = [
+        ("env", *group, f"RANK={rank}", *SCRIPT, *PACED, "--step_seconds", seconds, "--rows", own)
+        for rank, (seconds, own) in enumerate(zip(step_seconds, rows, strict=True))
+    ]
+    others = [Folder(root).start("output", *each) for each in commands[1:]]
+    result = timed(Folder(root), *commands[0])
+    assert not any(each.wait(60) for each in others)
+    print(f"DDP, {step_seconds} s a batch, {rows} rows: {result.seconds:.0f} s, {result.loss:.3f}")
+
+
+def powersgd(root):
+    """The control of the slow connection: all steps without its delay, and some with it."""
+    with far_machines(install(root / "installed"), root) as far:
+        result = far_ddp(far, 1200, "--powersgd", 4)
+        print(f"PowerSGD at 20 Mbit/s: {result.seconds:.0f} s, loss {result.loss:.3f}", flush=True)
+        tunnel = "python", delayed_link.__file__, 75
+        far.router.start("tunnel.log", *tunnel, TUNNEL[0], ROUTER, HOME)
+        far.home.start("tunnel.log", *tunnel, TUNNEL[1], HOME, ROUTER)
+        delayed = partial(far_ddp, far, devices=[delayed_link.DEVICE] * 2)
+        short, long = (delayed(steps, "--powersgd", 4).seconds for steps in (4, 4 + 2 * DDP_STEPS))
+        print(f"with a round trip of 150 ms: {(long - short) / (2 * DDP_STEPS):.2f} s a step")
 
 
 def six_scripts(root):
@@ -194,16 +214,16 @@ def guest(machine, words, host, percent=None):
     return None
 
 
-def far_ddp(far, steps):
+def far_ddp(far, steps, *options, devices=("lan", "eth0")):
     """Between home and its router: gloo passes neither the NAT nor the relay that delays."""
 
-    def command(rank, device):
+    def command(rank):
         nodes = "--nnodes", 2, "--node-rank", rank, "--master-addr", ROUTER
-        words = SCRIPT[1], *PACED, "--length", steps / 1000
-        return "env", f"GLOO_SOCKET_IFNAME={device}", *TORCHRUN, *nodes, *words
+        words = SCRIPT[1], *PACED, "--length", steps / 1000, *options
+        return "env", f"GLOO_SOCKET_IFNAME={devices[rank]}", *TORCHRUN, *nodes, *words
 
-    second = far.home.start("output", *command(1, "eth0"))
-    return timed(far.router, *command(0, "lan"), beside=lambda _: second).seconds
+    second = far.home.start("output", *command(1))
+    return timed(far.router, *command(0), beside=lambda _: second)
 
 
 def listen():
@@ -221,7 +241,7 @@ def compare(title, alone, name, result):
 
 if __name__ == "__main__":
     parts = {"cores": cores, "paced": paced, "ddp": paced_ddp, "scripts": six_scripts}
-    parts |= {"halves": halves, "starts": starts}
+    parts |= {"halves": halves, "starts": starts, "powersgd": powersgd}
     for part in sys.argv[1:] or parts:
         with tempfile.TemporaryDirectory() as folder:
             parts[part](Path(folder))

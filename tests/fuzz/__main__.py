@@ -13,12 +13,13 @@ from tests.fuzz.campaign import FORMER_NAMES, FuzzTarget, campaign
 from tests.fuzz.files import AddressTarget, ConfigTarget, KeyTarget, TapeTarget
 from tests.fuzz.indexes import IndexTarget
 from tests.fuzz.invitations import InvitationTarget
-from tests.fuzz.messages import HeartbeatTarget, MessageTarget
+from tests.fuzz.messages import HeartbeatTarget, JournalTarget, MessageTarget
 from tests.fuzz.texts import TextTarget, TraceTarget
 
 TARGETS: dict[str, tuple[type[FuzzTarget], int]] = {
     "messages": (MessageTarget, 1_000_000),
     "heartbeats": (HeartbeatTarget, 20_000),
+    "journals": (JournalTarget, 20_000),
     "tensors": (TensorTarget, 30_000),
     "deltas": (DeltaTarget, 20_000),
     "small": (SmallBlobTarget, 30_000),

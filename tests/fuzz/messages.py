@@ -11,6 +11,7 @@ from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.health.liveness import Liveness
 from decodiloco.health.relay import problems_in
 from decodiloco.launch.progress import RunProgress
+from decodiloco.learner.journal import Entry, decode_journal, encode_entry
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage, admit
@@ -20,6 +21,7 @@ from decodiloco.protocol.machine import fold
 from decodiloco.protocol.state import RunState
 from streams.codec import decode_envelope, encode_envelope, encode_event, unpack
 from streams.envelope import Source
+from streams.errors import Unreadable
 from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage, MessageRefused, sender_of
 from streams.heartbeats import HEARTBEAT_ROLES, Heartbeat, decode_heartbeat, encode_heartbeat
 from streams.inbox import InboxMessage
@@ -120,6 +122,21 @@ def mutate_msgpack(mutator: Mutator, payload: bytes) -> bytes:
     if roll > 0.85:
         payload = mutator.bytes(payload)
     return payload
+
+
+class JournalTarget:
+    """A script's journal, which the syncer records unread."""
+
+    name = "journals"
+    allowed = (Unreadable,)
+
+    def read(self, mutator: Mutator) -> str:
+        first = Entry(clock=(3, 900, False), stripe=(0.0, 0.5), changed=(("quorum", "2"),))
+        second = first._replace(step=4, others=(70, (30, 40), (8, 9)), adopted=(1,), role="sibling")
+        journal = encode_entry(Entry(), first) + mutate_msgpack(
+            mutator, encode_entry(first, second)
+        )
+        return f"{len([*decode_journal(journal)])} entries"
 
 
 class HeartbeatTarget:

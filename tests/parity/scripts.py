@@ -40,6 +40,8 @@ class Options:
     batch: int = 16
     lr: float = 1.0
     step_seconds: float = 0.0
+    rows: int = 0  # of this rank of `gpt` under DDP; by default an equal part
+    powersgd: int = 0  # the rank of its compressed gradients
 
     def pace(self, began, fraction):
         """Sleeps as a full GPU would compute: in proportion to this fraction of the batch."""
@@ -53,10 +55,9 @@ def gpt(options):
     torch.manual_seed(options.seed)
     model, steps = Gpt(options.width, options.layers), round(1000 * options.length)
     optimizer = torch.optim.AdamW(model.parameters(), 4e-3 * options.lr, (0.9, 0.99), fused=True)
-    trained, batch = model, options.batch // RANKS
+    trained, batch = model, options.rows or options.batch // RANKS
     if RANKS > 1:
-        torch.distributed.init_process_group("gloo")
-        trained = nn.parallel.DistributedDataParallel(model)
+        trained = _under_ddp(model, options.powersgd)
         torch.manual_seed(options.seed + 1000 * RANK)
     length = {"steps": steps, "tokens_per_step": batch * CONTEXT}
     session = decodiloco.join(model=model, optimizer=optimizer, **length, split_batches=True)
@@ -65,7 +66,7 @@ def gpt(options):
         optimizer.param_groups[0]["lr"] = 4e-3 * options.lr * schedule(step / steps)
         loss = trained(training[torch.randint(len(training), (rows,))])
         optimizer.zero_grad()
-        loss.backward()
+        (loss * (batch * RANKS / options.batch)).backward()  # DDP weighs all ranks alike
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
         optimizer.step()
         options.pace(began, rows / options.batch)
@@ -159,6 +160,18 @@ def factorization(options):
 
 
 SCRIPTS = {each.__name__: each for each in (trainer, gpt, conv, lora, diffusion, factorization)}
+
+
+def _under_ddp(model, powersgd):
+    from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as hooks
+
+    torch.distributed.init_process_group("gloo")
+    if not powersgd:
+        return nn.parallel.DistributedDataParallel(model)
+    trained = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=100)  # fewest round trips
+    state = hooks.PowerSGDState(None, powersgd, start_powerSGD_iter=2)
+    trained.register_comm_hook(state, hooks.powerSGD_hook)
+    return trained
 
 
 def _loop(options, model, optimizer, loader, epochs, loss_of):

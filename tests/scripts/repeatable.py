@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
 import decodiloco
@@ -19,7 +20,7 @@ parser.add_argument("style")
 parser.add_argument("--epochs", type=int, default=8)
 parser.add_argument("--row-seconds", type=float, default=0.0)
 parser.add_argument("--out", type=Path, default="out")
-parser.add_argument("--mislabel", type=int, help="Prints the first step that has this sample.")
+parser.add_argument("--mislabel", type=int, help="Prints the steps that have this sample.")
 parser.add_argument("--break-at", type=int)
 
 
@@ -28,15 +29,15 @@ class Net(nn.Module):
         super().__init__()
         hidden = nn.Linear(8, 32), nn.ReLU(), nn.Dropout(0.1), nn.Linear(32, 32), nn.ReLU()
         self.layers = nn.Sequential(*hidden, nn.Linear(32, 4))
-        self.options, self.steps = options, 0
+        self.options, self.step = options, 1
+        register_optimizer_step_post_hook(lambda *_: setattr(self, "step", self.step + 1))
 
     def forward(self, x, labels, ids):
         if self.training:
-            self.steps += 1
             threading.Event().wait(len(x) * self.options.row_seconds)  # as a GPU would take
             if self.options.mislabel in ids.tolist():
-                print(f"the changed label is in step {self.steps}")
-            if self.steps == self.options.break_at:
+                print(f"the changed label is in step {self.step}")
+            if self.step == self.options.break_at:
                 breakpoint()
         return {"loss": nn.functional.cross_entropy(self.layers(x), labels)}
 

@@ -5,6 +5,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+from decodiloco.config.loading import apply_override
 from decodiloco.launch.folder import write_config
 from streams.nats.server import NatsServer
 from tests.bench.bench_torchft import PACKAGES, VENV
@@ -25,18 +26,21 @@ RENDEZVOUS = "is_host=0,last_call_timeout=2,keep_alive_interval=1,read_timeout=5
 
 
 @contextmanager
-def decodiloco(folder, steps, start):
-    """With default settings. Afterwards, the folder has the run's tape."""
+def decodiloco(folder, start, *settings):
+    """`settings` are as for `--set`. Afterwards, the folder has the run's tape."""
     server = NatsServer.start(folder / "nats")
     try:
         here = {"nats": server.url, "store": f"file://{folder}/store", "disk": f"{folder}/disk"}
-        write_config(folder, {"run": {"name": "gpt", "learners_min": len(MACHINES)}, "here": here})
+        tables = {"run": {"name": "gpt", "learners_min": len(MACHINES)}, "here": here}
+        for setting in settings:
+            apply_override(tables, setting)
+        write_config(folder, tables)
         config = folder / "run.toml"
         script = sys.executable, SCRIPT, "decodiloco", folder
-        assert start("open", *OURS, "open", config, "--", *script, "open", steps).wait() == 0
+        assert start("open", *OURS, "open", config, "--", *script, "open").wait() == 0
         start("syncer", *OURS, "syncer", config, "--id", "syncer-1")
         run = f"DECODILOCO_RUN={config}"
-        yield lambda machine: ("env", run, f"DECODILOCO_LEARNER={machine}", *script, machine, steps)
+        yield lambda machine: ("env", run, f"DECODILOCO_LEARNER={machine}", *script, machine)
         record = sys.executable, "-m", "replay.cli", "record", config, "-o", folder / "run.tape"
         subprocess.run(record, check=True, capture_output=True)
     finally:
@@ -44,7 +48,7 @@ def decodiloco(folder, steps, start):
 
 
 @contextmanager
-def ddp(folder, steps, start):
+def ddp(folder, start):
     port = free_port()
     start("store", sys.executable, "-c", STORE, port)
     torchrun = (
@@ -55,18 +59,18 @@ def ddp(folder, steps, start):
         *("--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{port}", "--rdzv-id", "gpt"),
         *("--rdzv-conf", RENDEZVOUS, "--start-method", "fork", "--run-path"),
     )
-    yield lambda machine: (*torchrun, SCRIPT, "ddp", folder, machine, steps)
+    yield lambda machine: (*torchrun, SCRIPT, "ddp", folder, machine)
 
 
 @contextmanager
-def torchft(folder, steps, start):
+def torchft(folder, start):
     python, address = peers_python(), f"127.0.0.1:{free_port()}"
     # The defaults wait 5 s for a dead replica, and 60 s for a late one.
     times = "--heartbeat_timeout_ms", 1000, "--join_timeout_ms", 10_000, "--quorum_tick_ms", 20
     lighthouse = python.with_name("torchft_lighthouse")
     start("lighthouse", lighthouse, "--bind", address, "--min_replicas", 1, *times)
     command = "env", f"TORCHFT_LIGHTHOUSE=http://{address}", python, SCRIPT, "torchft", folder
-    yield lambda machine: (*command, machine, steps)
+    yield lambda machine: (*command, machine)
 
 
 def peers_python():

@@ -1,4 +1,4 @@
-"""One system under one schedule: `python -m tests.bench.failures.trial FOLDER SYSTEM MTBF SEED`.
+"""One system under one schedule: `trial.py FOLDER SYSTEM MTBF SEED [SETTING ...]`.
 
 A failure is `kill -9` of all processes of a machine. The result goes to FOLDER/trial.json.
 """
@@ -51,10 +51,10 @@ class Processes:
         process.wait()
 
 
-def trial(folder, system, mtbf_seconds, seed, steps=schedule.STEPS):
+def trial(folder, system, mtbf_seconds, seed, settings):
     processes = Processes(folder)
     try:
-        with SYSTEMS[system](folder, steps, processes.start) as command_of:
+        with SYSTEMS[system](folder, processes.start, *settings) as command_of:
             began = start_machines(processes, command_of)
             crashes = follow(schedule.failures(mtbf_seconds, seed), began, processes, command_of)
     finally:
@@ -127,5 +127,5 @@ def numbers_in(path):
 
 if __name__ == "__main__":
     (place := Path(sys.argv[1]).absolute()).mkdir(parents=True)
-    result = trial(place, sys.argv[2], *map(int, sys.argv[3:]))
+    result = trial(place, sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), sys.argv[5:])
     (place / "trial.json").write_text(json.dumps(result))

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from decodiloco.config.availability import Availability
 from decodiloco.launch.plan import ProcessSpec, spot_processes
 from decodiloco.launch.supervisor import Supervisor
 from tests.chaos.soak.journal import entries
@@ -39,6 +40,21 @@ class SpotMachines:
         for role in self.roles:
             if not self._cold:
                 self._start(role)
+
+    async def follow(self, availability: Availability, begun_seconds: float) -> None:
+        """Lets the machines come and go by a trace that began at this monotonic time."""
+
+        async def visit(slot: int, role: ProcessSpec) -> None:
+            for begin, end in availability.presence(slot):
+                await asyncio.sleep(begun_seconds + begin - time.monotonic())
+                joined = group.create_task(self.join(role))
+                await asyncio.sleep(begun_seconds + end - time.monotonic())
+                await self.preempt(role)
+                await joined
+
+        async with asyncio.TaskGroup() as group:
+            for slot, role in enumerate(self.roles):
+                group.create_task(visit(slot, role))
 
     async def join(self, role: ProcessSpec) -> None:
         """Lets a machine's learner join, and waits until it exits."""

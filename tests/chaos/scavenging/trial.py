@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from decodiloco.config.availability import Availability
-from decodiloco.launch.built_in import run_spot_learners
 from decodiloco.launch.plan import learner_ids
 from replay.goodput.scavenging import extra_by_work, simulate_decoupled
 from streams.events import LearnerLeft, RunClosed, RunClosing
@@ -123,7 +122,7 @@ async def run_spot_machines(
     result.start_seconds, result.left_seconds = machines.start_seconds, machines.left_seconds
     machines.prepare()
     availability = nights(result.options, result.extra)
-    visits = run_spot_learners(availability, machines.roles, machines.join, machines.preempt, begun)
+    visits = machines.follow(availability, begun)
     visiting = asyncio.create_task(visits)
     reached = asyncio.create_task(follower.wait_for(RunClosing, seconds=math.inf))
     try:

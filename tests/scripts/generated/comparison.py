@@ -32,9 +32,9 @@ COUNTED = "but calls `next`"
 H = 8  # at least what a run of this length chooses
 
 
-def run_shared(recipe):
+def run_shared(recipe, run=None):
     """The outcome, and all that a user is warned of."""
-    run, outcome, killed = VirtualRun(recipe.learners, recipe.seed), Outcome(), []
+    run, outcome, killed = run or VirtualRun(recipe.learners, recipe.seed), Outcome(), []
     names = "abc"[: recipe.learners]
     is_check = recipe.mistake in ("best", "average")  # only `up --check` searches for these
 

@@ -11,7 +11,8 @@ from decodiloco.config import Config, load_config, parse_config
 from decodiloco.config.resolving import folder_differences
 from decodiloco.errors import ConfigDiffers, ConfigInvalid
 from decodiloco.launch.config import explicit_settings, to_toml
-from decodiloco.launch.demo import LEARNERS, STEPS, DemoOptions, demo_config, run_name
+from decodiloco.launch.demo import LEARNERS, STEPS, DemoOptions, demo_config, plan_kills, run_name
+from decodiloco.launch.faults.schedule import Fault, find_target
 from decodiloco.launch.folder import (
     SUMMARY_KEYS,
     check_same_run,
@@ -21,18 +22,14 @@ from decodiloco.launch.folder import (
     write_config,
     write_summary,
 )
-from decodiloco.launch.kills import Kill, find_target, pending_kills, plan_kills
 from decodiloco.launch.plan import (
     learner_ids,
     learner_processes,
     merger_ids,
     merger_processes,
     role_process,
-    syncer_ids,
     syncer_processes,
 )
-from streams.events import HardshipInjected
-from tests.support.builders import fault_injected
 
 IDS = ("a", "b", "c", "syncer-1", "syncer-2")
 
@@ -41,16 +38,15 @@ def config_in(folder: Path, **fields: object) -> Config:
     return demo_config(DemoOptions(folder, **fields))
 
 
-def killed(target: str, step: int) -> HardshipInjected:
-    return fault_injected("kill", target, seed=step)
-
-
 def test_by_default_a_learner_dies_at_a_quarter_and_the_syncer_at_a_half():
-    assert plan_kills((), 90, IDS) == (Kill("learner", 22), Kill("syncer", 45))
+    assert plan_kills((), 90, IDS) == (Fault("kill", "learner", 22), Fault("kill", "syncer", 45))
 
 
 def test_kills_are_sorted_by_step():
-    assert plan_kills(("syncer@60", "b@40"), 90, IDS) == (Kill("b", 40), Kill("syncer", 60))
+    assert plan_kills(("syncer@60", "b@40"), 90, IDS) == (
+        Fault("kill", "b", 40),
+        Fault("kill", "syncer", 60),
+    )
 
 
 def test_none_disables_kills():
@@ -69,18 +65,11 @@ def test_a_kill_after_the_end_is_refused():
 
 
 def test_a_kill_targets_the_last_live_learner_or_the_leader():
-    assert find_target(Kill("learner", 1), ("a", "c"), "syncer-2") == "c"
-    assert find_target(Kill("syncer", 1), ("a", "c"), "syncer-2") == "syncer-2"
-    assert find_target(Kill("a", 1), ("a", "c"), "syncer-2") == "a"
-    assert find_target(Kill("b", 1), ("a", "c"), "syncer-2") is None
-    assert find_target(Kill("syncer", 1), ("a", "c"), None) is None
-
-
-def test_a_recorded_kill_is_not_repeated():
-    kills = (Kill("learner", 22), Kill("syncer", 45))
-    assert pending_kills(kills, [killed("c", 22)], syncer_ids(2)) == (Kill("syncer", 45),)
-    assert pending_kills(kills, [killed("syncer-1", 22)], syncer_ids(2)) == kills
-    assert pending_kills((Kill("b", 3),), [killed("b", 3)], syncer_ids(2)) == ()
+    assert find_target(Fault("kill", "learner", 1), ("a", "c"), "syncer-2") == "c"
+    assert find_target(Fault("kill", "syncer", 1), ("a", "c"), "syncer-2") == "syncer-2"
+    assert find_target(Fault("kill", "a", 1), ("a", "c"), "syncer-2") == "a"
+    assert find_target(Fault("kill", "b", 1), ("a", "c"), "syncer-2") is None
+    assert find_target(Fault("kill", "syncer", 1), ("a", "c"), None) is None
 
 
 def test_learner_ids_are_alphabetic_up_to_26():

@@ -1,14 +1,11 @@
-"""Spot learners start and stop by their trace, and never run twice at the same time."""
+"""Spot learners join and leave by their trace."""
 
-import asyncio
 import math
-import selectors
-from contextlib import suppress
 from itertools import islice
 
 from decodiloco.config.availability import Availability
-from decodiloco.launch.built_in import run_spot_learners
-from decodiloco.launch.plan import ProcessSpec, spot_processes
+from decodiloco.launch.faults.schedule import spot_faults
+from decodiloco.launch.plan import spot_ids, spot_processes
 
 
 def periods(*spans: tuple[float, float], slot: int) -> list[tuple[float, float]]:
@@ -37,93 +34,55 @@ def test_learner_counts_are_rounded():
     assert periods((1.0, 0.4), (1.0, 0.6), slot=0)[0] == (1.0, 2.0)
 
 
-class VirtualClock(selectors.SelectSelector):
-    """A selector that advances virtual time instead of blocking."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.now = 0.0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        assert timeout is not None, "nothing will ever happen again"
-        self.now += timeout
-        return super().select(0)
-
-
-class Machines:
-    """Fake processes. The first stops take `leave_seconds`, later ones no time."""
-
-    def __init__(self, *leave_seconds: float) -> None:
-        self.log: list[tuple[float, str, str]] = []
-        self._leave_seconds = list(leave_seconds)
-        self._gone: dict[str, asyncio.Event] = {}
-
-    async def start(self, process: ProcessSpec) -> None:
-        assert process.id not in self._gone, "it has not left yet"
-        gone = self._gone[process.id] = asyncio.Event()
-        self._note("start", process)
-        await gone.wait()
-
-    async def stop(self, process: ProcessSpec) -> None:
-        self._note("stop", process)
-        await asyncio.sleep(self._leave_seconds.pop(0) if self._leave_seconds else 0.0)
-        self._gone.pop(process.id).set()
-
-    def _note(self, what: str, process: ProcessSpec) -> None:
-        self.log.append((round(asyncio.get_running_loop().time(), 3), what, process.id))
+def simulate(leave_seconds, seconds, *spans):
+    """The faults within `seconds`. The first leave delays the next fault by `leave_seconds`."""
+    availability, log, now = Availability(spans), [], [0.0]
+    for fault in spot_faults(availability, spot_ids(availability.learners_max), lambda: now[0]):
+        now[0] = max(now[0], fault.seconds)
+        if now[0] > seconds:
+            break
+        log.append((now[0], fault.kind, fault.target))
+        if fault.kind == "leave":
+            now[0] += leave_seconds
+            leave_seconds = 0.0
+    return log
 
 
-def simulate(machines, seconds, *spans):
-    """The starts and stops within `seconds`, sorted by time and id."""
-    availability, clock = Availability(spans), VirtualClock()
-    processes = spot_processes("runs/x", availability.learners_max)
-
-    def virtual_loop() -> asyncio.AbstractEventLoop:
-        loop = asyncio.SelectorEventLoop(clock)
-        loop.time = lambda: clock.now  # type: ignore[method-assign]
-        return loop
-
-    async def follow() -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await run_spot_learners(availability, processes, machines.start, machines.stop, 0.0)
-
-    with asyncio.Runner(loop_factory=virtual_loop) as runner:
-        runner.run(follow())
-    return sorted(machines.log, key=lambda entry: (entry[0], entry[2]))
+def test_a_constant_trace_has_no_further_faults():
+    assert simulate(0.0, math.inf, (10.0, 1.0), (5.0, 1.2)) == [(0.0, "join", "spot-1")]
 
 
 def test_learners_start_and_stop_by_the_trace():
-    assert simulate(Machines(), 45.0, (10.0, 0.0), (10.0, 2.0), (10.0, 1.0)) == [
-        (10.0, "start", "spot-1"),
-        (10.0, "start", "spot-2"),
-        (20.0, "stop", "spot-2"),
-        (30.0, "stop", "spot-1"),
-        (40.0, "start", "spot-1"),
-        (40.0, "start", "spot-2"),
+    assert simulate(0.0, 45.0, (10.0, 0.0), (10.0, 2.0), (10.0, 1.0)) == [
+        (10.0, "join", "spot-1"),
+        (10.0, "join", "spot-2"),
+        (20.0, "leave", "spot-2"),
+        (30.0, "leave", "spot-1"),
+        (40.0, "join", "spot-1"),
+        (40.0, "join", "spot-2"),
     ]
 
 
 def test_a_slow_stop_delays_the_next_start():
-    assert simulate(Machines(12.0), 35.0, (10.0, 1.0), (10.0, 0.0)) == [
-        (0.0, "start", "spot-1"),
-        (10.0, "stop", "spot-1"),
-        (22.0, "start", "spot-1"),
-        (30.0, "stop", "spot-1"),
+    assert simulate(12.0, 35.0, (10.0, 1.0), (10.0, 0.0)) == [
+        (0.0, "join", "spot-1"),
+        (10.0, "leave", "spot-1"),
+        (22.0, "join", "spot-1"),
+        (30.0, "leave", "spot-1"),
     ]
 
 
 def test_a_period_that_ends_during_a_stop_is_skipped():
-    assert simulate(Machines(25.0), 45.0, (10.0, 1.0), (10.0, 0.0)) == [
-        (0.0, "start", "spot-1"),
-        (10.0, "stop", "spot-1"),
-        (40.0, "start", "spot-1"),
+    assert simulate(25.0, 45.0, (10.0, 1.0), (10.0, 0.0)) == [
+        (0.0, "join", "spot-1"),
+        (10.0, "leave", "spot-1"),
+        (40.0, "join", "spot-1"),
     ]
 
 
 def test_a_learner_that_is_always_available_is_never_stopped():
-    log = simulate(Machines(), 100.0, (10.0, 1.0), (10.0, 2.0))
-    assert [what for _, what, who in log if who == "spot-1"] == ["start"]
+    log = simulate(0.0, 100.0, (10.0, 1.0), (10.0, 2.0))
+    assert [what for _, what, who in log if who == "spot-1"] == ["join"]
 
 
 def test_spot_learners_have_ids_of_their_own():

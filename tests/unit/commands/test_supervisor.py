@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -58,7 +59,7 @@ def test_a_killed_process_is_restarted(tmp_path, modules):
         task = asyncio.create_task(supervisor.keep_running(modules(WAITS)))
         await until((tmp_path / "up").exists)
         first = supervisor.pid("child")
-        assert supervisor.kill("child") == first
+        os.kill(first, signal.SIGKILL)
         await until(lambda: supervisor.pid("child") not in (None, first))
         assert lines == ["child was ended by SIGKILL; restarting in 0 s"]
         await supervisor.stop(["child"])
@@ -76,7 +77,7 @@ def test_a_stopped_process_can_be_supervised_again(tmp_path, modules):
             await until((tmp_path / "up").exists)
             (tmp_path / "up").unlink()
             if attempt == 1:  # the earlier stop must not suppress this restart
-                supervisor.kill("child")
+                os.kill(supervisor.pid("child"), signal.SIGKILL)
                 await until((tmp_path / "up").exists)
             await supervisor.stop(["child"])
             await task

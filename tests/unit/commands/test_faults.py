@@ -1,0 +1,98 @@
+"""The faults that a tape shows, and what they have cost."""
+
+from dataclasses import replace
+
+import pytest
+
+from decodiloco.config.settings import EndConfig
+from decodiloco.launch.faults.goodput import GoodputMeter, fault_lines
+from decodiloco.launch.faults.recorded import read_faults
+from decodiloco.launch.faults.schedule import SENDER, Fault, late_joiners, pending_faults
+from streams.errors import UsageError
+from streams.value import replace as replace_value
+from tests.support import builders as b
+from tests.support.syncer_driver import SyncerDriver
+
+START = b.opened(), b.took_over(), b.joined("a"), b.joined("b"), b.merged(step=1)
+LATER = b.merged(step=9)
+
+
+def injected(kind, target):
+    return b.fault_injected(kind, target, speaker=SENDER)
+
+
+def recorded(*events, end=None):
+    return read_faults(b.tape_of([*START, *events]), end)
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ([b.offered("b"), LATER, b.joined("b")], ["kill b@1", "join b@9"]),
+        ([b.offered("b"), LATER, b.lost("b")], ["kill b@1"]),
+        ([b.offered("b"), b.lost("b"), LATER, b.offered("b")], ["pause b@1", "resume b@9"]),
+        ([b.left("b", reason="preempted"), LATER, b.joined("b")], ["leave b@1", "join b@9"]),
+        ([b.lost("b", reason="quarantined")], ["leave b@1"]),
+        ([LATER, b.joined("c")], ["join c@9"]),
+        ([b.took_over("syncer-2", 2)], ["kill syncer@1"]),
+        ([b.closing(), b.left("a"), b.took_over("syncer-2", 2)], []),
+        # An injected fault counts once.
+        ([injected("kill", "syncer-1"), b.took_over("syncer-2", 2)], ["kill syncer@1"]),
+        ([injected("kill", "b"), b.lost("b"), LATER, b.joined("b")], ["kill b@1", "join b@9"]),
+        (
+            [injected("pause", "b"), b.lost("b"), LATER, injected("resume", "b"), b.offered("b")],
+            ["pause b@1", "resume b@9"],
+        ),
+    ],
+)
+def test_a_tape_shows_its_faults(events, expected):
+    assert [f"{x.kind} {x.target}@{x.merge}" for x in recorded(*events).faults] == expected
+
+
+@pytest.mark.parametrize(
+    ("end", "reason", "fraction"),
+    [(EndConfig(tokens=1000), "asked", 0.1), (None, "tokens", 0.25), (None, "asked", None)],
+)
+def test_a_place_is_a_fraction_of_the_length_if_that_is_known(end, reason, fraction):
+    events = b.round_opened(tokens=100), b.joined("c"), b.round_opened(tokens=400)
+
+    [fault] = recorded(*events, b.closing(reason=reason), end=end).faults
+
+    assert fault.fraction == fraction
+
+
+def test_other_ids_are_matched_by_the_order_of_their_joins():
+    tape = recorded(b.joined("home"))
+
+    assert late_joiners(tape.for_learners("abcd")) == ["c"]
+    with pytest.raises(UsageError, match="pass --learners 3"):
+        tape.for_learners("ab")
+
+
+def test_a_continued_run_does_not_repeat_a_fault():
+    kills, state = [Fault("kill", "b", 0), Fault("kill", "b", 45)], SyncerDriver().state
+
+    assert pending_faults(kills, state) == kills
+    assert pending_faults(kills, replace_value(state, step=22)) == kills[1:]
+
+
+def test_goodput_is_the_time_whose_work_was_merged():
+    history = [
+        *((0, each) for each in (b.joined("a"), b.joined("b"), b.round_opened())),
+        (40, b.offered("b", tokens=40, tokens_trained=40)),
+        (40, b.merged(contributions=(4,))),
+        (50, injected("kill", "b")),
+        (100, b.offered("a", tokens=100, tokens_trained=100)),
+        (100, b.merged(contributions=(7,))),
+    ]
+    meter = GoodputMeter(fragments=1)
+
+    for position, (seconds, event) in enumerate(history, 1):
+        meter.apply(replace(b.sealed(event, position), time_seconds=seconds))
+
+    assert fault_lines({"faults": {"kill": 1}, **meter.as_plain()}) == [
+        "faults: kill 1",
+        "goodput 70 %; learners were up for 75 % of the time",
+        "lost work: 10.0 s of training were not merged",
+        "longest stall: 60.0 s without a merge",
+    ]
