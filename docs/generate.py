@@ -79,7 +79,7 @@ def events_page() -> str:
     ]
     for event in events.EVENTS:
         origin = f"Kind `{event.kind}`, from: {_sender(event)}."
-        lines += ["", f"## {event.__name__}\n", _doc(event), origin, ""]
+        lines += ["", f"## {event.__name__}\n", _filled(f"{_doc(event)} {origin}"), ""]
         lines += _fields_table(event)
     lines += ["", "## Parts"]
     for part in (
@@ -94,7 +94,7 @@ def events_page() -> str:
         event_parts.ChangedSetting,
         Manifest,
     ):
-        lines += ["", f"### {part.__name__}\n", _doc(part), ""]
+        lines += ["", f"### {part.__name__}\n", _filled(_doc(part)), ""]
         lines += _fields_table(part)
     return "\n".join(lines) + "\n"
 
@@ -361,8 +361,12 @@ def _signature(name: str, node: Any) -> str:
 
 
 def _docstring(node: Any) -> str:
+    return _filled(ast.get_docstring(node) or "")
+
+
+def _filled(text: str) -> str:
     """Plain paragraphs get the width of the other pages; lists and code stay as they are."""
-    paragraphs = (ast.get_docstring(node) or "").split("\n\n")
+    paragraphs = text.split("\n\n")
     fill = textwrap.TextWrapper(120, break_long_words=False, break_on_hyphens=False).fill
     return "\n\n".join(x if re.search("^[ -]", x, re.M) else fill(x) for x in paragraphs)
 

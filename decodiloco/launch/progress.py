@@ -5,7 +5,7 @@ Pure: the caller passes the time of its own clock with everything that it report
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
@@ -13,7 +13,6 @@ from decodiloco.health.batch_parts import part_lines, part_text
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
-from decodiloco.launch.faults.goodput import GoodputMeter
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.run_view import empty_view
@@ -61,6 +60,7 @@ class RunProgress:
         self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
+        self.ended_scripts: Container[str] = ()  # own learners whose script has ended well
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
         self.all_kept = False  # each own script had the final weights at its exit, on some rank
         self.has_second_training = False  # the command went on to one, which was refused
@@ -68,7 +68,7 @@ class RunProgress:
         self.injected_faults: list[HardshipInjected] = []
         self.missed_faults = 0  # planned ones that have not happened, so far
         self.late_faults = 0  # by more than a cycle
-        self.goodput = GoodputMeter(opening.layout.fragments)
+        self.unreported_steps = 0  # of killed learners, which only their heartbeats have shown
         self.outages: list[LeaderOutage] = []
         self.merge_gap_seconds = 0.0
         self._silent_seconds = faded_seconds(opening.run.times)
@@ -80,6 +80,7 @@ class RunProgress:
         self.training_seconds = 0.0  # from the first round to the end, with a live learner
         self._event_seconds = 0.0
         self._killed: set[str] = set()
+        self._struck: set[str] = set()  # down or paused by an injected fault, as the tape has it
         self._last_merge_seconds: float | None = None
 
     @property
@@ -99,18 +100,18 @@ class RunProgress:
         self._event_seconds = envelope.time_seconds
         self.view.apply(envelope)
         self.kept.add(envelope)
-        self.goodput.apply(envelope)
         self._applied_seconds = now_seconds
         description = describe(envelope.event)
         text = None if description.level == "detail" else str(description)
         match envelope.event:
             case LearnerJoined(learner=learner):
                 self._killed.discard(learner)
+                self._struck.discard(learner)
                 self.starting.discard(learner)
                 self._heartbeats.pop(learner, None)
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
                 self._killed.discard(learner)
-                if not self.live_learners:
+                if not self.live_learners and learner not in self._struck:
                     self._last_merge_seconds = None  # a stopped run is no gap between merges
             case DeltaRefused():
                 self.refused += 1
@@ -123,6 +124,9 @@ class RunProgress:
                 self._last_merge_seconds = envelope.time_seconds
             case HardshipInjected() as fault:
                 self.injected_faults.append(fault)
+                self._struck.add(fault.target)
+                if fault.hardship == "resume":
+                    self._struck.remove(fault.target)
             case SyncerTookOver(syncer=syncer):
                 self.leader = syncer
                 self.starting.discard(SYNCERS)
@@ -176,6 +180,9 @@ class RunProgress:
             self.outages.append(LeaderOutage(target, now_seconds))
         else:
             self._killed.add(target)
+        if target in self._heartbeats:
+            trained = self._heartbeats[target][1].count("learner_step")
+            self.unreported_steps += max(0, trained - self.state.learners[target].learner_step)
 
     @property
     def live_learners(self) -> tuple[str, ...]:

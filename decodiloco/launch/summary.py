@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import shutil
 import sys
-from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from shlex import quote
@@ -15,7 +14,7 @@ from decodiloco.errors import Disagreement
 from decodiloco.health.batch_parts import part_lines
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
-from decodiloco.launch.faults.goodput import fault_lines
+from decodiloco.launch.faults.costs import fault_lines, fault_values
 from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_beside
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.rollback import ForkSource, rollback_report
@@ -61,7 +60,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "incidents": rollback_report(progress.view, source)["incidents"],
         "lives": {id_: len(each) for id_, each in sorted(progress.view.active_periods.items())},
         "struck": [{"target": kill.target, "step": kill.seed} for kill in kills],
-        **_fault_values(progress),
+        **fault_values(progress, report),
         "takeover_seconds": max((round(o.seconds or 0.0, 3) for o in outages), default=None),
         "outages": [
             {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
@@ -171,17 +170,6 @@ def fork_command(summary: Mapping[str, Any]) -> str:
     name = free_name_beside(Path(summary["dir"]), summary["run"]).name
     settings = "".join(f" --set end.{key}={value}" for key, value in end.items())
     return f"decodiloco fork {quote(summary['dir'])} --name {name}{settings}"
-
-
-def _fault_values(progress: RunProgress) -> dict[str, Any]:
-    if not (progress.injected_faults or progress.missed_faults):
-        return {}
-    return {
-        "faults": dict(Counter(each.hardship for each in progress.injected_faults)),
-        "late_faults": progress.late_faults,
-        "missed_faults": progress.missed_faults,
-        **progress.goodput.as_plain(),
-    }
 
 
 def _script_values(progress: RunProgress) -> dict[str, Any]:

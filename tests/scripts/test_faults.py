@@ -52,6 +52,7 @@ async def strike(folder):
                 yield "join", target
 
 
+@pytest.mark.anyio
 async def test_twelve_faults_of_four_kinds_are_repeated_in_order_and_in_place(tmp_path):
     words = "up", "--dir", "first", *OPTIONS, *PACED
     first = ForkedProcess("decodiloco.cli", *words, stdout=tmp_path / "first.log")
@@ -73,8 +74,8 @@ async def test_twelve_faults_of_four_kinds_are_repeated_in_order_and_in_place(tm
     assert max(map(abs, offsets)) <= 1
     assert summary["lives"] == {"a": 2, "b": 3, "c": 2} and len(summary["outages"]) == 2
     assert (summary["missed_faults"], summary["digests_equal"]) == (0, True)
-    assert 0.5 < summary["goodput"] < summary["uptime"] < 0.97
-    assert summary["lost_work_seconds"] > 0 and summary["longest_stall_seconds"] > 1
+    assert 0.5 < summary["goodput"] < 0.97
+    assert summary["lost_steps"] > 0 and summary["longest_merge_gap_seconds"] > 1
     assert not processes_of(tmp_path / "again")
 
 

@@ -11,15 +11,18 @@ import pytest
 from replay import open_tape
 from streams.events import DeltaOffered, FragmentMerged, LearnerJoined
 from tests.scripts.generated.test_retrained import journal_growth
-from tests.support.cases import sampled
 from tests.support.forked import decodiloco, json_output, replay
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 SCRIPT = sys.executable, "-m", "tests.scripts.repeatable"
+STYLES = [
+    pytest.param("loop", marks=pytest.mark.advice("replay retrain -- ...")),
+    pytest.param("trainer", marks=pytest.mark.exhaustive),
+]
 
 
-@pytest.fixture(scope="module", params=sampled(("loop", "trainer"), "loop"))
+@pytest.fixture(scope="module", params=STYLES)
 def command(request, tmp_path_factory):
     """Of the script that has trained the folder `run`."""
     with chdir(tmp_path_factory.mktemp(request.param)):
@@ -38,7 +41,6 @@ def saved_files():
     return {path: path.stat().st_mtime_ns for path in Path("out").rglob("*")}
 
 
-@pytest.mark.advice("replay retrain --")
 def test_every_delta_of_every_learner_is_reproduced_and_no_file_changes(command):
     before = saved_files()
 

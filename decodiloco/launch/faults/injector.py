@@ -11,6 +11,7 @@ import math
 import signal
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from decodiloco.connect.close import random_incarnation
 from decodiloco.launch.faults.schedule import (
@@ -119,11 +120,8 @@ class FaultInjector:
         await self._until(is_there)
 
     async def _inject(self, fault: Fault) -> bool:
-        """Returns False if its target has failed for good."""
-
-        def is_gone() -> bool:
-            return fault.target in self._progress.given_up
-
+        """Returns False if its target has ended for good."""
+        is_gone = partial(self._is_gone, fault.target)
         await self._until(lambda: is_gone() or self._target(fault) is not None)
         if (target := self._target(fault)) is None:
             return False
@@ -185,6 +183,9 @@ class FaultInjector:
         is_in_run = id_ not in self._progress.starting and not self._supervisor.is_held(name)
         return is_in_run and self._supervisor.pid(name) is not None
 
+    def _is_gone(self, id_: str) -> bool:
+        return id_ in self._progress.given_up or id_ in self._progress.ended_scripts
+
     def _down_learners(self) -> list[str]:
         """By the schedule. A spot learner returns by the clock."""
         own = self._size.learner_ids[: self._size.learners]
@@ -195,7 +196,7 @@ class FaultInjector:
         state, down = self._progress.state, self._down_learners()
         idle = [each.id for each in state.live_learners if each.work and each.work.is_idle]
         expected = {*self._progress.live_learners, *self._size.learner_ids[: self._size.learners]}
-        working = expected - {*down, *idle, *self._progress.given_up}
+        working = {id_ for id_ in expected - {*down, *idle} if not self._is_gone(id_)}
         can_begin = len({*state.learners, *working}) >= state.config.learners_min
         return bool(down) and (len(working) < state.quorum or not can_begin)
 

@@ -1,15 +1,12 @@
-"""The faults that a tape shows, and what they have cost."""
-
-from dataclasses import replace
+"""The faults that a tape shows."""
 
 import pytest
 
 from decodiloco.config.settings import EndConfig
-from decodiloco.launch.faults.goodput import GoodputMeter, fault_lines
 from decodiloco.launch.faults.recorded import read_faults
 from decodiloco.launch.faults.schedule import SENDER, Fault, late_joiners, pending_faults
 from streams.errors import UsageError
-from streams.value import replace as replace_value
+from streams.value import replace
 from tests.support import builders as b
 from tests.support.syncer_driver import SyncerDriver
 
@@ -73,26 +70,4 @@ def test_a_continued_run_does_not_repeat_a_fault():
     kills, state = [Fault("kill", "b", 0), Fault("kill", "b", 45)], SyncerDriver().state
 
     assert pending_faults(kills, state) == kills
-    assert pending_faults(kills, replace_value(state, step=22)) == kills[1:]
-
-
-def test_goodput_is_the_time_whose_work_was_merged():
-    history = [
-        *((0, each) for each in (b.joined("a"), b.joined("b"), b.round_opened())),
-        (40, b.offered("b", tokens=40, tokens_trained=40)),
-        (40, b.merged(contributions=(4,))),
-        (50, injected("kill", "b")),
-        (100, b.offered("a", tokens=100, tokens_trained=100)),
-        (100, b.merged(contributions=(7,))),
-    ]
-    meter = GoodputMeter(fragments=1)
-
-    for position, (seconds, event) in enumerate(history, 1):
-        meter.apply(replace(b.sealed(event, position), time_seconds=seconds))
-
-    assert fault_lines({"faults": {"kill": 1}, **meter.as_plain()}) == [
-        "faults: kill 1",
-        "goodput 70 %; learners were up for 75 % of the time",
-        "lost work: 10.0 s of training were not merged",
-        "longest stall: 60.0 s without a merge",
-    ]
+    assert pending_faults(kills, replace(state, step=22)) == kills[1:]

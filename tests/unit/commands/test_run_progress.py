@@ -330,3 +330,15 @@ def test_no_progress_line_interrupts_a_prompt():
     display.tick(progress)
 
     assert out.getvalue() == "[a] (Pdb) \n"
+
+
+def test_the_steps_that_a_kill_takes_count_as_lost_work():
+    driver, progress = run_of_two()
+    driver.write(fault_injected("kill", "b"))
+    advance(progress, driver)
+    heartbeat(progress, "b", 7, 1.0)
+
+    progress.record_kill("b", 1.0)
+
+    lines = summary_lines(summarize(progress, "runs/x"))
+    assert "lost work: about 7 steps were trained but not merged" in lines

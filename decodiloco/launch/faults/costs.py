@@ -1,0 +1,46 @@
+"""What the planned faults have cost a run, for its summary. Goodput is that of `status`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from decodiloco.launch.progress import RunProgress
+from decodiloco.monitor.status.report import StatusReport
+
+
+def fault_values(progress: RunProgress, report: StatusReport) -> dict[str, Any]:
+    """Empty for a run without planned faults."""
+    if not (progress.injected_faults or progress.missed_faults):
+        return {}
+    unmerged = sum(each["step"] * (1 - (each["share_merged"] or 0)) for each in report["learners"])
+    return {
+        "faults": dict(Counter(each.hardship for each in progress.injected_faults)),
+        "late_faults": progress.late_faults,
+        "missed_faults": progress.missed_faults,
+        "goodput": report["goodput"],
+        "lost_steps": round(unmerged) + progress.unreported_steps,
+    }
+
+
+def fault_lines(summary: Mapping[str, Any]) -> list[str]:
+    lines = []
+    if counts := summary.get("faults"):
+        lines = [
+            "faults: " + ", ".join(f"{kind} {count}" for kind, count in counts.items()),
+            f"goodput: {100 * (summary['goodput'] or 0):.0f} % of the learners' time",
+            f"lost work: about {summary['lost_steps']:,} steps were trained but not merged",
+            f"longest stall: {summary['longest_merge_gap_seconds']:,.1f} s without a merge",
+        ]
+    if late := summary.get("late_faults"):
+        lines.append(
+            f"WARNING: {late} of the faults came more than a cycle late, since a process was still "
+            "starting; use a longer run, or fewer faults"
+        )
+    if missed := summary.get("missed_faults"):
+        lines.append(
+            f"WARNING: {missed} of the planned faults did not happen, since the run ended first or "
+            "their process was not in it; use a longer run, or earlier faults"
+        )
+    return lines
