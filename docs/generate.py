@@ -544,7 +544,7 @@ def _commands(path: str, command: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _help(command: Any) -> str:
-    return inspect.cleandoc(command.help or "").split("\f")[0].strip()
+    return _filled(inspect.cleandoc(command.help or "").split("\f")[0].strip())
 
 
 def _options(command: Any) -> Iterator[tuple[str, str]]:

@@ -351,6 +351,10 @@ class ScriptLearners:
                     self._note_stages(stages, is_running=not running.done())
         finally:
             running.cancel()
+        if self._supervisor.was_struck(
+            spec.name
+        ):  # a shell dies of SIGTERM while its script leaves
+            await ranks.wait_ended(SIGTERM_SECONDS)
         if running.result():
             ranks.kill()
         return running.result()
@@ -392,6 +396,14 @@ class _Descendants:
             self._looked_seconds, self._has_seen_all = now_seconds, has_stepped
             with suppress(psutil.Error):
                 self._processes = psutil.Process(pid).children(recursive=True) or self._processes
+
+    async def wait_ended(self, seconds_max: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds_max):
+                for process in self._processes:
+                    with suppress(psutil.Error):
+                        while process.status() != psutil.STATUS_ZOMBIE:  # noqa: ASYNC110 (no child)
+                            await asyncio.sleep(JOIN_POLL_SECONDS)
 
     def kill(self) -> None:
         for process in self._processes:

@@ -308,7 +308,8 @@ def _kill_lines(summary: Mapping[str, Any]) -> list[str]:
     kills = ", ".join(f"{kill['target']} at merge {kill['step']}" for kill in summary["struck"])
     lines = [f"killed with kill -9: {kills}"]
     if summary["takeover_seconds"] is not None:
-        lines.append(f"a standby syncer took over within {summary['takeover_seconds']:.1f} s")
+        successor = "a new syncer" if summary.get("is_script") else "a standby syncer"
+        lines.append(f"{successor} took over within {summary['takeover_seconds']:.1f} s")
     for outage in summary["outages"]:
         steps = ", ".join(f"{id_} +{n}" for id_, n in outage["learners_stepped"].items())
         stalled = [id_ for id_, n in outage["learners_stepped"].items() if n == 0]

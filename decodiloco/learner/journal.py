@@ -145,6 +145,7 @@ def next_call(call: int) -> int:
 
 
 def encode_entry(before: Entry, entry: Entry) -> bytes:
+    """What follows `before` in the journal."""
     changes: list[Any] = []
     for index, (old, new) in enumerate(zip(before, entry, strict=True)):
         if new != old:

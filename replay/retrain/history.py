@@ -21,7 +21,7 @@ from replay.errors import Differs
 from replay.tape.synthetic_marker import SyntheticMarker
 from streams.envelope import Envelope
 from streams.errors import UsageError
-from streams.event_parts import Adoption
+from streams.event_parts import JOURNAL_BYTES_MAX, Adoption
 from streams.events import (
     CheckpointStored,
     CheckpointWritten,
@@ -94,6 +94,7 @@ class IncarnationHistory:
     reported_position: int = 0
     written: set[int] = field(default_factory=set)
     journal: bytearray = field(default_factory=bytearray)  # of a script
+    is_journal_cut: bool = False  # its last message had no room for the rest
 
     def is_fully_reported(self, position: int, step: int) -> bool:
         """Whether the tape has all adoptions before the checkpoint at this position and step.
@@ -395,6 +396,7 @@ class _HistoryReader:
         if offset > len(incarnation.journal):
             raise Differs(f"the journal of learner {event.learner} has a gap", position)
         incarnation.journal[offset : offset + len(piece)] = piece
+        incarnation.is_journal_cut = len(event.journal) == JOURNAL_BYTES_MAX
 
     def _note_adoptions(
         self,

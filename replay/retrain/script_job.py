@@ -34,6 +34,7 @@ class ScriptOutcome:
     first_difference: RetrainDifference | None
     is_complete: bool
     missing_blob: str = ""
+    was_quit: bool = False  # in a debugger
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,6 +55,7 @@ class ScriptLearner:
         self.opening = read_opening(self._store, opened)
         self.tensors = LearnerTensors(self.opening, trained)
         self.has_unmatched_checkpoint = False  # of this step; its digest is not the tape's
+        self.is_at_last_step = False  # of its job, with all of that step's deltas compared
         self._history = read_history(self._records, self.opening)
         self.incarnation = self._history.incarnations[job.incarnation]
         self._step = self.incarnation.joined.learner_step
@@ -67,10 +68,6 @@ class ScriptLearner:
         self._row = IncarnationResult(self.incarnation.learner, job.incarnation, others)
         self._result = RetrainResult(self.opening.run.name)
         self._comparator = TapeComparator(self.opening, self._reader, self._result)
-
-    @property
-    def is_at_last_step(self) -> bool:
-        return self._step >= self._job.last_step
 
     def load(self) -> None:
         """As a join does: the versions, then a checkpoint, then the running statistics."""
@@ -99,6 +96,7 @@ class ScriptLearner:
             self._checkpoint_residuals = {at: take(at) for at in stored.residuals}
             if position in self._job.checkpoints:
                 self.capture()
+        self.is_at_last_step = self._step >= self._job.last_step
 
     def adopt(self, is_due: ByFragment) -> None:
         """Applies those of the current step's merges whose fragment is due."""
@@ -125,9 +123,9 @@ class ScriptLearner:
         self._folder.write_manifest(position, manifest)
         self.has_unmatched_checkpoint = manifest != stored.manifest
 
-    def write_outcome(self, missing_blob: str) -> None:
+    def write_outcome(self, missing_blob: str, was_quit: bool) -> None:
         first = self._result.first_difference
-        outcome = ScriptOutcome(self._row, first, self.is_at_last_step, missing_blob)
+        outcome = ScriptOutcome(self._row, first, self.is_at_last_step, missing_blob, was_quit)
         self._folder.write_outcome(outcome)
 
     @property

@@ -6,6 +6,7 @@ once its job is done, so the script never gets to save a final model.
 
 from __future__ import annotations
 
+from bdb import BdbQuit
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -36,6 +37,7 @@ class RetrainedMember:
         self._entries = deque(decode_journal(bytes(learner.incarnation.journal)))
         self._entry = self._entries[0]
         self._late = {(each.step, index) for each in self._entries for index in each.adopted}
+        self._was_quit = False
         self._step = 0
         self._call = STEP_CALL
         self._tokens = joined.tokens_trained
@@ -109,6 +111,7 @@ class RetrainedMember:
         self._end()
 
     def fail(self, error: BaseException) -> None:
+        self._was_quit = isinstance(error, BdbQuit)
         self.leave("failed", 0.0)
 
     def _follow_journal(self, call: int) -> bool:
@@ -136,7 +139,7 @@ class RetrainedMember:
 
     def _end(self, missing_blob: str = "") -> None:
         self.view = self.view._replace(has_ended=True)
-        self._learner.write_outcome(missing_blob)
+        self._learner.write_outcome(missing_blob, self._was_quit)
 
     def _exit(self, missing_blob: str = "") -> NoReturn:
         self._end(missing_blob)

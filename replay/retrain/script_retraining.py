@@ -9,20 +9,25 @@ from __future__ import annotations
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from decodiloco.errors import BlobMissing
+from decodiloco.launch.command import named_files
+from decodiloco.launch.sandbox import Sandbox, open_sandbox
 from decodiloco.launch.supervisor import ProcessFailed, how_it_ended
 from decodiloco.learner.journal import decode_journal
 from decodiloco.process.launch import Launch
 from decodiloco.process.progress import Notify
+from decodiloco.process.signals import interrupting_signals
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import key_of_checkpoint
 from replay.errors import BeyondHorizon
 from replay.retrain.history import IncarnationHistory, TrainingHistory, read_history
 from replay.retrain.result import RetrainResult, fingerprint_threads
 from replay.retrain.retraining import RetrainScope, check_one_rank, checked_opening
-from replay.retrain.sandbox import open_sandbox
 from replay.retrain.script_job import JobFolder, ScriptJob, ScriptOutcome
 from replay.state.rebuild import opening_event
 from replay.tape.horizon import horizon_of
@@ -46,19 +51,22 @@ def retrain_script(
     result.tape_events = len(records)
     result.events = scope.until or len(records)
     result.learners = tuple(sorted(set(scope.learners)))
-    with open_sandbox(command, records[0].time_seconds, notify) as sandbox:
-        folder = JobFolder(sandbox.own_folder)
+    with interrupting_signals(), ExitStack() as stack:
+        scratch = Path(stack.enter_context(TemporaryDirectory(prefix="retrain-"))).resolve()
+        folder = JobFolder(scratch)
         folder.write_tape(records)
+        # One for each learner: its restart may load its files, but another learner must not.
+        sandboxes: dict[str, Sandbox] = {}
         for job in jobs:
             incarnation = history.incarnations[job.incarnation]
+            if incarnation.learner not in sandboxes:
+                opening = open_sandbox(command, records[0].time_seconds, scratch, notify)
+                sandboxes[incarnation.learner] = stack.enter_context(opening)
             notify(_announcement(incarnation, job))
             folder.write_job(job)
-            status = sandbox.run(script_variables(incarnation, folder))
-            outcome = folder.read_outcome()
-            if outcome is None or not (outcome.is_complete or outcome.missing_blob):
-                _raise_unless_explained(outcome, f"`{shlex.join(command)}`", status, notify)
-            assert outcome is not None
-            _add_outcome(result, outcome)
+            variables = script_variables(incarnation, folder, command)
+            status = sandboxes[incarnation.learner].run(variables)
+            _add_outcome(result, _checked(folder.read_outcome(), command, status, notify))
     return result
 
 
@@ -109,31 +117,42 @@ def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) ->
 def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
     steps = f"steps {incarnation.joined.learner_step + 1} to {job.last_step}"
     reason = "; a later join needs its checkpoint" if job.checkpoints else ""
+    if incarnation.is_journal_cut:
+        reason += "; WARNING: the tape lacks the timing of its last steps, so those may differ"
     return f"retraining {steps} of learner {incarnation.learner}{reason}"
 
 
-def script_variables(incarnation: IncarnationHistory, folder: JobFolder) -> dict[str, str]:
+def script_variables(
+    incarnation: IncarnationHistory, folder: JobFolder, command: Sequence[str] = ()
+) -> dict[str, str]:
+    """They make `decodiloco.join` in the command take the folder's job."""
     role = next(decode_journal(bytes(incarnation.journal))).role
     launch = Launch(run=str(folder.path), learner=incarnation.learner, role=role, member=MEMBER)
+    launch = replace(launch, files=shlex.join(named_files(command)))
     threads = fingerprint_threads(incarnation.joined.fingerprint)
     return launch.variables() | ({"OMP_NUM_THREADS": str(threads)} if threads else {})
 
 
-def _raise_unless_explained(
-    outcome: ScriptOutcome | None, command: str, status: int, notify: Notify
-) -> None:
-    """For a script that has ended early. After a difference, that is what the report shows."""
+def _checked(
+    outcome: ScriptOutcome | None, command: Sequence[str], status: int, notify: Notify
+) -> ScriptOutcome:
+    """Raises for a script that has ended early, unless the report has a difference to show."""
+    line = f"`{shlex.join(command)}`"
     if outcome is None and not status:
-        raise UsageError(f"{command} ended without joining; pass the command that trained the run")
-    text = f"{command} {how_it_ended(status)} before the learner's last step"
-    if outcome is None or outcome.first_difference is None:
-        compared = outcome.row.deltas.compared if outcome else 0
-        raise ProcessFailed(
-            f"{text}, after {compared} identical deltas. If it was denied a write, give it a "
-            "relative output path: it may write only to a copy of this folder. If it has loaded a "
-            "checkpoint of its own, move that away"
-        )
-    notify(text)
+        raise UsageError(f"{line} ended without joining; pass the command that trained the run")
+    if outcome and (outcome.is_complete or outcome.missing_blob):
+        return outcome
+    if outcome and outcome.was_quit:
+        raise KeyboardInterrupt
+    text = f"{line} {how_it_ended(status)} before the learner's last step"
+    if outcome and outcome.first_difference:
+        notify(text)
+        return outcome
+    raise ProcessFailed(
+        f"{text}, after {outcome.row.deltas.compared if outcome else 0} identical deltas. If it "
+        "was denied a write, let it save to a new path inside this folder, of which it has a copy. "
+        "If it has loaded a checkpoint of its own, move that away"
+    )
 
 
 def _add_outcome(result: RetrainResult, outcome: ScriptOutcome) -> None:

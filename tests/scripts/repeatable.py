@@ -4,11 +4,11 @@ It saves files, its evaluations steer its learning rate, and only its main learn
 """
 
 import argparse
-import os
 import threading
 from pathlib import Path
 
 import torch
+from safetensors.torch import save_file
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
@@ -67,7 +67,7 @@ def loop(model, training, validation, options):
         optimizer.param_groups[0]["lr"] = 0.01 * min(1, result) * (1.05 - session.progress)
         if session.is_main:
             options.out.mkdir(exist_ok=True)
-            torch.save([model.state_dict(), torch.randn(4), os.getpid()], options.out / "model.pt")
+            save_file(model.state_dict() | {"sample": torch.randn(4)}, options.out / "model")
 
 
 def trainer(model, training, validation, options):

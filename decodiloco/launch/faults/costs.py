@@ -14,7 +14,8 @@ def fault_values(progress: RunProgress, report: StatusReport) -> dict[str, Any]:
     """Empty for a run without planned faults."""
     if not (progress.injected_faults or progress.missed_faults):
         return {}
-    unmerged = sum(each["step"] * (1 - (each["share_merged"] or 0)) for each in report["learners"])
+    shares = {each["learner"]: each["share_merged"] or 0.0 for each in report["learners"]}
+    unmerged = sum(x.learner_step * (1 - shares[x.id]) for x in progress.state.learners.values())
     return {
         "faults": dict(Counter(each.hardship for each in progress.injected_faults)),
         "late_faults": progress.late_faults,
@@ -25,6 +26,7 @@ def fault_values(progress: RunProgress, report: StatusReport) -> dict[str, Any]:
 
 
 def fault_lines(summary: Mapping[str, Any]) -> list[str]:
+    """The values of `fault_values` as text."""
     lines = []
     if counts := summary.get("faults"):
         lines = [

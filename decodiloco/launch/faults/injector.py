@@ -22,11 +22,12 @@ from decodiloco.launch.faults.schedule import (
     pending_faults,
     spot_faults,
 )
-from decodiloco.launch.plan import ClusterSize, process_name
+from decodiloco.launch.plan import ClusterSize, process_name, syncer_ids
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.protocol.pace import pace_of
 from streams.errors import TransientError
+from streams.event_parts import IDLE_SPEED
 from streams.events import HardshipInjected
 from streams.inbox import Inbox
 
@@ -68,6 +69,8 @@ class FaultInjector:
         self._due_merges: list[int] = []  # at which each of them has become due, so far
         progress.missed_faults = len(self._faults)
         hold_absent(supervisor, size, self._faults)
+        if passed := len(size.faults) - len(self._faults):
+            note(f"the run has passed {passed} of the planned faults, which are left out")
 
     async def run(self) -> None:
         """Until the run is closed. Learners that are still down then get the final model."""
@@ -89,7 +92,8 @@ class FaultInjector:
     async def _follow_trace(self, faults: Iterable[Fault]) -> None:
         for fault in faults:
             await asyncio.sleep(fault.seconds - self._elapsed_seconds())
-            await self._inject(fault)
+            await self._record(fault, fault.target)  # a learner that is still loading delays nobody
+            self._act(fault, fault.target)
 
     async def _follow_schedule(self) -> None:
         progress = self._progress
@@ -120,10 +124,11 @@ class FaultInjector:
         await self._until(is_there)
 
     async def _inject(self, fault: Fault) -> bool:
-        """Returns False if its target has ended for good."""
+        """Waits for a target that is starting. Returns False if it is not in the run."""
         is_gone = partial(self._is_gone, fault.target)
-        await self._until(lambda: is_gone() or self._target(fault) is not None)
+        await self._until(lambda: self._is_out(fault.target) or self._target(fault) is not None)
         if (target := self._target(fault)) is None:
+            self._note(f"WARNING: no {fault.kind} of {fault.target}: it neither trains nor leads")
             return False
         await self._record(fault, target)
         earlier = self._incarnation_of(target)
@@ -183,6 +188,10 @@ class FaultInjector:
         is_in_run = id_ not in self._progress.starting and not self._supervisor.is_held(name)
         return is_in_run and self._supervisor.pid(name) is not None
 
+    def _is_out(self, id_: str) -> bool:
+        is_standby = id_ in syncer_ids(self._size.syncers) and self._progress.leader is not None
+        return is_standby or self._is_gone(id_) or self._supervisor.is_held(process_name(id_))
+
     def _is_gone(self, id_: str) -> bool:
         return id_ in self._progress.given_up or id_ in self._progress.ended_scripts
 
@@ -194,6 +203,8 @@ class FaultInjector:
     def _is_stuck(self) -> bool:
         """Whether the run cannot advance until a learner returns."""
         state, down = self._progress.state, self._down_learners()
+        if any(each.speed == IDLE_SPEED for each in state.live_learners):
+            return False  # a script has made its last step, so the run will close
         idle = [each.id for each in state.live_learners if each.work and each.work.is_idle]
         expected = {*self._progress.live_learners, *self._size.learner_ids[: self._size.learners]}
         working = {id_ for id_ in expected - {*down, *idle} if not self._is_gone(id_)}

@@ -18,10 +18,13 @@ def failures_of(trial):
     return [each for each in planned if each.seconds < trial["seconds"]]
 
 
+def rows_of(trial):
+    return max(rows for _, rows in trial["progress"])
+
+
 def goodput(trial):
     """The time of the rows that are in the final model, over that of all machines."""
-    rows = max(rows for _, rows in trial["progress"])
-    return rows * ROW_SECONDS / (len(MACHINES) * trial["seconds"])
+    return rows_of(trial) * ROW_SECONDS / (len(MACHINES) * trial["seconds"])
 
 
 def up_seconds(trial):
@@ -30,14 +33,14 @@ def up_seconds(trial):
 
 def table_lines(trials, loss_alone):
     yield f"the script alone has a loss of {loss_alone:.3f}"
-    yield "MTBF seed  system      failures  uptime  goodput  of uptime  seconds  loss"
+    yield "MTBF seed  system      failures  uptime  goodput  of uptime  seconds   rows  loss"
     for trial in trials:
         uptime = up_seconds(trial) / (len(MACHINES) * trial["seconds"])
         yield (
             f"{trial['mtbf_seconds'] or '-':>4} {trial['seed']:>4}  {trial['system']:<10}  "
             f"{len(failures_of(trial)):>8}  {uptime:>6.1%}  {goodput(trial):>7.1%}  "
-            f"{goodput(trial) / uptime:>9.3f}  {trial['seconds']:>7.0f}  {trial['loss']:.3f} "
-            f"({trial['loss'] / loss_alone - 1:+.1%})"
+            f"{goodput(trial) / uptime:>9.3f}  {trial['seconds']:>7.0f}  {rows_of(trial):.0f}  "
+            f"{trial['loss']:.3f} ({trial['loss'] / loss_alone - 1:+.1%})"
         )
 
 

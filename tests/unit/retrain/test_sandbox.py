@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from replay.retrain import sandbox
+from decodiloco.launch import sandbox
 
 FILES = "project/out/best.pt", "project/data/old.txt", "elsewhere/last.pt"
 
@@ -25,7 +25,8 @@ def _in_a_project(tmp_path, monkeypatch):
 
 def run(line, notes=None):
     notify = pytest.skip if notes is None else notes.append  # the only note is of no Landlock
-    with sandbox.open_sandbox(["sh", "-ec", line], time.time(), notify) as box:
+    (scratch := Path.cwd().with_name("scratch")).mkdir()
+    with sandbox.open_sandbox(["sh", "-ec", line], time.time(), scratch, notify) as box:
         return box.run({})
 
 

@@ -23,13 +23,14 @@ from pathlib import Path
 import decodiloco
 from decodiloco.launch.command import named_files
 from decodiloco.process.progress import Notify
-from decodiloco.process.signals import interrupting_signals
 from streams.errors import TransientError, os_errors_as
 
 LOADING_HOURS = 1  # a script may write files so long before it creates its run
 # A folder with one of these is no script's output: a venv, a conda prefix, .git, or a run's.
 FOREIGN_MARKS = ("pyvenv.cfg", "conda-meta", "refs/heads", "nats/nats-server.log")
-CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
+# Scripts save below ~/.cache too, so only the folders of these libraries stay writable.
+CACHES = "huggingface", "torch", "torch_extensions", "numba", "uv", "matplotlib"
+CACHE_VARIABLES = "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME", "NUMBA_CACHE_DIR"
 COPY_ADVICE = "set TMPDIR to a larger disk, or start in a folder without the run's saved files"
 
 # See landlock(7). The system calls have these numbers on every architecture.
@@ -48,11 +49,6 @@ class Sandbox:
     working_folder: Path
     command: Sequence[str]
     ruleset: int | None
-
-    @property
-    def own_folder(self) -> Path:
-        """For the caller's files."""
-        return self.root / "own"
 
     def run(self, variables: Mapping[str, str]) -> int:
         """Returns the exit code. The command has this terminal, so a debugger works."""
@@ -74,14 +70,15 @@ class Sandbox:
 
 
 @contextmanager
-def open_sandbox(command: Sequence[str], run_seconds: float, notify: Notify) -> Iterator[Sandbox]:
-    """`run_seconds` is the Unix time at which the run was created."""
+def open_sandbox(
+    command: Sequence[str], run_seconds: float, scratch: Path, notify: Notify
+) -> Iterator[Sandbox]:
+    """`run_seconds` is the Unix time of the run's creation. It may write to all of `scratch`."""
     original = Path.cwd()
-    with interrupting_signals(), tempfile.TemporaryDirectory(prefix="retrain-") as name:
-        root = Path(name).resolve()
-        for each in ("own", "tmp"):
-            (root / each).mkdir()
-        written = _changed_paths(original, run_seconds - 3600 * LOADING_HOURS, root)
+    with tempfile.TemporaryDirectory(dir=scratch) as name:
+        root = Path(name)
+        (root / "tmp").mkdir()
+        written = _changed_paths(original, run_seconds - 3600 * LOADING_HOURS, scratch)
         # A script that is a link would find the original folder by its `__file__`.
         copied = {original, *written, *map(Path, named_files(command))}
         copied |= {parent for path in copied for parent in path.parents}
@@ -89,7 +86,7 @@ def open_sandbox(command: Sequence[str], run_seconds: float, notify: Notify) -> 
             _mirror(Path(original.anchor), root / "copy", copied)  # so that `../data` is there
         folder = root / "copy" / original.relative_to(original.anchor)
         words = [word.replace(f"{original}/", f"{folder}/") for word in command[1:]]
-        ruleset = _allow_only([root, *_shared_paths()])
+        ruleset = _allow_only([scratch, *_shared_paths()])
         if ruleset is None:
             notify(
                 "WARNING: this system has no Landlock, so only this folder is protected. If the "
@@ -135,7 +132,9 @@ def _mirror(source: Path, target: Path, copied: set[Path]) -> None:
 def _shared_paths() -> list[Path]:
     """Devices, and the caches of libraries, which lock even what they only read."""
     caches = [Path(os.environ[name]) for name in CACHE_VARIABLES if os.environ.get(name)]
-    caches += [Path.home() / name for name in (".cache", ".triton", ".nv")]
+    user_cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    caches += [user_cache / name for name in CACHES]
+    caches += [Path.home() / name for name in (".triton", ".nv")]
     kernels = Path(decodiloco.__file__).parent.rglob("__pycache__")
     shared = [Path("/proc"), *Path("/dev").iterdir(), *caches, *kernels]
     return [each for each in shared if not Path.cwd().is_relative_to(each.resolve())]
