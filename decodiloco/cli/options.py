@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from typer.core import TyperCommand
 
 from decodiloco.process.command_line import DEFAULT_RUN, default_config, default_run, run_argument
 from streams.errors import UsageError
@@ -37,28 +35,6 @@ WaitForOpen = Annotated[
         "--wait-for-open", min=0, metavar="SECONDS", help="Seconds to wait for the run's creation."
     ),
 ]
-
-
-class TakesCommand(TyperCommand):
-    """Keeps the words after `--` for `given_command`."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        if "--" in args and not _is_only_the_run(rest := args[args.index("--") + 1 :]):
-            ctx.meta["command"], args = rest, args[: args.index("--")]
-        elif any(each.endswith(".py") and "=" not in each for each in args):
-            raise UsageError("put `--` before your command, as in `-- python train.py`")
-        return super().parse_args(ctx, args)
-
-    def collect_usage_pieces(self, ctx: Any) -> list[str]:
-        return [*super().collect_usage_pieces(ctx), "[-- COMMAND ...]"]
-
-
-def _is_only_the_run(words: list[str]) -> bool:
-    """As in `up -- run.toml`, where `--` only ends the options."""
-    if len(words) != 1 or words[0].endswith((".py", ".sh")):
-        return False
-    is_data = os.access(words[0], os.F_OK) and not shutil.which(words[0])
-    return is_data or words[0].endswith((".toml", ".invite"))
 
 
 def given_command(context: typer.Context) -> tuple[str, ...]:

@@ -12,8 +12,7 @@ from typing import Any
 from typer.core import TyperGroup
 
 from decodiloco.cli import init, invite, maintain, observe, roles, start
-from decodiloco.cli.options import TakesCommand
-from decodiloco.process.command_line import examples, new_program, run_program
+from decodiloco.process.command_line import TakesCommand, examples, new_program, run_program
 
 _SECTIONS: dict[str, list[str]] = {}
 

@@ -8,12 +8,15 @@ from __future__ import annotations
 import atexit
 import gc
 import os
+import shutil
 import sys
 import traceback
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from decodiloco.errors import check_system
 from streams.errors import Failure, UsageError
@@ -28,6 +31,33 @@ AsJson = Annotated[bool, typer.Option("--json", help="One JSON object as the las
 StoreEndpoint = Annotated[
     str | None, typer.Option("--store-endpoint", metavar="URL", help="S3 endpoint, if not AWS.")
 ]
+
+
+class TakesCommand(TyperCommand):
+    """Keeps the words after `--` in `context.meta["command"]`."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if "--" in args and not _is_only_the_run(rest := args[args.index("--") + 1 :]):
+            ctx.meta["command"], args = rest, args[: args.index("--")]
+        elif any(_is_script(word, before) for before, word in pairwise(["", *args])):
+            raise UsageError("put `--` before your command, as in `-- python train.py`")
+        return super().parse_args(ctx, args)
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "[-- COMMAND ...]"]
+
+
+def _is_script(word: str, before: str) -> bool:
+    """Python files may also be the training text."""
+    return word.endswith(".py") and "=" not in word and before != "--data"
+
+
+def _is_only_the_run(words: list[str]) -> bool:
+    """As in `up -- run.toml`, where `--` only ends the options."""
+    if len(words) != 1 or words[0].endswith((".py", ".sh")):
+        return False
+    is_data = os.access(words[0], os.F_OK) and not shutil.which(words[0])
+    return is_data or "://" in words[0] or words[0].endswith((".toml", ".invite"))
 
 
 def default_config() -> Path:

@@ -5,8 +5,8 @@ Heavy modules are imported inside the commands to keep `replay --help` fast.
 
 from __future__ import annotations
 
-from decodiloco.cli.options import TakesCommand
 from decodiloco.process.command_line import (
+    TakesCommand,
     examples,
     new_program,
     run_program,

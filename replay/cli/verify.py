@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from decodiloco.cli.options import given_command
 from decodiloco.process.command_line import DEFAULT_RUN, AsJson, StoreEndpoint
 from decodiloco.process.progress import progress
 from replay.cli.options import (
@@ -294,6 +293,7 @@ def retrain(
     that is missing, the exit code is 1, or 3 if retention deleted it. On a synthetic tape nothing
     is compared, and the command reports the loss of the merged model.
     """
+    from decodiloco.cli.options import given_command
     from replay.retrain.result import report_lines, result_as_json
     from replay.retrain.retraining import RetrainScope, retrain_source
     from replay.retrain.script_retraining import retrain_script

@@ -78,7 +78,8 @@ def test_a_debugger_sees_the_batch_and_the_retraining_stops_at_a_merge(command):
 
 
 def test_the_command_is_asked_for(command):
-    without, wrong = replay("retrain", "run"), replay("retrain", "run", "--", "env", "true")
+    without = replay("retrain", "run", "--data", "texts/*.py")
+    wrong = replay("retrain", "run", "--", "env", "true")
 
     assert without.returncode == 2 and "add its command" in without.stderr
     assert wrong.returncode == 2 and "ended without joining" in wrong.stderr

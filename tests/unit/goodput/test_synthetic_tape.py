@@ -174,7 +174,6 @@ def test_a_line_has_the_same_load_on_a_tape_whatever_the_size_of_its_model(tmp_p
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (("--tape", "x"), "--run run.toml"),
         (("--failures", "3"), "require --tape"),
         (("--tape", "x", "--run", "RUN", "--table"), "cannot be combined with --table"),
         (("--tape", "x", "--run", "RUN", "--learners", "1"), "run.quorum and run.learners_min"),

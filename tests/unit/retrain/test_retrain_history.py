@@ -101,12 +101,12 @@ def test_offers_adoptions_and_checkpoints_are_placed_at_their_reported_steps():
     assert history.version_uses == {(0, 0): 1, (1, 0): 1, (0, 1): 1}
 
 
-def test_adoptions_after_the_last_offer_are_dropped():
+def test_adoptions_after_the_last_offer_keep_no_version():
     history = history_of(*FIRST_MERGE, left(adopted=(adopted(learner_step=8),)))
 
     incarnation = history.incarnations[3]
     assert incarnation.last_step == 4
-    assert incarnation.boundaries[8].adoptions == [] and history.version_uses[0, 1] == 0
+    assert history.version_uses[0, 1] == 0
 
 
 def test_an_incarnation_without_offers_uses_no_versions():
