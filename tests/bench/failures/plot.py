@@ -25,11 +25,12 @@ def plot(path, trials):
     )
     most = (schedule.up_seconds(failures, at) / schedule.ROW_SECONDS / PERCENT_ROWS for at in times)
     limit = [*takewhile(lambda percent: percent <= 100, most)]
-    top.plot(limit, "--", color="gray", label=f"limit by uptime: {len(limit)} s")
+    top.plot(limit, "--", color="gray", label=f"limit by uptime: 100 % in {len(limit)} s")
     for trial in trials:
         style = STYLES[trial["system"]]
-        label = f"{style['label']}: {trial['seconds']:.0f} s"
-        top.plot([*percent_by_second(trial)], **style | {"label": label})
+        percents = [*percent_by_second(trial)]
+        label = f"{style['label']}: {percents[-1]:.0f} % in {trial['seconds']:.0f} s"
+        top.plot(percents, **style | {"label": label})
     top.set(ylabel="work in the model, %", ylim=(0, 102), xlim=(0, times[-1]))
     top.set_title(f"Eight machines, and a failure every {trials[0]['mtbf_seconds']} s", loc="left")
     top.legend(frameon=False, loc="lower right")
