@@ -57,6 +57,7 @@ PYTHON_API = {
 }
 SLOW_CONNECTIONS, SIMULATION = "how-to/slow-connections.md", "contributing/simulation.md"
 SHARED_OPTIONS = {"--json", "--set", "--store-endpoint", "--wait-for-open"}
+SHARED_OPTIONS |= {"RUN", "--dir", "--id", "--page-port", "--store"}
 MODELS = {"24 M": 24e6, "82 M": 82e6, "360 M": 360e6, "1 B": 1e9, "7 B": 7e9}
 BANDWIDTHS_MBIT = ((2, 10), (20, 100), (100, 100), (1000, 1000))
 STEPS_SECONDS = (0.5, 2.0, 10.0)
@@ -459,7 +460,7 @@ def _settings(path: str, table: type[ConfigTable]) -> list[str]:
             inner += _settings(f"{path}.{name}", kind)
         else:
             rows.append(_setting(table, name))
-    head = [f"## [{path}]\n", _doc(table), "", "| setting | default | allowed | meaning |"]
+    head = [f"## [{path}]\n", _filled(_doc(table)), "", "| setting | default | allowed | meaning |"]
     return [*head, "|---|---|---|---|", *rows, "", *inner]
 
 
