@@ -57,7 +57,7 @@ PYTHON_API = {
 }
 SLOW_CONNECTIONS, SIMULATION = "how-to/slow-connections.md", "contributing/simulation.md"
 SHARED_OPTIONS = {"--json", "--set", "--store-endpoint", "--wait-for-open"}
-SHARED_OPTIONS |= {"RUN", "--dir", "--id", "--page-port", "--store"}
+SHARED_OPTIONS |= {"RUN", "--dir", "--id", "--page", "--page-port", "--store"}
 MODELS = {"24 M": 24e6, "82 M": 82e6, "360 M": 360e6, "1 B": 1e9, "7 B": 7e9}
 BANDWIDTHS_MBIT = ((2, 10), (20, 100), (100, 100), (1000, 1000))
 STEPS_SECONDS = (0.5, 2.0, 10.0)
@@ -557,7 +557,8 @@ def _options(command: Any) -> Iterator[tuple[str, str]]:
         if option.param_type_name == "argument":
             names = f"`{option.metavar or option.name.upper()}`"
         help_text = " ".join((getattr(option, "help", None) or "").split())
-        yield option.opts[0], f"| {names} | {_default(option)} | {help_text} |".replace("  ", " ")
+        first_name = names.split("`")[1]
+        yield first_name, f"| {names} | {_default(option)} | {help_text} |".replace("  ", " ")
 
 
 def _default(option: Any) -> str:

@@ -175,7 +175,7 @@ def up(
     --listen opens one port, with TLS, for machines that have an invitation; --learners may be 0.
 
     --spot adds learners spot-1, spot-2 ... that join and get SIGTERM as the trace says. The trace
-    begins with each start of this command, and repeats.
+    begins when the run is created or continued, and repeats.
     """
     from decodiloco.config.spot_trace import read_trace
     from decodiloco.launch.check import check_script

@@ -80,7 +80,7 @@ class RunProgress:
         self.training_seconds = 0.0  # from the first round to the end, with a live learner
         self._event_seconds = 0.0
         self._killed: set[str] = set()
-        self._struck: set[str] = set()  # down or paused by an injected fault, as the tape has it
+        self._struck: dict[str, str] = {}  # by learner, its last injected fault since its join
         self._last_merge_seconds: float | None = None
 
     @property
@@ -106,12 +106,15 @@ class RunProgress:
         match envelope.event:
             case LearnerJoined(learner=learner):
                 self._killed.discard(learner)
-                self._struck.discard(learner)
+                self._struck.pop(learner, None)
                 self.starting.discard(learner)
                 self._heartbeats.pop(learner, None)
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
                 self._killed.discard(learner)
-                if not self.live_learners and learner not in self._struck:
+                causes = (
+                    ("leave",) if isinstance(envelope.event, LearnerLeft) else ("kill", "pause")
+                )
+                if not self.live_learners and self._struck.get(learner) not in causes:
                     self._last_merge_seconds = None  # a stopped run is no gap between merges
             case DeltaRefused():
                 self.refused += 1
@@ -124,9 +127,7 @@ class RunProgress:
                 self._last_merge_seconds = envelope.time_seconds
             case HardshipInjected() as fault:
                 self.injected_faults.append(fault)
-                self._struck.add(fault.target)
-                if fault.hardship == "resume":
-                    self._struck.remove(fault.target)
+                self._struck[fault.target] = fault.hardship
             case SyncerTookOver(syncer=syncer):
                 self.leader = syncer
                 self.starting.discard(SYNCERS)

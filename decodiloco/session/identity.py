@@ -53,7 +53,7 @@ class ScriptIdentity:
         """Empty if there are none. A fork and a run of an older release have nothing recorded."""
         found = _file_differences(self.files, run.script.files)
         found += _optimizer_differences(self.optimizers, run.script.optimizers)
-        return sanitize("; ".join(found))
+        return sanitize("; ".join(dict.fromkeys(found)))
 
     def compare(self, run: RunConfig, launch: Launch) -> None:
         """Warns of each difference."""

@@ -143,14 +143,15 @@ def _checked(
     if outcome and (outcome.is_complete or outcome.missing_blob):
         return outcome
     if outcome and outcome.was_quit:
+        notify("the debugger has ended the retraining, so nothing is proved")
         raise KeyboardInterrupt
     text = f"{line} {how_it_ended(status)} before the learner's last step"
     if outcome and outcome.first_difference:
         notify(text)
         return outcome
     raise ProcessFailed(
-        f"{text}, after {outcome.row.deltas.compared if outcome else 0} identical deltas. If it "
-        "was denied a write, let it save to a new path inside this folder, of which it has a copy. "
+        f"{text}; see its output above. If it was denied a write, let it save to a new path "
+        "inside this folder, of which it has a copy. "
         "If it has loaded a checkpoint of its own, move that away"
     )
 

@@ -31,7 +31,7 @@ class Fault:
     target: str
     merge: int = 0
     fraction: float | None = None
-    seconds: float = 0.0  # since the launcher's start; it comes no earlier
+    seconds: float = 0.0  # since the run was created or continued; it comes no earlier
     # The time since the fault before, in rounds. It decides where progress cannot: within one
     # round, and while too many learners are down.
     gap_rounds: float = 0.0
@@ -97,7 +97,10 @@ def spot_faults(
 
 def pending_faults(faults: Sequence[Fault], state: RunState) -> list[Fault]:
     """A run that is continued does not get the faults whose place it has passed."""
-    return [fault for fault in faults if not (state.step and fault.is_due(state))]
+    coming = [fault for fault in faults if not (state.step and fault.is_due(state))]
+    firsts = {fault.target: fault for fault in reversed(coming)}
+    # A new process is not paused.
+    return [x for x in coming if x.kind != "resume" or x is not firsts[x.target]]
 
 
 def late_joiners(faults: Sequence[Fault]) -> list[str]:

@@ -71,3 +71,5 @@ def test_a_continued_run_does_not_repeat_a_fault():
 
     assert pending_faults(kills, state) == kills
     assert pending_faults(kills, replace(state, step=22)) == kills[1:]
+    pause = Fault("pause", "a", 20), Fault("resume", "a", 30)
+    assert pending_faults(pause, replace(state, step=22)) == []
