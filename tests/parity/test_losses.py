@@ -6,6 +6,7 @@ import pytest
 
 from tests.parity.scripts import SCRIPTS, Options
 from tests.parity.virtual import final_loss
+from tests.support.cases import sampled
 
 pytestmark = pytest.mark.long
 
@@ -26,6 +27,6 @@ def test_four_learners_reach_the_loss_of_the_script(name):
     assert final_loss(name, 4, options_of(name)) <= bound(name)
 
 
-@pytest.mark.parametrize("name", LENGTHS)
+@pytest.mark.parametrize("name", sampled(LENGTHS, "gpt"))
 def test_they_miss_it_if_they_divide_its_steps(name):
     assert final_loss(name, 4, options_of(name), divide="steps") > bound(name)

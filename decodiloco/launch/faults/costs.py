@@ -38,7 +38,7 @@ def fault_lines(summary: Mapping[str, Any]) -> list[str]:
     if late := summary.get("late_faults"):
         lines.append(
             f"WARNING: {late} of the faults came more than a cycle late, since a process was still "
-            "starting. Their outages had other lengths than planned; use a longer run, or idle cores"
+            "starting. Their outages had other lengths than planned; use a longer run or idle cores"
         )
     if missed := summary.get("missed_faults"):
         lines.append(
