@@ -56,9 +56,9 @@ def plan_kills(options: Sequence[str], merges: int, ids: Sequence[str]) -> tuple
     """By default a learner after a quarter of the merges, and the leading syncer after a half."""
     if options:
         return parse_kills(options, merges, ids)
-    return Fault("kill", ANY_LEARNER, max(1, merges // 4)), Fault(
-        "kill", LEADER, max(1, merges // 2)
-    )
+    of_learner = Fault("kill", ANY_LEARNER, max(1, merges // 4))
+    of_syncer = Fault("kill", LEADER, max(1, merges // 2))
+    return of_learner, of_syncer
 
 
 def demo_config(options: DemoOptions) -> Config:

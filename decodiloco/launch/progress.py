@@ -111,10 +111,10 @@ class RunProgress:
                 self._heartbeats.pop(learner, None)
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
                 self._killed.discard(learner)
-                causes = (
-                    ("leave",) if isinstance(envelope.event, LearnerLeft) else ("kill", "pause")
-                )
-                if not self.live_learners and self._struck.get(learner) not in causes:
+                has_left = isinstance(envelope.event, LearnerLeft)
+                causes = ("leave",) if has_left else ("kill", "pause")
+                is_injected = self._struck.get(learner) in causes
+                if not (self.live_learners or is_injected):
                     self._last_merge_seconds = None  # a stopped run is no gap between merges
             case DeltaRefused():
                 self.refused += 1

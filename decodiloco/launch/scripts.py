@@ -351,9 +351,8 @@ class ScriptLearners:
                     self._note_stages(stages, is_running=not running.done())
         finally:
             running.cancel()
-        if self._supervisor.was_struck(
-            spec.name
-        ):  # a shell dies of SIGTERM while its script leaves
+        # A shell dies of SIGTERM at once, while its script is still leaving.
+        if self._supervisor.was_struck(spec.name):
             await ranks.wait_ended(SIGTERM_SECONDS)
         if running.result():
             ranks.kill()

@@ -96,21 +96,26 @@ class FaultInjector:
             self._act(fault, fault.target)
 
     async def _follow_schedule(self) -> None:
-        progress = self._progress
         for number, fault in enumerate(self._faults):
             has_same_place = number > 0 and fault.place == self._faults[number - 1].place
             await self._wait_for_place(fault, has_same_place)
             if await self._inject(fault):
-                progress.missed_faults -= 1
-                for due_merge in self._due_merges[number : number + 1]:
-                    cycles = (progress.state.step - due_merge) / len(progress.state.fragments)
-                    progress.late_faults += cycles > 1
+                self._progress.missed_faults -= 1
+                self._progress.late_faults += self._is_late(number)
         await self._until(self._is_stuck)
         self._note("the tape ends with too few learners to finish the run, so all return")
         for id_ in self._down_learners():
             await self._inject(Fault("resume" if id_ in self._paused else "join", id_))
 
+    def _is_late(self, number: int) -> bool:
+        """Whether this fault of the schedule has been due for more than a cycle."""
+        if number >= len(self._due_merges):  # it came early, since the run could not advance
+            return False
+        state = self._progress.state
+        return state.step - self._due_merges[number] > len(state.fragments)
+
     async def _wait_for_place(self, fault: Fault, has_same_place: bool) -> None:
+        """Where progress cannot tell when a fault comes, the time since the one before does."""
         gap_seconds = fault.gap_rounds * pace_of(self._progress.state).pace_seconds
         deadline_seconds = time.monotonic() + min(gap_seconds, FAULT_GAP_SECONDS_MAX)
         merge = self._progress.state.step
