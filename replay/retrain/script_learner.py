@@ -140,8 +140,10 @@ class ScriptLearner:
         self._comparator.compare_delta(self._row, position, offer, encoded)
         first = self._result.first_difference
         if first is not None and first.position == position:
-            text = f"{first.description}; it has the {offer.inner_steps} steps of this learner "
-            text += f"up to the script's step {script_step}"
+            text = (
+                f"{first.description}; look at the {offer.inner_steps} steps that this delta "
+                f"covers, of which the last is the script's step {script_step}"
+            )
             self._result.first_difference = replace(first, description=text)
 
     def _fetch(self, fragment: int, version: int) -> Handle[HostTensors]:

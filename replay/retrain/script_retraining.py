@@ -116,10 +116,15 @@ def _check_journal(incarnation: IncarnationHistory, history: TrainingHistory) ->
 
 def _announcement(incarnation: IncarnationHistory, job: ScriptJob) -> str:
     steps = f"steps {incarnation.joined.learner_step + 1} to {job.last_step}"
-    reason = "; a later join needs its checkpoint" if job.checkpoints else ""
+    parts = [f"retraining {steps} of learner {incarnation.learner}"]
+    last_offers = incarnation.boundaries[job.last_step].offers.values()
+    if any(offer.work and offer.work.is_idle for offer in last_offers):
+        parts.append("the last ones only waited for the run's end")
+    if job.checkpoints:
+        parts.append("this also recomputes the checkpoint of a later join")
     if incarnation.is_journal_cut:
-        reason += "; WARNING: the tape lacks the timing of its last steps, so those may differ"
-    return f"retraining {steps} of learner {incarnation.learner}{reason}"
+        parts.append("WARNING: the tape lacks the timing of its last steps, so those may differ")
+    return "; ".join(parts)
 
 
 def script_variables(
@@ -151,8 +156,8 @@ def _checked(
         return outcome
     raise ProcessFailed(
         f"{text}; see its output above. If it was denied a write, let it save to a new path "
-        "inside this folder, of which it has a copy. "
-        "If it has loaded a checkpoint of its own, move that away"
+        "inside this folder, of which it has a copy. If it has loaded a checkpoint of its own, "
+        "move that away"
     )
 
 
