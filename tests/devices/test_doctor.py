@@ -45,6 +45,7 @@ def test_every_device_passes_alone_and_with_the_others(pytestconfig, visible):
         assert f"{count} of {count} restarted; `verify` agrees" in checks[name]["told"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(3 * DEVICE_CHECK_SECONDS_MAX)  # what the command allows its three runs
 def test_five_faults_of_a_machine_are_named(tmp_path):
     (folder := tmp_path / "a b").mkdir()
