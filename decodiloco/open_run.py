@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -36,11 +36,13 @@ from decodiloco.fragments.untrained import (
     untrained_shards,
 )
 from decodiloco.health.budget import StoreBudget
+from decodiloco.health.waits import retry_denied
 from decodiloco.learner.joining import as_config, read_opening, read_run_opened
 from decodiloco.learner.ranks.sharding import open_on_root
 from decodiloco.learner.ranks.wire import Wire, find_group, prefixed
 from decodiloco.merge.outer_steps.registry import check_outer, with_chosen_outer
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.process.logs import get_logger
 from decodiloco.process.threads import run_blocking
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.open_store import url_to_record
@@ -115,8 +117,10 @@ def _open_on_ranks(
         trained.layout(config.run)  # reject an unsuitable model without a server
 
     def open_with(whole: TrainedTensors) -> None:
+        attempt = partial(_open, config, whole, places, is_learner)
         try:
-            run_blocking(_open(config, whole, places, is_learner))
+            # A learner also comes here when it is restarted, perhaps during an outage.
+            run_blocking(retry_denied(attempt, get_logger("learner")) if is_learner else attempt())
         except StreamExists:
             if not exist_ok:
                 raise

@@ -13,6 +13,7 @@ import asyncio
 import math
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from decodiloco.config.times import ARCHIVE_STOP_SECONDS_MAX
 from decodiloco.connect.archive import (
@@ -24,7 +25,7 @@ from decodiloco.connect.archive import (
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
 from decodiloco.connect.tape_check import compare_with_store, highest_key
 from decodiloco.errors import StoreDenied, StoreUnreachable
-from decodiloco.health.waits import DenialLimit, Waits
+from decodiloco.health.waits import DenialLimit, Waits, retry_denied
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import stop_on_signal
 from decodiloco.store.blobs import BlobStore
@@ -193,9 +194,10 @@ async def archive(
     """Archive until the run is closed and idle or `stop` is set; with `once`, to the current end.
 
     The loop retries while NATS or the store is unreachable. Raises Corrupt if the tape or the
-    archive was altered, PermissionDenied, and StoreDenied at the start or if it lasts.
+    archive was altered, PermissionDenied, and StoreDenied if it lasts.
     """
-    archiver = await Archiver.open(tape, store, is_mirror)
+    open_archiver = partial(Archiver.open, tape, store, is_mirror)
+    archiver = await retry_denied(open_archiver, get_logger("archive"))
     if once:
         await archiver.archive_pending(await archiver.count_pending())
     else:

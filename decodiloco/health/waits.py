@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from decodiloco.config.times import OPEN_POLL_SECONDS
@@ -90,19 +91,42 @@ class DenialLimit:
         self._since_seconds = None
 
 
-async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
+class _StartDenials:
     """Logs the first denial at once, since the key may simply be wrong, and gives up soon."""
-    limit = DenialLimit(asyncio.get_running_loop().time, START_DENIED_SECONDS_MAX)
-    is_logged = False
+
+    def __init__(self, clock: Callable[[], float], log: Any) -> None:
+        self._limit = DenialLimit(clock, START_DENIED_SECONDS_MAX)
+        self._log = log
+        self._is_logged = False
+
+    def record(self, error: StoreDenied) -> None:
+        """Raises StoreDenied once the denials have lasted too long."""
+        self._limit.check(error)
+        if not self._is_logged:
+            self._log.warning("waits for the store", reason=str(error))
+        self._is_logged = True
+
+
+async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
+    """Repeats a call of a starting process while the store denies access, for a short time."""
+    denials = _StartDenials(asyncio.get_running_loop().time, log)
     while True:
         try:
             return await call()
         except StoreDenied as error:
-            limit.check(error)
-            if not is_logged:
-                log.warning("waits for the store", reason=str(error))
-            is_logged = True
+            denials.record(error)
         await asyncio.sleep(START_DENIED_RETRY_SECONDS)
+
+
+def retry_denied_blocking(call: Callable[[], T], log: Any, host: Host = REAL_HOST) -> T:
+    """`retry_denied` for a thread that runs no event loop."""
+    denials = _StartDenials(host.monotonic, log)
+    while True:
+        try:
+            return call()
+        except StoreDenied as error:
+            denials.record(error)
+        host.wait(Future(), START_DENIED_RETRY_SECONDS)
 
 
 async def retry_unreachable(call: Callable[[], Awaitable[T]], log: Any, seconds_max: float) -> T:

@@ -26,7 +26,7 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import ConfigInvalid, Orphaned, StoreUnreachable
 from decodiloco.health.problems import format_size
-from decodiloco.health.waits import retry_denied, retry_unreachable
+from decodiloco.health.waits import retry_denied, retry_denied_blocking, retry_unreachable
 from decodiloco.learner import joining
 from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.core import LearnerCore
@@ -92,10 +92,9 @@ class LearnerRuntime:
         checked = self._check_tape(backends)
         first = self._retry_unreachable(lambda: joining.read_run_opened(backends))
         opened, digest = self._await_startup("tape", self.submit(first))
+        read = partial(joining.read_opening, backends.store, self._config.run, opened)
         with self.host.daemon_executor(1, "decodiloco-opening") as executor:
-            reading = executor.submit(
-                joining.read_opening, backends.store, self._config.run, opened
-            )
+            reading = executor.submit(retry_denied_blocking, read, self.log, self.host)
             opening = self._await_startup("store", reading)
         self._config = resolve_config(self._config, opening.run)
         name = disk_name(opening.run.name, digest, self._learner)

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeVar
 
 import torch
@@ -21,7 +22,7 @@ from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.close import random_incarnation
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
-from decodiloco.health.waits import Waits, retry_unreachable
+from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.learner.joining import read_opening
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.versions import VersionReader
@@ -96,7 +97,8 @@ class Evaluator:
         run = self._config.run
         if not isinstance(opened, RunOpened):
             raise ChainBroken(envelope.position, "the first record is not RunOpened")
-        opening = await asyncio.to_thread(read_opening, self._backends.store, run, opened)
+        read = partial(asyncio.to_thread, read_opening, self._backends.store, run, opened)
+        opening = await retry_denied(read, self._log)
         self._position = envelope.position
         self._layout = opening.layout
         first = replace(initial_state(opening), rules=opened.rules)

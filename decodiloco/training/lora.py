@@ -26,6 +26,7 @@ from decodiloco.config.resolving import with_defaults
 from decodiloco.config.training import LoraConfig
 from decodiloco.connect.backends import cache_folder
 from decodiloco.errors import ConfigInvalid
+from decodiloco.health.waits import retry_denied_blocking
 from decodiloco.learner.disk import DiskCall, DiskWatch
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
@@ -65,8 +66,9 @@ def adapted_model(config: Config, ranks: Ranks, precision: str) -> nn.Module:
             folder = base_folder(files, config.here.disk)
             return files.read(FOLDER + CONFIG_FILE), files.read(ADAPTER_FILE), folder
 
-    ranks.from_first(find)  # the other ranks of its machine then find the weights there
-    model_config, adapter, folder = find()
+    find_retrying = partial(retry_denied_blocking, find, get_logger("trainer"))
+    ranks.from_first(find_retrying)  # the other ranks of its machine then find the weights there
+    model_config, adapter, folder = find_retrying()
     base = pretrained_model(model_config, folder, torch.bfloat16, in_4bit)
     model: nn.Module = with_adapter(base, json.loads(adapter), precision)
     return model

@@ -23,7 +23,7 @@ from decodiloco.connect.backends import open_backends
 from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.errors import ScriptedRun
-from decodiloco.health.waits import retry_denied
+from decodiloco.health.waits import retry_denied, retry_denied_blocking
 from decodiloco.learner.joining import read_opening, read_run_opened
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.open_store import open_store
@@ -86,9 +86,14 @@ def byte_task(run: RunConfig, corpus: Corpus) -> EvaluationTask:
 
 
 def _read(config: Config, *names: str) -> list[bytes]:
-    with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
-        files = ModelFiles(store, config.run)
-        return [files.read(name) for name in names]
+    """The stored model files of these names, for a starting process."""
+
+    def read() -> list[bytes]:
+        with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
+            files = ModelFiles(store, config.run)
+            return [files.read(name) for name in names]
+
+    return retry_denied_blocking(read, get_logger("trainer"))
 
 
 async def opened_config(config: Config, role: str, wait_seconds: float) -> Config:

@@ -36,6 +36,7 @@ from decodiloco.connect.guest import stay
 from decodiloco.errors import ConfigInvalid
 from decodiloco.health.problems import format_age
 from decodiloco.health.token_rate import seconds_left
+from decodiloco.health.waits import retry_denied_blocking
 from decodiloco.learner.data_start import first_window
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.process.logs import get_logger
@@ -176,9 +177,12 @@ def _open_text(
 ) -> Callable[[Session], Batches | TokenBatches]:
     """Checks the text before the learner joins. The result continues at a session's cursor."""
     run = config.run
+    log = get_logger("trainer")
     if not run.model.source:
-        is_local = config.here.text == "files"
-        corpus = read_corpus(run.training, run.model.context) if is_local else load_corpus(config)
+        if config.here.text == "files":
+            corpus = read_corpus(run.training, run.model.context)
+        else:
+            corpus = retry_denied_blocking(partial(load_corpus, config), log)
         ranks.check_same("the digest of the training text", corpus.text_id())
         return partial(_resume_batches, config, corpus)
     blocks = None
@@ -186,7 +190,8 @@ def _open_text(
     def open_blocks() -> None:
         nonlocal blocks
         store = open_store(config.here.store, config.here.store_endpoint)
-        blocks = TokenBlocks(config, stack.enter_context(closing(store)))
+        stack.enter_context(closing(store))
+        blocks = retry_denied_blocking(partial(TokenBlocks, config, store), log)
 
     ranks.from_first(open_blocks)
     return lambda session: stack.enter_context(

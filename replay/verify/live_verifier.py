@@ -22,8 +22,10 @@ from functools import partial
 
 from decodiloco.connect.run_connection import check_reader_key, connect_server
 from decodiloco.errors import StoreDenied, StoreUnreachable
+from decodiloco.health.waits import retry_denied
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.versions import VersionReader
+from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import stop_on_signal
 from decodiloco.protocol.commands import StoreSnapshot, pending_commands
 from decodiloco.protocol.machine import initial_state
@@ -408,6 +410,13 @@ async def start_shadow(
     tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
 ) -> ShadowSyncer:
     """A shadow syncer that checks blobs from position `first` on."""
+    load = partial(_load_shadow, tape, store, opened, first, note)
+    return await retry_denied(load, get_logger("verifier"))
+
+
+async def _load_shadow(
+    tape: Tape, store: BlobStore, opened: RunOpened, first: int, note: Callable[[str], None]
+) -> ShadowSyncer:
     opening = await asyncio.to_thread(read_opening, store, opened)
     end = first + BATCH_MAX  # SnapshotStored comes a little after the snapshot's own position
     state = await newest_stored_state(tape, store, opening, end, first, note) if first > 1 else None
