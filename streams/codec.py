@@ -8,7 +8,7 @@ value. So an event has the same bytes on any machine, and an envelope in any oth
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any, cast
 
@@ -245,6 +245,9 @@ def _check_depth(value: Any, left: int) -> None:
         return
     if left == 0:
         raise Unreadable("nested too deep")
-    for item in value.values() if isinstance(value, dict) else value:
+    items: Iterable[Any] = value.values() if isinstance(value, dict) else value
+    if left > 1:
+        items = filter(None, items)  # an empty item fits, and a message can hold 16,000 of them
+    for item in items:
         if type(item) not in _SCALARS:
             _check_depth(item, left - 1)

@@ -133,6 +133,13 @@ def test_encoding_an_oversized_event_is_a_bug():
         )
 
 
+@pytest.mark.parametrize("empty", [(), {}])
+def test_an_empty_container_counts_as_a_level(empty):
+    assert unpack(pack([[empty]]), 100, depth_max=3) == ((empty,),)
+    with pytest.raises(Unreadable, match="nested"):
+        unpack(pack([[empty]]), 100, depth_max=2)
+
+
 def test_deep_nesting_is_refused():
     value: object = 0
     for _ in range(DEPTH_MAX):
