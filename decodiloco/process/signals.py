@@ -39,8 +39,7 @@ def handle_sigterm(handler: Callable[[], None]) -> bool:
         if signal.getsignal(signal.SIGTERM) is handle:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-    is_main = threading.current_thread() is threading.main_thread()
-    if is_free := is_main and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+    if is_free := _can_set_handlers() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, handle)
         os.register_at_fork(after_in_child=reset)
     return is_free
@@ -67,8 +66,7 @@ def interrupting_signals() -> Iterator[None]:
 def watching_signals(numbers: Iterable[int] = WATCHED_SIGNALS) -> Iterator[list[int]]:
     """Lists the signals that the program's own handlers get meanwhile; only on the main thread."""
     received: list[int] = []
-    is_main = threading.current_thread() is threading.main_thread()
-    numbers = numbers if is_main else ()
+    numbers = numbers if _can_set_handlers() else ()
     handlers: dict[int, Any] = {n: each for n in numbers if callable(each := signal.getsignal(n))}
 
     def watch(number: int, frame: Any) -> None:
@@ -80,9 +78,12 @@ def watching_signals(numbers: Iterable[int] = WATCHED_SIGNALS) -> Iterator[list[
     try:
         yield received
     finally:
-        for number, handler in handlers.items():
-            if signal.getsignal(number) is watch:  # a handler may have installed another
-                signal.signal(number, handler)
+        # Another thread ends the watch if it calls `session.leave`, or runs the garbage collector.
+        # Then `watch` stays installed, and keeps passing the signals on.
+        if _can_set_handlers():
+            for number, handler in handlers.items():
+                if signal.getsignal(number) is watch:  # a handler may have installed another
+                    signal.signal(number, handler)
 
 
 def run_until_stopped(
@@ -131,3 +132,7 @@ def first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """The first error in a possibly nested group."""
     first = group.exceptions[0]
     return first_error(first) if isinstance(first, BaseExceptionGroup) else first
+
+
+def _can_set_handlers() -> bool:
+    return threading.current_thread() is threading.main_thread()

@@ -17,6 +17,7 @@ import decodiloco
 import replay
 from decodiloco.config import load_config
 from decodiloco.learner.machine.commands import missing_pinned
+from decodiloco.process.signals import WATCHED_SIGNALS
 from streams.errors import UsageError
 from streams.events import EvaluationReported, LearnerLeft, RunClosed
 from tests.ranks.conftest import run, server
@@ -131,13 +132,25 @@ def shared_loop(*optimizers_of):
     cluster, model = MemoryCluster(end={"tokens": 8000}), small_model()
     optimizers = [torch.optim.SGD(model[layer].parameters(), 0.1) for layer in optimizers_of]
     joined = cluster.config, "a", model, optimizers, cluster.backends
-    before = signal.getsignal(signal.SIGTERM)
+    before = {number: signal.getsignal(number) for number in WATCHED_SIGNALS}
     try:
         with cluster.syncer(), decodiloco.join(*joined, steps=1000, tokens_per_step=8) as session:
             yield session, *optimizers
             session.leave("preempted")
     finally:
-        signal.signal(signal.SIGTERM, before)
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def test_another_thread_can_leave_and_ctrl_c_still_interrupts():
+    with shared_loop(1) as (session, _), ThreadPoolExecutor(1) as pool:
+        next(session.steps())
+
+        has_left = pool.submit(session.leave, "preempted").result(60)
+
+        assert has_left
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
 
 
 def test_a_forgotten_step_is_named_once_after_a_few_steps_of_the_optimizer(recwarn):

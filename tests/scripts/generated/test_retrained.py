@@ -1,5 +1,6 @@
 """Generated scripts, each with a kill, are retrained from their journals in this process."""
 
+import signal
 import tempfile
 import warnings
 from contextlib import suppress
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from decodiloco.session import at_exit
 from decodiloco.store.backends.open_store import open_store
 from replay.retrain.history import read_history
 from replay.retrain.retraining import RetrainScope
@@ -37,12 +39,14 @@ def retrained(run, recipe, learners=()):
         for job in plan_jobs(history, scope, store, "script", None):
             incarnation = history.incarnations[job.incarnation]
             folder.write_job(job)
-            with pytest.MonkeyPatch.context() as patch, suppress(SystemExit):
-                patch.setattr("decodiloco.session.at_exit._CALLS", {})
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(at_exit, "_CALLS", {})
                 patch.setattr("decodiloco.session.stages.handle_sigterm", lambda _: False)
                 for key, value in script_variables(incarnation, folder).items():
                     patch.setenv(key, value)
-                Script(recipe, files, incarnation.learner, lambda _: None).run()
+                with suppress(SystemExit):
+                    Script(recipe, files, incarnation.learner, lambda _: None).run()
+                at_exit._run()  # as its process would
             outcome = folder.read_outcome()
             assert (outcome.first_difference, outcome.is_complete) == (None, True)
             yield outcome.row
@@ -63,11 +67,13 @@ def journal_growth(records):
 def assert_reproduced(recipe, **settings):
     run = VirtualRun(recipe.learners, recipe.seed, **settings)
     run_shared(recipe, run)
+    handler = signal.getsignal(signal.SIGINT)
 
     rows = [*retrained(run, recipe)]
 
     assert sum(row.deltas.identical for row in rows) == len(run.events_of(DeltaOffered)) > 0
     assert 0 < journal_growth(run.records) <= 0.1
+    assert signal.getsignal(signal.SIGINT) is handler, "a session was left open"
 
 
 @pytest.mark.parametrize("seed", sampled((0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 151), 0, 12))
