@@ -47,7 +47,8 @@ def arguments_of(line):
 
 
 def run(line, exit_code=0):
-    done = run_forked(*arguments_of(line))
+    """As from a terminal of its own: Linux divides the CPU between sessions, not processes."""
+    done = run_forked(*arguments_of(line), own_session=True)
     assert done.returncode == exit_code, f"{line}\n{done.stdout}{done.stderr}"
     return done.stderr + done.stdout
 
