@@ -13,6 +13,7 @@ learner to be declared lost leaves no event.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -68,7 +69,18 @@ class _Learner:
     tokens: int = 0
     is_down: bool = False
     is_lost: bool = False
-    is_paused: bool = False  # on purpose, so its silence is explained
+    is_paused: bool = False  # by an injected fault
+    resumed_seconds: float = -math.inf  # when its last injected pause ended
+    silent_since_seconds: float = 0.0  # when the silence began for which it was declared lost
+
+    @property
+    def is_silence_explained(self) -> bool:
+        """Whether a fault that is already known is why it was declared lost.
+
+        A resume is recorded before the process wakes, so the timeout can still follow it.
+        """
+        began_before_resume = self.silent_since_seconds < self.resumed_seconds
+        return self.is_down or self.is_paused or began_before_resume
 
 
 class _FaultReader:
@@ -136,6 +148,8 @@ class _FaultReader:
                 self._take_down(name, "kill" if event.hardship == "kill" else "leave", self._place)
             case "pause" | "resume" if learner is not None and not learner.is_down:
                 learner.is_paused = event.hardship == "pause"
+                if event.hardship == "resume":
+                    learner.resumed_seconds = self._place.seconds
                 learner.is_lost = False
                 learner.heard = self._place
                 self._found.append((self._place, "pause" if learner.is_paused else "resume", name))
@@ -152,12 +166,13 @@ class _FaultReader:
         learner = self._learners[name]
         if isinstance(event, events.LearnerLost) and event.reason == "silent":
             learner.is_lost = True
+            learner.silent_since_seconds = self._place.seconds - event.silent_seconds
             return
         if isinstance(event, events.DeltaOffered | events.LearnerLeft):
             gain = max(0, event.tokens_trained - learner.tokens)
             learner.tokens += gain
             self._place = self._place._replace(tokens=self._place.tokens + gain)
-        if learner.is_lost and not (learner.is_down or learner.is_paused):
+        if learner.is_lost and not learner.is_silence_explained:
             self._found += [(learner.heard, "pause", name), (self._place, "resume", name)]
         learner.is_lost = False
         learner.heard = self._place

@@ -1,5 +1,7 @@
 """The faults that a tape shows."""
 
+from itertools import product
+
 import pytest
 
 from decodiloco.config.settings import EndConfig
@@ -44,6 +46,43 @@ def recorded(*events, end=None):
 )
 def test_a_tape_shows_its_faults(events, expected):
     assert [f"{x.kind} {x.target}@{x.merge}" for x in recorded(*events).faults] == expected
+
+
+@pytest.mark.parametrize(
+    "kinds",
+    [
+        ("pause", "resume"),
+        ("pause", "resume", "pause", "resume"),
+        ("pause", "resume", "kill"),
+        ("pause", "kill"),
+        ("pause", "leave"),
+        ("kill",),
+        ("leave",),
+    ],
+    ids="-".join,
+)
+def test_injected_faults_count_once_wherever_the_timeout_and_a_late_delta_fall(kinds):
+    for lost_at, delta_at in product(range(1, len(kinds) + 1), repeat=2):
+        events = [injected(kind, "b") for kind in kinds]
+        events.insert(lost_at, b.lost("b"))
+        events.insert(delta_at, b.offered("b"))
+
+        faults = recorded(*events, b.offered("b")).faults
+
+        assert tuple(fault.kind for fault in faults) == kinds, (lost_at, delta_at)
+
+
+@pytest.mark.parametrize(
+    ("ending", "unplanned"),
+    [
+        ([b.lost("b", silent_seconds=0.5), b.offered("b")], ["pause", "resume"]),
+        ([b.lost("b")], ["kill"]),
+    ],
+)
+def test_an_injected_pause_does_not_hide_a_later_fault(ending, unplanned):
+    faults = recorded(injected("pause", "b"), injected("resume", "b"), *ending).faults
+
+    assert [fault.kind for fault in faults] == ["pause", "resume", *unplanned]
 
 
 @pytest.mark.parametrize(
