@@ -10,7 +10,14 @@ import pytest
 from decodiloco.config import load_config
 from replay import open_tape
 from replay.state.faults import faults_of
-from streams.events import FragmentMerged, LearnerJoined, LearnerLost, RunClosed, SyncerTookOver
+from streams.events import (
+    DeltaOffered,
+    FragmentMerged,
+    LearnerJoined,
+    LearnerLost,
+    RunClosed,
+    SyncerTookOver,
+)
 from tests.chaos.cluster import processes_of, supervised_pids, watch
 from tests.support.forked import ForkedProcess, decodiloco, json_output, replay
 from tests.support.process_cluster import until
@@ -36,6 +43,10 @@ async def strike(folder):
     async with watch(load_config(folder / "run.toml")) as run:
         last = await run.wait_for(FragmentMerged, step=4)
         for kind, target in STRIKES:
+            if target != "syncer":
+                # A tape places this fault at the learner's last message, which must follow the
+                # fault before. Three merges of waiting deltas can pass without one.
+                await run.wait_for(DeltaOffered, last.position, learner=target)
             for _ in range(3):
                 last = await run.wait_for(FragmentMerged, last.position)
             pid = supervised_pids(folder)["syncer-1" if target == "syncer" else f"learner-{target}"]
