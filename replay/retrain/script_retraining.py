@@ -35,12 +35,20 @@ from replay.tape.source import TapeSource
 from streams.errors import UsageError
 
 MEMBER = "replay.retrain.script_member:RetrainedMember"
+FAILED_ADVICE = (
+    "see its output above. It runs in a temporary copy of this folder, and may write only there"
+)
+ENDED_EARLY_ADVICE = (
+    "pass the arguments that trained the run. If it resumes from a checkpoint of its own, move "
+    "that away"
+)
 
 
 def retrain_script(
     source: TapeSource, scope: RetrainScope, command: Sequence[str], notify: Notify
 ) -> RetrainResult:
     """Raises UsageError before the command starts if an incarnation cannot be retrained."""
+    source = source.as_far_as_recorded(notify)  # an incident may have killed the whole run
     records = list(source.envelopes())
     opened = opening_event(records[0] if records else None, source)
     scope = scope.on_tape(source.run, records)
@@ -154,11 +162,7 @@ def _checked(
     if outcome and outcome.first_difference:
         notify(text)
         return outcome
-    raise ProcessFailed(
-        f"{text}; see its output above. If it was denied a write, let it save to a new path "
-        "inside this folder, of which it has a copy. If it has loaded a checkpoint of its own, "
-        "move that away"
-    )
+    raise ProcessFailed(f"{text}; {FAILED_ADVICE if status else ENDED_EARLY_ADVICE}")
 
 
 def _add_outcome(result: RetrainResult, outcome: ScriptOutcome) -> None:
