@@ -101,6 +101,18 @@ def test_a_single_learner_returns_from_the_failures_of_a_synthetic_tape():
     assert json_output(done)["lives"] == {"a": lives} and lives > 2
 
 
+@pytest.mark.exhaustive
+def test_a_script_gets_spot_learners_and_kills():
+    Path("spot.csv").write_text("seconds,learners\n0,1\n9999,1\n")
+    options = "--learners", 2, "--spot", "spot.csv", "--kill", "b@8", "--no-page", "--json"
+
+    summary = json_output(decodiloco("up", *options, *PACED, timeout=400))
+
+    assert summary["faults"] == {"join": 1, "kill": 1}
+    assert summary["lives"] == {"a": 1, "b": 2, "spot-1": 1}
+    assert summary["digests_equal"]
+
+
 def test_a_tape_that_does_not_fit_is_refused_before_anything_starts():
     json_output(replay("goodput", "--learners", 2, "--tape", "made", "--json"))
     damaged = bytearray(Path("made/run.tape").read_bytes())
