@@ -165,12 +165,12 @@ audit: setup
 	$(VENV)/audit/bin/pip-audit --strict --vulnerability-service osv --disable-pip --no-deps \
 	  -r constraints.txt
 
-# Prints a table and writes bench.json. For one suite: BENCH="--suite merge".
+# Needs two idle cores, and exits with 1 on a regression. For one suite: BENCH="--suite merge".
 bench: setup
-	$(BIN)/python -m tests.bench $(BENCH)
+	$(BIN)/python -m benchmarks $(BENCH)
 
 bench-quick: setup
-	$(BIN)/python -m tests.bench --quick $(BENCH)
+	$(BIN)/python -m benchmarks --quick $(BENCH)
 
 docs: setup
 	$(BIN)/python docs/generate.py
@@ -190,7 +190,7 @@ $(SITE)/.installed: constraints.txt | $(VENV)/bin/python
 # Skips the runs that are in docs/explanation/study/results.jsonl. For one part:
 # STUDY="--part rules --seeds 1". To rerun all, name another file: STUDY="--results mine.jsonl".
 study: setup
-	$(BIN)/python -m tests.study $(STUDY)
+	$(BIN)/python -m benchmarks.study $(STUDY)
 
 # Keeps runs/.
 clean:

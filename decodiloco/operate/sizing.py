@@ -63,7 +63,7 @@ SAMPLE_ELEMENTS_MAX = 36 * 10**6  # far above the processor's caches
 TIMED_DELTAS_MAX = 64  # beyond them, the time of a merge is scaled
 TIMINGS_MAX = 5  # a single short one may be off by a third
 # What processes on one host take beyond the sample: they also write checkpoints and messages, and
-# compete for caches and new pages. Fitted to tests/bench/bench_large_run.py with 300 M parameters.
+# compete for caches and new pages. Fitted to benchmarks/sizing/large_run.py with 300 M parameters.
 SHARED_HOST_FACTOR = 1.2
 
 TEXT = """\

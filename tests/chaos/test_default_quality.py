@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.study.live import run_live
-from tests.study.run_case import run_case
-from tests.study.settings import Study
-from tests.study.suite_cases import SEEDS, SuiteCase
+from benchmarks.study.live import run_live
+from benchmarks.study.run_case import run_case
+from benchmarks.study.settings import Study
+from benchmarks.study.suite_cases import SEEDS, SuiteCase
 
 pytestmark = pytest.mark.long
 

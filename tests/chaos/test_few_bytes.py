@@ -5,7 +5,6 @@ parameters, and in the second all have bf16 parameters.
 """
 
 import shutil
-import sys
 from argparse import Namespace
 
 import pytest
@@ -14,10 +13,10 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import decodiloco
+from benchmarks.traffic import sockets
 from decodiloco.fragments.trained_tensors import trained_tensors
 from streams import events
 from streams.nats.server import NatsServer
-from tests.bench import bench_line
 from tests.ranks.conftest import LiveRun
 from tests.ranks.models import digest_of, train
 from tests.support import forked
@@ -107,8 +106,7 @@ def test_all_end_with_the_digest_of_the_run(run, tmp_path, dtype):
     assert {path.parts[2] for path in files if path.parts[4] != "checkpoint"} == {"d"}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
 def test_the_bytes_on_a_learners_sockets_are_140_times_fewer_than_an_all_reduce():
     options = Namespace(model="4m", codec=None, versions=3, learners=1, step_seconds=0.1)
-    times_less = next(bench_line.figures(options))
-    assert 140 <= times_less.value <= 1344 / 8, times_less
+    traffic = next(sockets.figures(options))
+    assert 140 <= traffic.control / traffic.ours <= 1344 / 8, traffic

@@ -14,11 +14,11 @@ from itertools import pairwise
 
 import pytest
 
+from benchmarks.traffic.sockets import ALL_REDUCE_BITS
 from decodiloco.training.gpt import build_gpt
 from replay import open_tape
 from streams.events import DeltaOffered, FragmentMerged, HardshipInjected, RoundOpened
 from streams.nats.connection import connect
-from tests.bench.bench_line import ALL_REDUCE_BITS
 from tests.geo import net, store_cache
 from tests.geo.cluster import LEARNERS, LOST_SECONDS, REGIONS, GeoCluster
 from tests.geo.net import LinkBytes

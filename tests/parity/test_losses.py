@@ -1,4 +1,4 @@
-"""The short form of `python -m tests.parity`, which guards the defaults."""
+"""The short form of `python -m benchmarks.parity`, which guards the defaults."""
 
 from functools import cache
 

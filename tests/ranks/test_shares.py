@@ -8,6 +8,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.sizing import replicas as replica_traffic
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.ranks.wire import find_group
@@ -16,7 +17,6 @@ from decodiloco.learner.tensors.version_part import VersionPart
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.logs import get_logger
 from decodiloco.store.backends.local import DiskStore
-from tests.bench import bench_replicas
 from tests.ranks.test_same_tape import add_noise
 from tests.support.ranks import CountingWire, run_ranks
 from tests.support.stepped_run import SteppedRun, plain_run
@@ -105,9 +105,9 @@ def test_ranks_exchange_coded_bytes_and_a_fault_of_one_costs_one_whole_version(t
     assert len(files) == 3 and sum(path.stat().st_size for path in files) < 4.01 * ELEMENTS
 
 
-@pytest.mark.parametrize(("replicas", "shards"), bench_replicas.CASES)
+@pytest.mark.parametrize(("replicas", "shards"), replica_traffic.CASES)
 def test_replicas_of_a_large_model_exchange_only_their_part_in_few_calls(replicas, shards):
-    calls, received_bytes, held_bytes = bench_replicas.count(replicas, shards)
+    calls, received_bytes, held_bytes = replica_traffic.count(replicas, shards)
 
     assert calls <= 600
     assert received_bytes == pytest.approx(held_bytes * (1 - 1 / replicas), rel=0.01)

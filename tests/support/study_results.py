@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tests.study.plan import AnyCase, select_cases
-from tests.study.results import Result
+from benchmarks.study.plan import AnyCase, select_cases
+from benchmarks.study.results import Result
 
 
 def result(case: AnyCase, seed: int, loss: float) -> Result:

@@ -6,6 +6,7 @@ import math
 
 import pytest
 
+from benchmarks.study.data_parallel import data_parallel_steps
 from decodiloco.config.availability import Availability
 from replay.goodput import draws
 from replay.goodput.learner import LearnerHistory, SteppingIntervals, simulate_learner
@@ -18,7 +19,6 @@ from replay.goodput.synthetic_cluster import (
     with_failures,
 )
 from replay.goodput.synthetic_learner import batch_with_share
-from tests.study.data_parallel import data_parallel_steps
 
 PAUSED = StepSchedule(
     SteppingIntervals([0.0, 30.0, 40.0], [20.0, 40.0, 60.0], [1.0, 0.5, 1.0]),

@@ -32,10 +32,10 @@ from replay.page.indexed_run import (
 from replay.page.moments import plain_moment, recorded_status
 from replay.tape.source import find_source
 from streams.events import DeltaOffered
-from tests.bench.steady_tape import SteadyTape
 from tests.golden.make_tapes import FOLDER
 from tests.support.builders import evaluated
 from tests.support.forged_tapes import chained, with_event, with_fields
+from tests.support.steady_tape import SteadyTape
 from tests.support.syncer_driver import with_learners
 
 

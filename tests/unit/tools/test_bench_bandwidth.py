@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.traffic.regions import UTILISATIONS, gradients_reduced, needed, ours, streamed
 from replay.goodput.bandwidth import Payload, gigabits_needed
-from tests.bench.bandwidth import UTILISATIONS, gradients_reduced, needed, ours, streamed
 
 STEP_SECONDS = 2.0
 METHODS = (gradients_reduced(3e9), streamed(3e9, 4, fragments=6, inner_steps=24), ours("ours", 5e8))

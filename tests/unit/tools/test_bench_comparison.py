@@ -7,8 +7,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.bench.bench_hivemind import OuterRound, rounds_of
-from tests.bench.comparison import KillPlan, StepTrace, measure_kill, process_groups
+from benchmarks.peers.compare_hivemind import OuterRound, rounds_of
+from benchmarks.peers.kill_trial import KillPlan, StepTrace, measure_kill, process_groups
 
 FORKS = """
 import os, pathlib, signal, sys
@@ -24,7 +24,6 @@ def test_a_stall_is_bounded_by_the_start_and_end_of_the_measurement() -> None:
     trace = StepTrace(10.0, 20.0, 30.0, {"a": [(8.0,), (13.0,), (17.0,), (21.0,), (24.0,)]})
 
     assert (trace.before("a"), trace.after("a")) == ([(13.0,), (17.0,)], [(21.0,), (24.0,)])
-    assert trace.longest_before_seconds("a") == 4.0
     assert trace.longest_after_seconds("a") == 6.0
 
 

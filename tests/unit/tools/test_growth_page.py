@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from tests.bench import sizing_page
-from tests.bench.growth_laws import Point, exponent_of, law_of
-from tests.bench.growth_page import tables_of
-from tests.study.page import fill_tables
+from benchmarks.markdown import fill_tables
+from benchmarks.sizing import models
+from benchmarks.sizing.growth_laws import Point, exponent_of, law_of
+from benchmarks.sizing.growth_page import tables_of
 from tests.tidy.repository import ROOT
 
 PAGE = ROOT / "docs" / "explanation" / "sizing.md"
@@ -33,15 +33,15 @@ def test_the_page_is_made_of_what_was_measured() -> None:
     results, text = json.loads((FOLDER / "growth.json").read_text()), PAGE.read_text()
 
     assert fill_tables(text, tables_of(results), "growth") == text, (
-        "run: python -m tests.bench.growth"
+        "run: python -m benchmarks.sizing.growth"
     )
 
 
 def test_the_table_of_models_is_made_of_what_doctor_printed() -> None:
     results, text = json.loads((FOLDER / "sizing.json").read_text()), PAGE.read_text()
 
-    assert fill_tables(text, sizing_page.tables_of(results), "sizing") == text, (
-        "run: python -m tests.bench.sizing_page"
+    assert fill_tables(text, models.tables_of(results), "sizing") == text, (
+        "run: python -m benchmarks.sizing.models"
     )
 
 

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.study import paper
+from benchmarks.study.campaign import current_environment, run_campaign
+from benchmarks.study.cases import BASE, PARTS, SAME_TIME_PERCENT, StudyCase
+from benchmarks.study.clusters import heterogeneous, scavenging
+from benchmarks.study.plan import planned_runs, select_cases
+from benchmarks.study.results import add_environment, add_result, read_environments, read_results
+from benchmarks.study.run_case import run_case
+from benchmarks.study.settings import Study, ideal_time, run_of, trial_of
+from benchmarks.study.summary import Summary, spread_of, student_95
 from decodiloco.errors import ConfigInvalid
 from decodiloco.process.progress import ignore_progress
 from streams.errors import UsageError
-from tests.study import paper
-from tests.study.campaign import current_environment, run_campaign
-from tests.study.cases import BASE, PARTS, SAME_TIME_PERCENT, StudyCase
-from tests.study.clusters import heterogeneous, scavenging
-from tests.study.plan import planned_runs, select_cases
-from tests.study.results import add_environment, add_result, read_environments, read_results
-from tests.study.run_case import run_case
-from tests.study.settings import Study, ideal_time, run_of, trial_of
-from tests.study.summary import Summary, spread_of, student_95
 from tests.support.study_results import result
 
 TINY = Study(

@@ -1,4 +1,4 @@
-"""`python -m tests.study`: output, resuming and usage errors."""
+"""`python -m benchmarks.study`: output, resuming and usage errors."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from functools import partial
 
 import pytest
 
+from benchmarks.study.__main__ import RESULTS, app
+from benchmarks.study.campaign import current_environment
+from benchmarks.study.results import add_environment, add_result
+from benchmarks.study.settings import Study
 from streams.errors import UsageError
-from tests.study.__main__ import RESULTS, app
-from tests.study.campaign import current_environment
-from tests.study.results import add_environment, add_result
-from tests.study.settings import Study
 from tests.support.invoke import invoke
 from tests.support.study_results import all_results
 

@@ -7,17 +7,18 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.markdown import fill_tables
+from benchmarks.study.__main__ import PAGES
+from benchmarks.study.campaign import current_environment
+from benchmarks.study.cases import PARTS
+from benchmarks.study.chart import Chart, Point, Series, even_ticks, round_steps, svg_of
+from benchmarks.study.figures import figures_of
+from benchmarks.study.page import render_tables, simulated_goodput, write_page
+from benchmarks.study.plan import ALL_PARTS, planned_runs, select_cases
+from benchmarks.study.results import Environment, add_environment, add_result, read_results
+from benchmarks.study.settings import Study
+from benchmarks.study.tables import render_all
 from streams.errors import UsageError
-from tests.study.__main__ import PAGES
-from tests.study.campaign import current_environment
-from tests.study.cases import PARTS
-from tests.study.chart import Chart, Point, Series, even_ticks, round_steps, svg_of
-from tests.study.figures import figures_of
-from tests.study.page import fill_tables, render_tables, simulated_goodput, write_page
-from tests.study.plan import ALL_PARTS, planned_runs, select_cases
-from tests.study.results import Environment, add_environment, add_result, read_results
-from tests.study.settings import Study
-from tests.study.tables import render_all
 from tests.support.study_results import all_results
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -2,15 +2,15 @@
 
 from torch import nn
 
+from benchmarks.study.suite_cases import SuiteCase
+from benchmarks.study.suite_run import run_tables
+from benchmarks.study.uneven import OUTAGE_STEPS, batch_schedule, cluster_of
 from decodiloco.config import RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import store_opening
 from decodiloco.store.backends.memory import MemoryStore
 from replay.goodput.synthetic_tape import synthetic_records
 from streams.events import FragmentMerged
-from tests.study.suite_cases import SuiteCase
-from tests.study.suite_run import run_tables
-from tests.study.uneven import OUTAGE_STEPS, batch_schedule, cluster_of
 
 
 def windows(disturbance, learners=2, steps=120):

@@ -1,0 +1,1 @@
+"""Benchmarks and studies. `make bench` runs `suites/`; the manual has the other commands."""

@@ -1,0 +1,1 @@
+"""Simulated learners that put load on a real syncer."""

@@ -1,0 +1,1 @@
+"""Comparisons with other libraries, which are installed into venvs of their own."""

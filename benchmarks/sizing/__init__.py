@@ -1,0 +1,1 @@
+"""Measurements behind docs/explanation/sizing.md."""

@@ -1,0 +1,1 @@
+"""The bytes that a learner sends and receives."""
