@@ -35,12 +35,14 @@ BUSY_MIN = 0.01
 
 @dataclass(slots=True, eq=False)
 class _Usage:
+    """One request's use of the connection: when it begins, and its part of the time so far."""
+
     begins_seconds: float
     seconds: float = 0.0
 
 
 class BandwidthMeter:
-    """Any thread may use it. `latency_seconds` is 0 until a probe has measured it."""
+    """The meter of one direction, for any thread. `latency_seconds` is 0 before a probe."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.latency_seconds = 0.0
@@ -67,7 +69,8 @@ class BandwidthMeter:
         """
         with self._lock:
             began_seconds = self._advance()
-            self._usages.append(usage := _Usage(began_seconds + is_first * self.latency_seconds))
+            usage = _Usage(began_seconds + is_first * self.latency_seconds)
+            self._usages.append(usage)
         try:
             yield usage
         finally:
@@ -82,20 +85,25 @@ class BandwidthMeter:
 
     def begins_probe(self, pace_seconds: float) -> bool:
         """Whether to probe now: if requests are long, and have changed since the last probe."""
-        seconds, before = self.request_seconds, self._probed_seconds
+        seconds = self.request_seconds
+        before = self._probed_seconds
         if seconds <= PROBE_PACE_FRACTION * pace_seconds:
             # An earlier probe may be out of date: no latency is longer than a whole request.
-            self.latency_seconds, self._probed_seconds = min(self.latency_seconds, seconds), 0.0
+            self.latency_seconds = min(self.latency_seconds, seconds)
+            self._probed_seconds = 0.0
             return False
-        if before / PROBE_DRIFT < seconds < before * PROBE_DRIFT and self._blobs < PROBE_BLOBS_MAX:
+        is_steady = before / PROBE_DRIFT < seconds < before * PROBE_DRIFT
+        if is_steady and self._blobs < PROBE_BLOBS_MAX:
             return False
-        self._probed_seconds, self._blobs = seconds, 0
+        self._probed_seconds = seconds
+        self._blobs = 0
         return True
 
     def probe(self, store: BlobStore, keys: Sequence[str], is_up: bool) -> None:
-        """Times puts of one byte, or reads of it: a store takes longer to write than to read.
+        """Measures the latency, by puts of one byte if `is_up` and else by reads of it.
 
-        No transfer may be under way, or the requests would queue behind its bytes.
+        A store takes longer to write than to read. No transfer may be under way, or the requests
+        would queue behind its bytes.
         """
         if not is_up:
             store.put(keys[0], [b"0"])
@@ -110,12 +118,14 @@ class BandwidthMeter:
 
     def _advance(self) -> float:
         """Divides the time since the last call among the running transfers; returns the time."""
-        before, now = self._changed_seconds, self._clock()
-        begins = (each.begins_seconds for each in self._usages)
-        for begin, end in pairwise(sorted([before, now, *(x for x in begins if before < x < now)])):
-            sharing = [each for each in self._usages if each.begins_seconds <= begin]
-            for each in sharing:
-                each.seconds += (end - begin) / len(sharing)
+        before = self._changed_seconds
+        now = self._clock()
+        begins = (usage.begins_seconds for usage in self._usages)
+        borders = sorted([before, now, *(begin for begin in begins if before < begin < now)])
+        for begin, end in pairwise(borders):
+            sharing = [usage for usage in self._usages if usage.begins_seconds <= begin]
+            for usage in sharing:
+                usage.seconds += (end - begin) / len(sharing)
         self._changed_seconds = now
         return now
 

@@ -16,6 +16,11 @@ The session drives it with a training thread and a network thread. A test can dr
 
 `step`, `adopt`, `hold`, `show_merged`, `checkpoint` and `digest` belong to the training thread.
 Everything else may be called from any thread.
+
+A delta passes through here twice. `step` copies a fragment to host memory, and `take_jobs` hands
+out the job that encodes and uploads its delta. After the merge, another job fetches the new
+version, and `step` applies it. The version last applied is the fragment's *anchor*. A *refresh*
+overwrites all fragments, to heal after a bad delta or at the run's end.
 """
 
 from __future__ import annotations
@@ -41,16 +46,16 @@ from decodiloco.learner.jobs import (
     WriteJob,
     WrittenCheckpoint,
 )
-from decodiloco.learner.machine import checkpoints, commands, residuals
+from decodiloco.learner.machine import checkpoints, holds, residuals
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import (
-    adoptable_versions,
     background_commands,
     boundary_commands,
     copies_in_use,
     fetch_newest,
     is_anchored,
+    versions_to_apply,
 )
 from decodiloco.learner.machine.outbox import has_message, join_message, next_message
 from decodiloco.learner.machine.residuals import (
@@ -100,14 +105,15 @@ class LearnerCore:
         self.layout = tensors.opening.layout
         self.tensors = tensors
         self._lock = Lock()
-        self._copies: dict[int, Handle[HostCopy]] = {}
+        self._copies: dict[int, Handle[HostCopy]] = {}  # by fragment, from the last boundary
+        # By fragment, the downloaded version that waits to be applied.
         self._fetched: dict[int, tuple[FetchVersion, Handle[HostTensors]]] = {}
-        self._captured: list[CheckpointJob | WriteJob] = []
+        self._captured: list[CheckpointJob | WriteJob] = []  # until `take_jobs` hands them out
         self._residuals = ResidualStore()
-        self._adopted: tuple[int, ...] = ()  # fragments, since the last step
+        self._applied_fragments: tuple[int, ...] = ()  # that got merged weights since the last step
 
     def fold(self, event: Envelope | local.LocalEvent) -> LearnerState:
-        """Applies a record of the tape, or a local event; the state after it."""
+        """Folds a record of the tape, or a local event, and returns the state after it."""
         with self._lock:
             self.state = machine.fold(self.state, event)
             return self.state
@@ -180,14 +186,14 @@ class LearnerCore:
         ]
         return residuals_from_arrays(arrays, wanted, self.layout, self.run.codecs.delta)
 
-    def restore_residuals(self, found: Mapping[int, EncodedResidual]) -> None:
+    def restore_residuals(self, by_position: Mapping[int, EncodedResidual]) -> None:
         """Continues with these residuals, as returned by `read_residuals`."""
         for residual in self.state.residuals:
-            if residual.position in found:
+            if residual.position in by_position:
                 self._residuals.put(
-                    residual.fragment, residual.learner_step, found[residual.position]
+                    residual.fragment, residual.learner_step, by_position[residual.position]
                 )
-        self.fold(local.ResidualsRestored(tuple(found)))
+        self.fold(local.ResidualsRestored(tuple(by_position)))
 
     # On the training thread, between two steps.
 
@@ -210,7 +216,7 @@ class LearnerCore:
         assert not self.state.final, "the model holds the run's last versions"
         trained = local.StepTrained(tokens, loss, cursor, step_seconds, rate_share, adam_rate, work)
         state = self.fold(trained)
-        self._adopted = ()
+        self._applied_fragments = ()
         mean_seconds = state.step_seconds or 0.0
         pace_seconds = state.pace_seconds
         if not state.round:  # before the first round the pace is as configured
@@ -223,7 +229,7 @@ class LearnerCore:
                 case CopyFragments():
                     self._copy(command.fragments, bool(state.refresh))
                 case AdoptVersions():
-                    self._adopt(command)
+                    self._apply_versions(command)
                 case StoreCheckpoint():
                     self._capture_checkpoint()
                 case Leave():
@@ -233,33 +239,43 @@ class LearnerCore:
         """Applies versions that were fetched since `step`, at the same boundary."""
         for command in boundary_commands(self.state):
             if isinstance(command, AdoptVersions):
-                self._adopt(command)
+                self._apply_versions(command)
 
-    def adopt_after_pause(self) -> None:
+    def apply_after_pause(self) -> None:
         """Applies the versions that arrived during a pause, such as an evaluation.
 
         Otherwise the deltas of the next step would have bases that are too old. This needs *carry*,
         since overwriting would discard work that has not been copied.
         """
         state = self.state
-        versions = tuple(x for x in adoptable_versions(state) if x[0] not in self._adopted)
-        if versions and state.is_active and self.run.adoption.carry and not state.refresh:
-            self._adopt(AdoptVersions(versions))
+        versions = tuple(
+            (fragment, version)
+            for fragment, version in versions_to_apply(state)
+            if fragment not in self._applied_fragments
+        )
+        keeps_progress = self.run.adoption.carry and not state.refresh
+        if versions and state.is_active and keeps_progress:
+            self._apply_versions(AdoptVersions(versions))
 
-    def hold_action(self) -> commands.HoldAction:
-        return commands.next_action(self.state, self._adopted)
+    def hold_action(self) -> holds.HoldAction:
+        """What `hold` would do now: wait, copy, finish, or let training go on."""
+        return holds.next_action(self.state, self._applied_fragments)
 
-    def hold(self) -> commands.HoldAction:
+    def hold(self) -> holds.HoldAction:
         """Does what the run needs while training waits, and returns the action that it took."""
         action = self.hold_action()
         if action == "copy":
-            self._copy(commands.to_copy(self.state, self._adopted), bool(self.state.refresh))
+            self._copy(holds.to_copy(self.state, self._applied_fragments), bool(self.state.refresh))
         elif action == "finish":
             self.adopt()
         return action
 
     def pin_merged(self) -> tuple[RunClock, tuple[int, ...]]:
-        """Chooses a merge to evaluate: that of the anchors if they form one, else the newest."""
+        """Chooses a merge to evaluate, and returns its clock and its version of each fragment.
+
+        It is that of the anchors if they form one. Otherwise it is the newest, whose versions are
+        *pinned*: they are fetched, and no newer one replaces them.
+        """
         with self._lock:
             state = self.state
             # Each merge adds one version, so the anchors are the model of one merge exactly if
@@ -267,19 +283,23 @@ class LearnerCore:
             is_whole = self.run.adoption.carry and sum(state.versions) == state.clock.step
             if is_whole:
                 return state.clock, state.versions
-            newest = tuple(fetch_newest(*each) for each in enumerate(state.fragments))
+            newest = tuple(
+                fetch_newest(index, fragment) for index, fragment in enumerate(state.fragments)
+            )
             self.state = machine.fold(state, local.VersionsPinned(newest))
-        return _newest_clock(newest), tuple(each.version for each in newest)
+        return _newest_clock(newest), tuple(fetch.version for fetch in newest)
 
     def show_merged(self) -> None:
-        """Writes that merge into the parameters, once none of its versions is missing."""
-        missing = (each.fragment for each in self.state.pinned if not is_anchored(self.state, each))
-        self.tensors.show_merged({index: self._fetched[index][1] for index in missing})
+        """Writes the merge from `pin_merged` into the parameters. All its versions must be here."""
+        state = self.state
+        unapplied = (fetch.fragment for fetch in state.pinned if not is_anchored(state, fetch))
+        self.tensors.show_merged({index: self._fetched[index][1] for index in unapplied})
 
     def checkpoint(self, is_last: bool = False) -> None:
         """Queues a checkpoint of this step, unless there is one; see `InnerState.capture`."""
         state = self.state
-        if state.learner_step > state.checkpointed_step and not (state.closed or state.refresh):
+        has_new_steps = state.learner_step > state.checkpointed_step
+        if has_new_steps and not (state.closed or state.refresh):
             self._capture_checkpoint(is_last)
 
     def digest(self) -> bytes:
@@ -290,7 +310,7 @@ class LearnerCore:
     # Jobs, beside the training thread.
 
     def take_jobs(self) -> list[Job]:
-        """Returns each job once; report it with `complete_job` or `fail_job`."""
+        """Hands out the jobs that are due, each once. Report to `complete_job` or `fail_job`."""
         with self._lock:
             jobs: list[Job] = [] if self.state.ended_by else [*self._captured]
             self._captured.clear()
@@ -302,7 +322,7 @@ class LearnerCore:
                     self._drop_spent_copy(command.fragment)
                 else:
                     started = local.OfferStarted(command.round, command.copy)
-                    jobs.append(self._offer_job(command))
+                    jobs.append(self._delta_job(command))
                 self.state = machine.fold(self.state, started)
             for task in tuple(checkpoints.disk_commands(self.state)):
                 if isinstance(task, UploadCheckpoint):
@@ -349,10 +369,17 @@ class LearnerCore:
                 self.state = machine.fold(self.state, fetched)
         elif isinstance(job, OfferJob):
             assert isinstance(result, StoredDelta)
-            number, copy = job.command.round, job.command.copy
+            copy = job.command.copy
             self._keep_residual(copy, result.residual)
-            measured = seconds, busy_seconds, result.movement
-            self.fold(local.OfferStored(number, copy, result.manifest, *measured))
+            stored = local.OfferStored(
+                round=job.command.round,
+                copy=copy,
+                manifest=result.manifest,
+                upload_seconds=seconds,
+                busy_seconds=busy_seconds,
+                movement=result.movement,
+            )
+            self.fold(stored)
         elif isinstance(job, WriteJob):
             assert isinstance(result, WrittenCheckpoint)
             self.fold(
@@ -368,7 +395,7 @@ class LearnerCore:
         """Reports that a job was given up."""
         if isinstance(job, FetchJob):
             # Downloaded patches count as traffic, even if retention has deleted the rest.
-            self.fold(local.Downloaded(sum(each.patch_bytes for each in job.attempts)))
+            self.fold(local.Downloaded(sum(attempt.patch_bytes for attempt in job.attempts)))
             self.fold(local.FetchFailed(job.command.fragment, job.command.version))
         elif isinstance(job, OfferJob):
             self.fold(local.OfferFailed(job.command.round, job.command.copy))
@@ -378,6 +405,7 @@ class LearnerCore:
             self.fold(local.CheckpointFailed())
 
     def _copy(self, fragments: tuple[int, ...], is_refreshing: bool) -> None:
+        """Copies these fragments to host memory, after freeing the copies no longer needed."""
         step = self.state.learner_step
         self._set_copies({})  # frees the last boundary's copies before allocating new ones
         if self.run.adoption.carry:
@@ -387,17 +415,24 @@ class LearnerCore:
             self._set_copies({index: self.tensors.copy(index, step) for index in fragments})
 
     def _set_copies(self, copies: dict[int, Handle[HostCopy]]) -> None:
+        """Replaces the last boundary's copies, here and in the state at once."""
         with self._lock:
             self._copies = copies
             self.state = machine.fold(self.state, local.FragmentsCopied(tuple(copies)))
 
     def _drop_spent_copy(self, index: int) -> None:
-        """Frees a copy that cannot be submitted again. The closing pass copies the whole model."""
-        fragment, copy = self.state.fragments[index], self.state.fragments[index].copy
-        if self.state.closed or copy is None or copy.base.version < fragment.merged_version:
+        """Frees a fragment's copy if it cannot be submitted again, to make room for a version.
+
+        That matters most in the closing pass, which copies the whole model.
+        """
+        fragment = self.state.fragments[index]
+        copy = fragment.copy
+        is_spent = copy is None or copy.base.version < fragment.merged_version
+        if self.state.closed or is_spent:
             self._copies.pop(index, None)
 
-    def _adopt(self, command: AdoptVersions) -> None:
+    def _apply_versions(self, command: AdoptVersions) -> None:
+        """Writes fetched versions into the live tensors, frees them, and updates the state."""
         with self._lock:
             state = self.state
             fetched = [self._fetched[fragment] for fragment, _ in command.versions]
@@ -406,19 +441,20 @@ class LearnerCore:
             self.tensors.adopt(fetch.fragment, arrays, merged_step, bool(command.refresh))
         if command.refresh == "heal":
             self.tensors.reset_optimizers()
-        adopted = [fetch for fetch, _ in fetched]
-        self._adopted += tuple(fetch.fragment for fetch in adopted)
-        versions = tuple((fetch.fragment, fetch.version) for fetch in adopted)
+        applied = [fetch for fetch, _ in fetched]
+        self._applied_fragments += tuple(fetch.fragment for fetch in applied)
+        versions = tuple((fetch.fragment, fetch.version) for fetch in applied)
         with self._lock:
-            for fetch in adopted:
+            for fetch in applied:
                 # A newer version may have arrived during the write, and must stay.
                 if self._fetched[fetch.fragment][0] == fetch:
                     del self._fetched[fetch.fragment]
             self.state = machine.fold(
-                self.state, local.VersionsAdopted(versions, command.refresh, _newest_clock(adopted))
+                self.state, local.VersionsAdopted(versions, command.refresh, _newest_clock(applied))
             )
 
     def _capture_checkpoint(self, is_last: bool = False) -> None:
+        """Captures the optimizers' state and the residuals, and queues the job that saves them."""
         captured = self.tensors.capture(is_last)
         with self._lock:
             state = self.state
@@ -440,8 +476,10 @@ class LearnerCore:
             )
             self.state = machine.fold(state, local.CheckpointCaptured(state.learner_step))
 
-    def _offer_job(self, command: OfferDelta) -> OfferJob:
-        copy, held = command.copy, None
+    def _delta_job(self, command: OfferDelta) -> OfferJob:
+        """The job that encodes and uploads a copy's delta, with the residuals to add to it."""
+        copy = command.copy
+        held = None  # without error feedback
         if self.run.codecs.feeds_back:
             held = self._residuals.get(residuals.at_positions(self.state, copy.residuals))
         return OfferJob(
@@ -456,7 +494,7 @@ class LearnerCore:
         )
 
     def _keep_residual(self, copy: FragmentCopy, residual: EncodedResidual | None) -> None:
-        """Keeps an offer's residual and drops those of offers that can no longer be merged."""
+        """Keeps a delta's residual, and drops those of deltas that can no longer be merged."""
         if residual is not None:
             with self._lock:
                 self._residuals.put(copy.fragment, copy.learner_step, residual)
@@ -464,4 +502,5 @@ class LearnerCore:
 
 
 def _newest_clock(fetches: Iterable[FetchVersion]) -> RunClock:
+    """The run's clock at the newest of these versions."""
     return reduce(RunClock.later, (fetch.clock for fetch in fetches), RunClock())

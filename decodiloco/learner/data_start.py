@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def first_window(slot: int, learners: int, windows: int) -> int:
-    """Where a slot starts in the order of a pass, if all learners share the whole text.
+    """The window of the text at which a slot starts a pass, if all learners read the whole text.
 
     The first `learners` slots are evenly spaced, and each later one halves a longest gap. Nobody
     has to move when a learner comes, and with M learners each has more than 1 / 2M of the text

@@ -1,5 +1,7 @@
 """Moves tensors between a learner's device and host memory.
 
+Copies of fragments go *down* to the host for deltas, and merged versions go *up* to the device.
+
 On an accelerator with streams no copy makes the training thread wait: host memory is pinned, and
 each direction has a stream of its own. On other devices the same calls copy at once, and so they do
 as soon as pinned memory, a stream or room on the device is lacking.
@@ -49,7 +51,7 @@ class HostTensors(dict[str, torch.Tensor]):
 
 
 def is_gpu(device: torch.device) -> bool:
-    """Whether it has streams and pinned memory, as CUDA and XPU do.
+    """Whether the device has streams and pinned memory, as CUDA and XPU do.
 
     Apple's `mps` has a `Stream` from torch 2.15 on, but not the other calls of a `DeviceLink`.
     """
@@ -58,7 +60,7 @@ def is_gpu(device: torch.device) -> bool:
 
 
 def compute_device(parameter: torch.Tensor) -> torch.device:
-    """Where it is trained. Under FSDP2's CPU offload, that is not where it is kept."""
+    """The device that trains a parameter. Under FSDP2's CPU offload, it is kept elsewhere."""
     kind = parameter.device_mesh.device_type if is_dtensor(parameter) else parameter.device.type
     return parameter.device if kind == parameter.device.type else torch.device(kind)
 
@@ -76,54 +78,61 @@ def is_capturing(device: torch.device) -> bool:
 
 
 def start_reading(scalar: torch.Tensor) -> tuple[torch.Tensor, Any]:
-    """A copy on the host, and the event after which it has its value."""
+    """Starts copying a scalar to the host; returns the copy, and the event that completes it."""
     try:
         copy = scalar.to("cpu", non_blocking=True, copy=True)
     except RuntimeError:  # nothing is left to pin, of which the learner's link warns
         copy = scalar.cpu()
     backend = torch.get_device_module(scalar.device)
-    (copied := backend.Event()).record(backend.current_stream(scalar.device))
+    copied = backend.Event()
+    copied.record(backend.current_stream(scalar.device))
     return copy, copied
 
 
 def reserved_sizes(fragments: Sequence[Formats]) -> list[int]:
     """In bytes, the tensors that a learner pins when it joins: anchors, copies and versions."""
     copied = fragments[::2] if len(fragments) > ALL_COPIED_FRAGMENTS_MAX else fragments
-    return [_size_bytes(each) for formats in (*fragments, *copied) for each in formats.values()]
+    return [_size_bytes(form) for formats in (*fragments, *copied) for form in formats.values()]
 
 
 def formats_of(tensors: Tensors) -> Formats:
+    """The shape and dtype of each tensor."""
     return {name: (tuple(tensor.shape), tensor.dtype) for name, tensor in tensors.items()}
 
 
 class DeviceLink:
-    """`allocate` and `read` are for any thread, the other methods for the training thread.
+    """All copies between one device and the host.
 
-    `failure` is the device's first error, which may have come up on another thread.
+    `allocate` and `read` are for any thread, the other methods for the training thread. `failure`
+    is the device's first error, which may have come up on another thread.
     """
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self.is_async = is_gpu(device)  # any thread may clear it
         self.failure: DeviceFailed | None = None
-        self._pinned, self._pool = PinnedPool(), TensorPool(0)
+        self._pinned = PinnedPool()
+        self._pool = TensorPool(0)
         self._first_warning = threading.Lock()
         self._uploads: deque[Any] = deque(maxlen=UPLOADS_AHEAD_MAX)
         if self.is_async:
             self._backend: Any = torch.get_device_module(device)
             with self._selected(), self._needing("further streams", "update torch and the driver"):
-                self._down, self._up = self._backend.Stream(device), self._backend.Stream(device)
+                self._down = self._backend.Stream(device)
+                self._up = self._backend.Stream(device)
 
     def reserve(self, fragments: Sequence[Formats]) -> None:
         """Arranges for copies and versions to reuse memory: a step should pin or zero none."""
-        self._pool = TensorPool(max(sum(map(_size_bytes, each.values())) for each in fragments))
+        self._pool = TensorPool(
+            max(sum(map(_size_bytes, formats.values())) for formats in fragments)
+        )
         self._pin(reserved_sizes(fragments))
 
     def allocate(self, formats: Formats) -> HostTensors:
-        """Tensors without values. Their memory is freed with the last view of it."""
+        """Host tensors without values, pinned if possible. Each is freed with its last view."""
         if slots := self._pin([*map(_size_bytes, formats.values())]):
             return _shaped(slots, formats)
-        return HostTensors({name: self._pageable(*each) for name, each in formats.items()})
+        return HostTensors({name: self._pageable(*form) for name, form in formats.items()})
 
     def allocate_spare(self, formats: Formats, pool: PinnedPool) -> HostTensors:
         """Pinned tensors that the learner can do without. Raises the driver's RuntimeError."""
@@ -132,11 +141,14 @@ class DeviceLink:
             return _shaped(pool.allocate([*map(_size_bytes, formats.values())]), formats)
 
     def to_host(self, live: Tensors) -> HostTensors:
-        """A copy of the present values. Training may go on to change the tensors at once."""
+        """Copies the present values to the host. Training may change the tensors at once."""
         if self.is_async:
             layout = torch.contiguous_format
             with self._needing_room():
-                live = {name: x.detach().clone(memory_format=layout) for name, x in live.items()}
+                live = {
+                    name: tensor.detach().clone(memory_format=layout)
+                    for name, tensor in live.items()
+                }
         return self.fill(self.allocate(formats_of(live)), live)
 
     def fill(self, host: HostTensors, live: Tensors) -> HostTensors:
@@ -177,6 +189,7 @@ class DeviceLink:
             return tensor.cpu()
 
     def _upload(self, host: HostTensors) -> Tensors:
+        """Queues copies to the device, on a stream of their own unless too many are pending."""
         training = self._backend.current_stream(self.device)
         # Usually the device is still at the backward pass, which the copy then overlaps with.
         may_overlap = len(self._uploads) < UPLOADS_AHEAD_MAX or self._uploads[0].query()
@@ -184,7 +197,9 @@ class DeviceLink:
         if host.copied is not None:
             stream.wait_event(host.copied)
         with self._selected(), self._backend.stream(stream):
-            moved = {name: torch.empty_like(x, device=self.device) for name, x in host.items()}
+            moved = {
+                name: torch.empty_like(tensor, device=self.device) for name, tensor in host.items()
+            }
             for name, tensor in moved.items():
                 tensor.copy_(host[name], non_blocking=True)
         keep_until(stream.record_event(), [*host.values()])
@@ -193,7 +208,7 @@ class DeviceLink:
             for tensor in moved.values():
                 tensor.record_stream(training)
         self._uploads.append(training.record_event())
-        # Half an adoption cannot be undone, so a lack of room for its temporaries must show here.
+        # A half-applied version cannot be undone, so a lack of room for temporaries must show here.
         elements = min(DEVICE_TILE_ELEMENTS, max(map(torch.numel, host.values()), default=0))
         torch.empty(TEMPORARY_BYTES * elements, dtype=torch.uint8, device=self.device)
         return moved
@@ -214,6 +229,7 @@ class DeviceLink:
         return []
 
     def _needing_room(self) -> AbstractContextManager[None]:
+        """Falls back to blocking copies if the block runs out of device memory."""
         advice = "use a smaller batch, or more `fragments`"
         return self._needing("room on the device for a fragment", advice, torch.OutOfMemoryError)
 
@@ -237,6 +253,7 @@ class DeviceLink:
                 )
 
     def _pageable(self, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        """An empty tensor in ordinary host memory; a large one comes from the pool."""
         size_bytes = _size_bytes((shape, dtype))
         if size_bytes < MAPPED_BYTES_MIN:
             return torch.empty(shape, dtype=dtype, device="cpu")
@@ -248,7 +265,10 @@ class DeviceLink:
 
     @contextmanager
     def _selected(self) -> Iterator[None]:
-        """A thread starts with GPU 0 selected, and a call would create a context there."""
+        """Selects the device for the block, and turns its errors into DeviceFailed.
+
+        A thread starts with GPU 0 selected, and a call would create a context there.
+        """
         try:
             with self._backend.device(self.device):
                 yield
@@ -273,7 +293,8 @@ def _size_bytes(form: tuple[tuple[int, ...], torch.dtype]) -> int:
 
 
 def _shaped(slots: Sequence[torch.Tensor], formats: Formats) -> HostTensors:
-    found = HostTensors()
+    """Views slots of bytes as tensors of these formats."""
+    tensors = HostTensors()
     for slot, (name, (shape, dtype)) in zip(slots, formats.items(), strict=True):
-        found[name] = (slot.view(dtype) if len(slot) else slot.to(dtype)).view(shape)
-    return found
+        tensors[name] = (slot.view(dtype) if len(slot) else slot.to(dtype)).view(shape)
+    return tensors

@@ -148,7 +148,7 @@ class Disk:
         self.hold(key, parts)
 
     def put_or_copy(self, key: str, parts: Sequence[Part], spent: str = "") -> bool:
-        """Whether the blob can be read afterwards, from the disk or from memory."""
+        """Writes a blob, or else copies it to memory; returns whether it can be read afterwards."""
         if self.put(key, parts, spent):
             return True
         body = JoinedParts(parts)
@@ -159,7 +159,7 @@ class Disk:
         return True
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
-        """See `BlobStore.read`. Every failure is BlobMissing or BlobCorrupt."""
+        """Reads a range of a held or written blob. Every failure is BlobMissing or BlobCorrupt."""
         try:
             if (held := self._held.get(key)) is not None:
                 return held.copy_range(start, stop)
@@ -168,7 +168,7 @@ class Disk:
             raise BlobCorrupt(str(error)) from None
 
     def has(self, key: str) -> bool:
-        """Whether there is a blob of this key, intact or not."""
+        """Whether there is a blob of this key, intact or not. Warns if one has vanished."""
         try:
             is_there = key in self._held or self.run(lambda _: self._store.size(key)) is not None
         except Failure:
@@ -201,7 +201,8 @@ class Disk:
     def remove(self, run: str) -> None:
         """Deletes all but the last checkpoint, which a fork needs, when the run is over."""
         self._is_removed = True
-        store, prefixes = self._store, prefixes_of(run)
+        store = self._store
+        prefixes = prefixes_of(run)
         kept: list[str] = []
         with suppress(Failure):  # what cannot be listed may hold a checkpoint, and stays
             kept = self.run(lambda _: store.keys(prefixes["checkpoint"]))
@@ -217,7 +218,7 @@ class Disk:
             )
 
     def run(self, work: Callable[[DiskCall], T]) -> T:
-        """The one way to touch the disk; see `DiskWatch.run`. Warns of a disk that hangs."""
+        """Runs work that touches the disk, and warns if the disk hangs; see `DiskWatch.run`."""
         try:
             return self.watch.run(work)
         except TransientError as error:
@@ -240,8 +241,10 @@ class Disk:
         self._warn(_BAD_PATCH, error)
 
     def _warn(self, text: str, error: Failure) -> None:
+        """Logs each text once, and nothing after the disk's files were removed."""
         # `setdefault` is atomic, so only one of several threads finds its own marker.
-        is_first = self._warned.setdefault(text, mine := object()) is mine
+        marker = object()
+        is_first = self._warned.setdefault(text, marker) is marker
         if is_first and not self._is_removed:
             self._log.warning(text, reason=str(error))
 
@@ -253,8 +256,10 @@ def disk_name(run: str, opened_digest: bytes, learner: str) -> str:
 
 def open_disk(config: Config, backends: Backends | None, name: str, opening: Opening) -> Disk:
     """The disk that `backends` give, else the folder `name` below `here.disk`."""
-    run, host = config.run.name, REAL_HOST if backends is None else backends.host
-    store, learner = None if backends is None else backends.disk, name.rpartition("/")[2]
+    run = config.run.name
+    host = REAL_HOST if backends is None else backends.host
+    store = None if backends is None else backends.disk
+    learner = name.rpartition("/")[2]
     log = host.logger("learner").bind(run=run, learner=learner)
     apart = opening.run.store_every_versions
     if store is not None:
@@ -270,25 +275,28 @@ def open_disk(config: Config, backends: Backends | None, name: str, opening: Ope
 
 def inherited_keys(opening: Opening, learner: str) -> list[tuple[str, str]]:
     """The parent's key and the fork's, for each blob that only the learner's old disk has."""
-    parent, own = opening.parent, opening.inherited.get(learner)
+    parent = opening.parent
+    own = opening.inherited.get(learner)
     if parent is None or own is None or own.on_disk is None:
         return []
     return [
         (
-            checkpoint_key(parent.run, learner, own.on_disk.learner_step, each),
-            checkpoint_key(opening.run.name, learner, 0, each),
+            checkpoint_key(parent.run, learner, own.on_disk.learner_step, manifest),
+            checkpoint_key(opening.run.name, learner, 0, manifest),
         )
-        for each in own.on_disk.manifests
+        for manifest in own.on_disk.manifests
     ]
 
 
 def _link_inherited(disks: Path, name: str, learner: str, opening: Opening, call: DiskCall) -> None:
     """Gives a fork's disk the checkpoint on the parent's. The join reports one that is missing."""
-    if (parent := opening.parent) is None:
+    parent = opening.parent
+    if parent is None:
         return
     old = disks / disk_name(parent.run, parent.opened_digest, learner)
     for old_key, key in inherited_keys(opening, learner):
-        source, target = old / old_key, disks / name / key
+        source = old / old_key
+        target = disks / name / key
         call.advance()
         with suppress(OSError):
             if source.exists() and not target.exists():
@@ -300,13 +308,17 @@ def _link_inherited(disks: Path, name: str, learner: str, opening: Opening, call
 
 
 def _copy_file(source: Path, target: Path, call: DiskCall) -> None:
+    """Copies a file chunk by chunk, and reports its progress."""
     with source.open("rb") as old, target.open("xb") as new:
         while new.write(old.read(CHUNK_BYTES)):
             call.advance()
 
 
 def _guarded(parts: Sequence[Part], call: DiskCall) -> LazyParts:
-    """The disk makes progress whenever it asks for a part."""
+    """The same parts, wrapped so that each request for one counts as progress of the disk.
+
+    The time to load a part, and an error in that, do not count against the disk.
+    """
 
     def load(index: int) -> Part:
         with call.elsewhere():
@@ -372,7 +384,8 @@ class DiskWatch:
         """
         if silence := self.silence:
             raise StoreUnreachable(silence)
-        call, executor = DiskCall(), self._idle_executor()
+        call = DiskCall()
+        executor = self._idle_executor()
         self._calls.add(call)
         running = executor.submit(work, call)
         running.add_done_callback(lambda _: self._calls.remove(call))
@@ -391,6 +404,7 @@ class DiskWatch:
             del running  # its error refers to this frame, and the cycle would keep tensors alive
 
     def _idle_executor(self) -> Executor:
+        """A thread that has no call running: one from before, or else a new one."""
         with suppress(IndexError):
             return self._idle.pop()
         executor = self._host.daemon_executor(1, "decodiloco-disk-call")

@@ -1,4 +1,8 @@
-"""Watches how far a training loop has lowered its learning rate."""
+"""Watches how far a training loop has lowered its learning rate.
+
+The learner reports it with each step. The outer learning rate's cooldown, and the merge's handling
+of very short deltas, depend on it.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +22,9 @@ class InnerRate:
 
     def __init__(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         self._optimizers = optimizers
-        groups = [group for each in optimizers for group in each.param_groups]
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         rates = (group.get(key) for group in groups for key in PEAK_KEYS)
-        self._peak = max((_on_host(each, may_wait=True) for each in rates), default=0.0)
+        self._peak = max((_on_host(rate, may_wait=True) for rate in rates), default=0.0)
 
     @property
     def current(self) -> float:
@@ -29,23 +33,26 @@ class InnerRate:
 
     @property
     def peak(self) -> float:
+        """The highest learning rate that has been seen, or that a scheduler has noted."""
         self._peak = max(self._peak, *map(self._highest, PEAK_KEYS))
         return self._peak
 
     @property
     def of_adam(self) -> float:
         """The highest learning rate of an Adam-like group, which is about its step size; or 0."""
-        groups = (group for each in self._optimizers for group in each.param_groups)
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         rates = (_on_host(group.get("lr")) for group in groups if "betas" in group)
-        return max((each for each in rates if each <= ADAM_RATE_MAX), default=0.0)
+        return max((rate for rate in rates if rate <= ADAM_RATE_MAX), default=0.0)
 
     def share_of_peak(self) -> float:
         """The learning rate as a fraction of its peak; 0 if it cannot be read."""
-        rate, peak = self.current, self.peak
+        rate = self.current
+        peak = self.peak
         return rate / peak if rate else 0.0
 
     def _highest(self, key: str) -> float:
-        groups = (group for each in self._optimizers for group in each.param_groups)
+        """The highest value of this key in any parameter group; 0 if none can be read."""
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         return max((_on_host(group[key]) for group in groups if key in group), default=0.0)
 
 
@@ -54,6 +61,10 @@ def _on_host(rate: object, may_wait: bool = False) -> float:
 
     Adafactor may have None. A tensor on a GPU is read only if `may_wait`, since that synchronizes.
     """
-    if isinstance(rate, torch.Tensor) and (may_wait or rate.is_cpu) and rate.numel() == 1:
-        rate = rate.item()
-    return float(rate) if isinstance(rate, Real) and 0 < float(rate) < math.inf else 0.0
+    if isinstance(rate, torch.Tensor):
+        is_readable = (may_wait or rate.is_cpu) and rate.numel() == 1
+        if is_readable:
+            rate = rate.item()
+    if isinstance(rate, Real) and 0 < float(rate) < math.inf:
+        return float(rate)
+    return 0.0

@@ -1,9 +1,11 @@
 """A learner's uploads and downloads, as jobs that any thread may run.
 
-A job does not touch the state machine. `LearnerCore` creates jobs and takes their results.
+A job does not touch the state machine. `LearnerCore` creates jobs and takes their results, and
+`Transfers` calls their `run_on`, again after a failure.
 
 `VersionFetch` gets a merged version with the fewest bytes: by patches from one that the learner
-has, or else from the newest one that the store has whole.
+has, or else from the newest one that the store has whole. The *age* of a version is the number of
+patches from it to the wanted one.
 """
 
 from __future__ import annotations
@@ -60,7 +62,7 @@ class OfferJob:
     with_activity: bool = False
 
     def run_on(self, store: BlobStore) -> StoredDelta:
-        """The stored delta."""
+        """Encodes the delta and puts it into the store."""
         # Only the first attempt encodes; a retry uploads the same bytes.
         if isinstance(self.copy, Handle):
             fragment = self.command.copy.fragment
@@ -98,7 +100,7 @@ class FetchJob:
     attempts: list[VersionFetch] = field(default_factory=list, compare=False)
 
     def run_on(self, store: BlobStore) -> FetchedVersion:
-        """The version's tensors, checked against their digests."""
+        """Makes one attempt to get the version's tensors, checked against their digests."""
         fetch = VersionFetch(self.tensors, self.command, store)
         self.attempts.append(fetch)
         arrays = fetch.run(self.disk)
@@ -116,7 +118,10 @@ class CheckpointJob(Value):
     residuals: Mapping[int, EncodedResidual]
 
     def run_on(self, place: BlobStore | Disk) -> WrittenCheckpoint:
-        """Saves it. This may gather residuals from other ranks, so not on the training thread."""
+        """Saves the checkpoint to the store or the disk.
+
+        This may gather residuals from other ranks, so it must not run on the training thread.
+        """
         (first, *parts), is_durable = self.tensors.save_checkpoint(
             place,
             self.captured,
@@ -131,19 +136,19 @@ class CheckpointJob(Value):
 
 
 class WriteJob(Value):
-    """Write a checkpoint to the disk instead. Jobs of the disk must run one after another."""
+    """Write a checkpoint to the disk. Jobs of the disk must run one after another."""
 
     checkpoint: CheckpointJob
     tokens_trained: int
     disk: Disk
 
     def run_on(self, store: BlobStore) -> WrittenCheckpoint:
-        """Does not use the store."""
+        """Writes the checkpoint to the disk; `store` is not used."""
         return self.checkpoint.run_on(self.disk)
 
 
 class WrittenCheckpoint(Value):
-    """Unless `is_durable`, a disk did not take its part, which the process holds instead."""
+    """A saved checkpoint. Unless `is_durable`, a disk did not take its part: a process holds it."""
 
     record: CheckpointRecord
     is_durable: bool
@@ -157,7 +162,7 @@ class PruneJob(Value):
     disk: Disk
 
     def run_on(self, store: BlobStore) -> tuple[()]:
-        """Does not use the store."""
+        """Deletes the other checkpoints from every rank's disk; `store` is not used."""
         keys = [key for record in self.kept for key, _ in _blobs_of(self.tensors, record)]
         self.tensors.prune_disks(self.disk, keys)
         return ()
@@ -171,7 +176,10 @@ class UploadJob(Value):
     disk: Disk
 
     def run_on(self, store: BlobStore, pause: Callable[[], None] = lambda: None) -> tuple[()]:
-        """Calls `pause` before each part, which may block, or raise to end the upload."""
+        """Streams each rank's blob to the store, checking its digests on the way.
+
+        Calls `pause` before each part, which may block, or raise to end the upload.
+        """
 
         def load(read: Callable[[], Part]) -> Part:
             pause()
@@ -192,12 +200,13 @@ class FetchCheckpointJob(Value):
     disk: Disk | None = None
 
     def run_on(self, store: BlobStore) -> Handle[LoadedState]:
-        """The checkpoint, checked against its digests and the optimizers."""
+        """Reads the checkpoint, and checks it against its digests and the optimizers."""
         blobs = _blobs_of(self.tensors, self.checkpoint)
         return self.tensors.read_checkpoint(self.disk or store, blobs, self.is_own)
 
 
 def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[str, Manifest]]:
+    """The key and manifest of each rank's blob of a checkpoint."""
     key_of = partial(checkpoint_key, tensors.opening.run.name, record.learner, record.learner_step)
     return [(key_of(manifest), manifest) for manifest in (record.manifest, *record.parts)]
 
@@ -226,22 +235,31 @@ class VersionFetch:
     """One attempt to get one version. It counts the bytes that it downloads."""
 
     def __init__(self, tensors: LearnerTensors, command: FetchVersion, store: BlobStore) -> None:
-        self.patch_bytes = self.version_bytes = 0
-        self._tensors, self._command, self._store = tensors, command, store
+        self.patch_bytes = 0
+        self.version_bytes = 0
+        self._tensors = tensors
+        self._command = command
+        self._store = store
         self._run = tensors.opening.run
         manifests = command.manifest, *(patch.base for patch in reversed(command.patches))
         self._by_age = [
-            Version(global_key(self._run.name, command.fragment, command.version - age, each), each)
-            for age, each in enumerate(manifests)
+            Version(
+                global_key(self._run.name, command.fragment, command.version - age, manifest),
+                manifest,
+            )
+            for age, manifest in enumerate(manifests)
         ]
 
     def run(self, disk: Disk) -> Handle[HostTensors]:
-        """Raises only the store's errors: whatever is wrong with the disk costs a whole download.
+        """Gets the version: by patching one on the disk if possible, else from the store.
 
-        In a run with patches, the version replaces the older ones on the disk.
+        In a run with patches, the version replaces the older ones on the disk. Raises only the
+        store's errors: whatever is wrong with the disk costs a whole download.
         """
-        command, has_patches = self._command, self._run.codecs.fragment != LOSSLESS
-        if has_patches and (patched := self._patch(disk)) is not None:
+        command = self._command
+        has_patches = self._run.codecs.fragment != LOSSLESS
+        patched = self._patch(disk) if has_patches else None
+        if patched is not None:
             return patched
         self.version_bytes += command.manifest.bytes
         kept = disk if has_patches else None
@@ -249,7 +267,7 @@ class VersionFetch:
         return self._tensors.download(source, command.fragment, self._by_age[0], kept)
 
     def _from_stored(self) -> RangeReader:
-        """The wanted version, from the stored one and the patches since."""
+        """A reader of the wanted version, rebuilt from the stored one and the patches since."""
         stored_age = self._command.stored_age
         wanted = self._by_age[0]
         patches = [self._open_patch(age) for age in reversed(range(stored_age))]
@@ -258,7 +276,10 @@ class VersionFetch:
         return HeldBlobs(self._store, [(wanted.key, patched.parts)])
 
     def _patch(self, disk: Disk) -> Handle[HostTensors] | None:
-        """Each rank starts from the newest version on its disk from which patches lead on."""
+        """The wanted version, patched from the disks; None if a base or a patch is missing or bad.
+
+        Each rank starts from the newest version on its disk from which patches lead on.
+        """
         fragment = self._command.fragment
         ages = self._tensors.ages_on_disks(disk, fragment, self._by_age)
         if ages is None:

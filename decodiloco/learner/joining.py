@@ -1,4 +1,9 @@
-"""The steps of joining a run: check the config, then restore the optimizer's state."""
+"""The steps of joining a run: check the config, then restore the optimizer's state.
+
+The optimizer's state is called *moments*. A learner takes them from its own checkpoint, or
+*borrows* another learner's. `Moments` describes the choice in `LearnerJoined`. The `Opening` is
+what the run was created with; a checkpoint's `step` counts the run's merges.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +40,8 @@ FINGERPRINT_LENGTH_MAX = 400  # the limit of the field in `LearnerJoined`
 # `LearnerJoined` lists them all.
 PASSED_OVER_MAX = 8
 LEARNER_RULES = 1
-"""Version of the learner's behaviour that the tape does not record: clock, order of adoptions,
-built-in trainer. Retraining a tape is bit-exact only under the same version."""
+"""Version of the learner's behaviour that the tape does not record: clock, order of applying
+versions, built-in trainer. Retraining a tape is bit-exact only under the same version."""
 
 
 def as_config(config: Path | str | Config) -> Config:
@@ -81,10 +86,13 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
     """
 
     def describe(record: CheckpointRecord, place: Literal["disk", "store"]) -> Moments:
-        step, inherited = record.step, state.opening.inherited.get(record.learner)
-        if inherited and record.position == 1 and uses_disk(state):  # written before the fork
-            found = inherited.on_disk if place == "disk" else inherited.stored
-            step = min(step, found.step) if found else step
+        """Where the checkpoint is from, and how many merges old it is."""
+        step = record.step
+        inherited = state.opening.inherited.get(record.learner)
+        is_from_parent = record.position == 1  # the fork's first event names it
+        if inherited and is_from_parent and uses_disk(state):
+            original = inherited.on_disk if place == "disk" else inherited.stored
+            step = min(step, original.step) if original else step
         return Moments(
             source="own" if record.learner == state.learner else "borrowed",
             age_steps=max(0, state.step - step),
@@ -93,13 +101,13 @@ def checkpoint_candidates(state: LearnerState) -> list[tuple[CheckpointRecord, M
         )
 
     stored = [state.checkpoints[name] for name in sorted(state.checkpoints)]
-    found = [(record, describe(record, "store")) for record in stored]
+    candidates = [(record, describe(record, "store")) for record in stored]
     if state.disk.recorded is not None:
-        found.insert(0, (state.disk.recorded, describe(state.disk.recorded, "disk")))
-    own = [entry for entry in found if entry[1].source == "own"]
+        candidates.insert(0, (state.disk.recorded, describe(state.disk.recorded, "disk")))
+    own = [entry for entry in candidates if entry[1].source == "own"]
     # With disks, uploads to the store are rare, so an age limit would leave nothing to borrow.
     age_max = state.step if uses_disk(state) else state.opening.run.inner_steps
-    others = [entry for entry in found if entry not in own and entry[1].age_steps <= age_max]
+    others = [entry for entry in candidates if entry not in own and entry[1].age_steps <= age_max]
     own.sort(key=lambda entry: (-entry[0].step, -entry[0].learner_step))
     return own + sorted(others, key=lambda entry: -entry[0].step)
 
@@ -112,12 +120,12 @@ def load_moments(core: LearnerCore, run_job: RunJob) -> Moments:
     """
     passed: list[PassedOver] = []
     tries_max = PASSED_OVER_MAX + (core.state.disk.recorded is not None)
-    for record, found in checkpoint_candidates(core.state)[:tries_max]:
-        disk = core.disk if found.place == "disk" else None
-        job = FetchCheckpointJob(core.tensors, record, found.source == "own", disk)
+    for record, moments in checkpoint_candidates(core.state)[:tries_max]:
+        disk = core.disk if moments.place == "disk" else None
+        job = FetchCheckpointJob(core.tensors, record, moments.source == "own", disk)
         error = _try_restore(core, job, run_job)
         if error is None:
-            return found.model_copy(update={"passed_over": tuple(passed)})
+            return moments.model_copy(update={"passed_over": tuple(passed)})
         if disk is not None:
             disk.report_loss(error)
         reason = str(error)[:200]
@@ -125,22 +133,26 @@ def load_moments(core: LearnerCore, run_job: RunJob) -> Moments:
             PassedOver(learner=record.learner, learner_step=record.learner_step, reason=reason)
         )
     core.restore_residuals({})
-    if (parent := core.state.opening.parent) and parent.is_rollback:
+    parent = core.state.opening.parent
+    if parent and parent.is_rollback:
         core.tensors.reset_optimizers()  # a script may have loaded its own checkpoint, a later one
     return Moments(source="zero", age_steps=0, passed_over=tuple(passed[-PASSED_OVER_MAX:]))
 
 
 def _try_restore(core: LearnerCore, job: FetchCheckpointJob, run_job: RunJob) -> Failure | None:
-    """Returns None on success. Otherwise returns the error and leaves the optimizer unchanged."""
+    """Loads and installs one checkpoint; returns None on success.
+
+    Otherwise it returns the error, and leaves the optimizer unchanged.
+    """
     try:
         loaded = run_job(job)
         if job.disk is None:
             core.fold(Downloaded(checkpoint_bytes=job.checkpoint.bytes))
-        found = core.read_residuals(job.checkpoint, loaded.value.extra) if job.is_own else {}
+        residuals = core.read_residuals(job.checkpoint, loaded.value.extra) if job.is_own else {}
         core.tensors.restore(loaded)
     except (BlobMissing, BlobCorrupt, StoreDenied) as error:
         return error.with_traceback(None)  # its frames hold the tensors
-    core.restore_residuals(found)
+    core.restore_residuals(residuals)
     return None
 
 
@@ -165,6 +177,7 @@ def fingerprint(device: torch.device, ranks: int = 1) -> str:
 
 
 def _processor() -> str:
+    """The model name of this machine's CPU."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

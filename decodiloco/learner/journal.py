@@ -4,7 +4,7 @@ A session computes its steps, rows, samples and learning rate factors from what 
 of the run. That changes about twice a round, so the journal has these changes and not the steps.
 
 It is a stream of msgpack arrays, one for each `Entry`: the index and the new value of each field
-that has changed, with whole numbers as differences. Offers and checkpoints carry it in pieces.
+that has changed, with whole numbers as differences. Deltas and checkpoints carry it in pieces.
 """
 
 from __future__ import annotations
@@ -59,9 +59,11 @@ class Entry(NamedTuple):
 
     @property
     def moment(self) -> tuple[int, int]:
+        """Orders the entries: by step, and then by the call after that step."""
         return self.step, self.call
 
     def view_fields(self) -> dict[str, Any]:
+        """The fields that `SessionView` has too, by name."""
         return {name: getattr(self, name) for name in _VIEW_FIELDS}
 
 
@@ -69,7 +71,7 @@ _VIEW_FIELDS = Entry._fields[Entry._fields.index("clock") : Entry._fields.index(
 
 
 class JournaledMembership(Membership):
-    """Its view of the run changes only in its calls, and its journal has each change."""
+    """A `Membership` whose view changes only in its calls, and whose journal has each change."""
 
     def __init__(
         self, runtime: LearnerRuntime, open_tensors: Callable[[Opening], LearnerTensors]
@@ -88,6 +90,7 @@ class JournaledMembership(Membership):
 
     @property
     def view(self) -> SessionView:
+        """The view as of the last call, which the journal can reproduce."""
         live = super().view
         return live._replace(**self._entry.view_fields()) if self._is_writing else live
 
@@ -100,6 +103,7 @@ class JournaledMembership(Membership):
         self._note(self._entry.step, HOLD_CALL)
 
     def end_training(self, ending: Ending) -> None:
+        """Makes the learner idle, and ends the journal."""
         super().end_training(ending)
         # The script may have changed the weights since its last report, as with batches that it
         # had read ahead. An idle step keeps those out of the deltas of the last reported step.
@@ -112,6 +116,7 @@ class JournaledMembership(Membership):
         self._note(self._entry.step, next_call(self._entry.call), self._merged.shown_merge)
 
     def hide_merged(self) -> None:
+        """Restores the own weights, and notes which fragments then got merged weights."""
         before = self._core.state.versions
         super().hide_merged()
         after = self._core.state.versions
@@ -121,6 +126,7 @@ class JournaledMembership(Membership):
     def _note(
         self, step: int, call: int, shown_merge: int | None = None, adopted: tuple[int, ...] = ()
     ) -> None:
+        """Updates the entry from the live view, and appends it to the journal if it has news."""
         if not self._is_writing:
             return
         view = super().view
@@ -145,7 +151,7 @@ def next_call(call: int) -> int:
 
 
 def encode_entry(before: Entry, entry: Entry) -> bytes:
-    """What follows `before` in the journal."""
+    """The bytes that lead from the entry `before` to this one."""
     changes: list[Any] = []
     for index, (old, new) in enumerate(zip(before, entry, strict=True)):
         if new != old:
@@ -154,7 +160,10 @@ def encode_entry(before: Entry, entry: Entry) -> bytes:
 
 
 def decode_journal(journal: bytes) -> Iterator[Entry]:
-    """Ignores an incomplete last entry, as a kill leaves it. Raises Unreadable."""
+    """Yields the entries of a journal. Raises Unreadable.
+
+    It ignores an incomplete last entry, as a kill leaves it.
+    """
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=max(len(journal), 2**16))
     unpacker.feed(journal)
     entry = Entry()
@@ -174,5 +183,5 @@ def _offset(value: Any, base: Any, sign: int) -> Any:
     if type(value) is int and type(base) is int:
         return value + sign * base
     if type(value) is tuple and type(base) is tuple and len(value) == len(base):
-        return tuple(_offset(each, old, sign) for each, old in zip(value, base, strict=True))
+        return tuple(_offset(item, old, sign) for item, old in zip(value, base, strict=True))
     return value

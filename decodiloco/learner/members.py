@@ -1,7 +1,9 @@
 """The calls of a session on the ranks of a learner.
 
-In each call the peers report to rank 0 and then follow its requests, until it sends them the
-session's new view. So all ranks copy, apply merged weights, checkpoint and finish at the same step.
+Rank 0, the *root*, talks to the run; the other ranks are its *peers*. Both implement `Member`,
+whose methods say what each call does. In each call the peers report to rank 0 and then follow its
+requests, until it sends them the session's new view. So all ranks copy, apply merged weights,
+checkpoint and finish at the same step.
 """
 
 from __future__ import annotations
@@ -74,7 +76,8 @@ class RootMember:
 
     def step(self, report: StepReport) -> None:
         with self._with_peers("step") as reports:
-            self._membership.step(add_reports([report, *(StepReport(*each) for each in reports)]))
+            of_peers = (StepReport(*fields) for fields in reports)
+            self._membership.step(add_reports([report, *of_peers]))
 
     def hold(self, has_signal: bool) -> None:
         with self._with_peers("step") as signals:
@@ -100,6 +103,7 @@ class RootMember:
         self.view = self._membership.view
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
+        """Leaves with all ranks, or alone if they do not come in time. A failure is only logged."""
         deadline_seconds = self._clock() + seconds
         try:
             with self._collective("leave", MEETING_FRACTION * seconds):
@@ -114,11 +118,15 @@ class RootMember:
 
     @contextmanager
     def _with_peers(self, call: str) -> Iterator[list[Any]]:
+        """Runs the block once all peers are in this call; gives it their arguments."""
         with self._collective(call, self.opened.times.orphan_seconds_max):
             yield self._meet_peers(call)
 
     def _meet_peers(self, call: str) -> list[Any]:
-        """Returns the peers' arguments. Raises UsageError if one is elsewhere in the loop."""
+        """Waits for all peers to make this call, and returns their arguments.
+
+        Raises UsageError if one is elsewhere in the loop.
+        """
         calls = self._wire.receive(Channel.STEP, self._wire.peers)
         group = self._wire.group
         for rank, (their_call, steps, _) in enumerate(calls, 1):
@@ -133,6 +141,10 @@ class RootMember:
 
     @contextmanager
     def _collective(self, call: str, seconds_max: float) -> Iterator[None]:
+        """Runs the block while the peers follow, then sends them the new view.
+
+        If the block raises, the learner ends on all ranks and rank 0 leaves alone.
+        """
         try:
             with self._wire.collective(call, seconds_max):
                 yield
@@ -161,9 +173,10 @@ class PeerMember:
     ) -> None:
         self._wire = wire
         self._owns_store = places is None
-        self._store = (
-            places.store if places else open_store(config.here.store, config.here.store_endpoint)
-        )
+        if places:
+            self._store = places.store
+        else:
+            self._store = open_store(config.here.store, config.here.store_endpoint)
         self._steps = _StepCounter(model.optimizers[0])
         try:
             self._tensors = PeerTensors(
@@ -201,6 +214,7 @@ class PeerMember:
     report_loss = conclude
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
+        """Takes part in rank 0's leave and its checkpoint. A failure is only logged."""
         try:
             with self._collective("leave", seconds):
                 self._wire.send(Channel.STEP, [0], "leave", self._steps.count, ())
@@ -213,12 +227,14 @@ class PeerMember:
         self._end()
 
     def _call(self, call: str, arguments: Any) -> None:
+        """Tells rank 0 of this call, and carries out its requests until the call is over."""
         # Twice the limit of rank 0, which knows better whom everybody is waiting for.
         with self._collective(call, 2 * self.opened.times.orphan_seconds_max):
             self._wire.send(Channel.STEP, [0], call, self._steps.count, arguments)
             self._follow()
 
     def _follow(self) -> None:
+        """Carries out rank 0's requests until it sends the new view; cleans up at the end."""
         self.view = SessionView(*self._tensors.follow())
         if self.view.has_ended:
             self._wire.finish()
@@ -228,6 +244,7 @@ class PeerMember:
 
     @contextmanager
     def _collective(self, call: str, seconds_max: float) -> Iterator[None]:
+        """Limits each wait in the block, and ends the learner on all ranks if the block raises."""
         try:
             with self._wire.collective(call, seconds_max):
                 yield
@@ -236,6 +253,7 @@ class PeerMember:
             raise
 
     def _end(self) -> None:
+        """Ends this rank without waiting for the others."""
         self.view = self.view._replace(has_ended=True)
         self._wire.close()
         self._release()

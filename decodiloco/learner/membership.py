@@ -1,17 +1,23 @@
-"""A learner's membership in a run, from its join to its last message. `Session` wraps it."""
+"""A learner's membership in a run, from its join to its last message. `Session` wraps it.
+
+`Membership.step` is where each optimizer step enters the learner: it times the step and calls
+`LearnerCore.step`, which copies fragments for deltas and applies merged weights. It also turns a
+quarantine, a newer incarnation or a silent run into an exception. All of it runs on the training
+thread.
+
+A *hold* is a wait in place of steps that would be wasted. A learner *finishes* when its model has
+the closed run's last versions. A *slot* numbers the learners by their first join.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
 from typing import Literal, NamedTuple, Protocol
 
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import Values
 from decodiloco.config.rate_schedule import progress
 from decodiloco.config.times import (
-    LEAVE_RECORDED_SECONDS_MAX,
     LEAVE_SECONDS_MAX,
     REPORT_SECONDS_MAX,
 )
@@ -26,7 +32,8 @@ from decodiloco.errors import (
 )
 from decodiloco.health.batch_parts import part_text
 from decodiloco.health.relay import FINAL_EVALUATION
-from decodiloco.learner.machine import checkpoints, commands
+from decodiloco.learner.leaving import leave_run
+from decodiloco.learner.machine import holds
 from decodiloco.learner.machine.local_events import CaptureTimed, TrainingEnded
 from decodiloco.learner.machine.state import LearnerState, LeaveReason, OthersTokens
 from decodiloco.learner.merged_model import MergedView
@@ -37,13 +44,7 @@ from decodiloco.merge.gates import EXTREME_NORM
 from decodiloco.protocol.shares import sharing_learners, stripe_of
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
-from streams.errors import Failure
 from streams.event_parts import IDLE_SPEED, STOPPED_SPEED, ScriptWork
-
-# A leaving learner gives its checkpoint this fraction of the time limit. The rest is kept for
-# `LearnerLeft`, in case the store hangs.
-CHECKPOINT_FRACTION = 0.6
-
 
 Ending = Literal["last step", "stop", "stop run", "exit"]
 """Why a script trains no more. With `stop run`, the host's main learner ends the run for all."""
@@ -85,7 +86,8 @@ class SessionView(NamedTuple):
     progress: float | None = None
     skipped_tokens: int = 0
     end_tokens: int | None = None
-    stripe: tuple[float, float] | None = None  # see `stripe_of`; None under older rules
+    # Its interval of batch and data within 0 to 1; None under older rules. See `stripe_of`.
+    stripe: tuple[float, float] | None = None
     last_step: tuple[int, float] = (0, 0.0)  # its tokens on all ranks, and its seconds
     script_step: int = 0  # as last reported, perhaps by an earlier incarnation
     script_epoch: int = 0
@@ -104,7 +106,10 @@ class HeardProgress(NamedTuple):
     progress_min: float | None  # by merges, or 1 once the run is closing; None without an end
 
     def at(self, own_tokens: int, run_tokens: int) -> tuple[int, float | None]:
-        """The run's tokens and progress. They stay above `run_tokens`, to rewind no schedule."""
+        """The run's tokens and progress when this learner has trained `own_tokens`.
+
+        They never fall below the earlier estimate `run_tokens`, so that no schedule is rewound.
+        """
         tokens = max(run_tokens, self.others.estimate(own_tokens) + own_tokens)
         if self.end_tokens is None:
             return tokens, self.progress_min
@@ -124,10 +129,10 @@ class Member(Protocol):
     def step(self, report: StepReport) -> None: ...
 
     def hold(self, has_signal: bool) -> None:
-        """Call it while `view.is_held`."""
+        """Waits for a short time in place of a step. Call it while `view.is_held`."""
 
     def end_training(self, ending: Ending) -> None:
-        """Afterwards, `hold` waits for the final model."""
+        """Notes that the script trains no more. Afterwards, `hold` waits for the final model."""
 
     def show_merged(self) -> None: ...
 
@@ -137,7 +142,10 @@ class Member(Protocol):
     def hide_merged(self) -> None: ...
 
     def conclude(self, loss: float | None) -> None:
-        """After the session's end, without the other ranks: reports the final loss, and leaves."""
+        """Reports the final loss and leaves.
+
+        Call it after the session's end, without the other ranks.
+        """
 
     def leave(self, reason: LeaveReason, seconds: float) -> None: ...
 
@@ -153,18 +161,25 @@ class Membership:
     ) -> None:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
-        self._has_logged_cooldown = self._owes_checkpoint = False
+        self._has_logged_cooldown = False
+        self._is_checkpoint_pending = (
+            False  # the script's registered state has changed since the last
+        )
         self._logged_part = ""
         self._idle: Idle | None = None  # after the script's last step
-        self._rate_share = 0.0  # of the last step
+        self._lr_fraction = 0.0  # of the last step
         self._steps_per_second = 0
-        self._ended = self._finished = self._has_left = self._stays = False
+        self._ended = False
+        self._finished = False
+        self._has_left = False
+        self._stays = False  # see `StepReport`
         self._unsent_digest = b""  # of the final model, while the learner stays
         try:
             runtime.start(open_tensors)
             self._core = runtime.core
             self.opened = self._core.run
-            self._hold, self._merged = Hold(runtime), MergedView(runtime)
+            self._hold = Hold(runtime)
+            self._merged = MergedView(runtime)
             self._merged.load_statistics()
             self._core.tensors.model_state.is_late = self._core.state.clock.step > 0
             # The run was closed before this learner could join, so it has loaded the final model.
@@ -175,15 +190,17 @@ class Membership:
             runtime.close()
             raise
         self._stepped_seconds = runtime.host.monotonic()
-        self._run_tokens, self._last_step = 0, (0, 0.0)
+        self._run_tokens = 0
+        self._last_step = (0, 0.0)
         self._update_progress()
 
     @property
     def view(self) -> SessionView:
+        """What the session shows of itself now."""
         state = self._core.state
         return SessionView(
             incarnation=state.incarnation,
-            slot=state.joined.slot if state.joined is not None else 0,
+            slot=_slot_of(state),
             cursor=state.cursor,
             clock=(state.clock.step, state.clock.tokens, state.closing),
             leave_reason=self._leave_reason,
@@ -208,11 +225,14 @@ class Membership:
         )
 
     def step(self, report: StepReport) -> None:
-        """See `Session.step`."""
+        """Counts an optimizer step, does the work of its boundary, and finishes if the run has.
+
+        See `Session.step` for what it raises.
+        """
         self._check()
         self._leave_reason = self._leave_reason or report.leave
         self._stays = report.stays
-        self._rate_share = report.rate_share
+        self._lr_fraction = report.rate_share
         self._steps_per_second = report.steps_per_second
         now_seconds = self._runtime.host.monotonic()
         before = self._core.state
@@ -227,20 +247,12 @@ class Membership:
             adam_rate=report.adam_rate,
             work=report.work,
         )
-        self._owes_checkpoint |= report.has_new_state
-        if self._owes_checkpoint and not self._core.state.checkpointing:
-            self._owes_checkpoint = False
+        self._is_checkpoint_pending |= report.has_new_state
+        if self._is_checkpoint_pending and not self._core.state.checkpointing:
+            self._is_checkpoint_pending = False
             self._core.checkpoint()
         self._last_step = report.tokens, now_seconds - self._stepped_seconds
-        if report.work and (part := report.work.part) and part_text(part) != self._logged_part:
-            self._logged_part = part_text(part)
-            self._runtime.log.info(f"takes {self._logged_part}")
-        if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
-            self._has_logged_cooldown = True
-            self._runtime.log.info(
-                "lowering the outer learning rate: the run is ending and the inner one is high",
-                about="protocol",
-            )
+        self._log_changes(report)
         if self._core.state.checkpointed_step != before.checkpointed_step:
             self._core.fold(CaptureTimed(self._runtime.host.monotonic() - now_seconds))
         if self._core.state.healed_step != before.healed_step:
@@ -256,7 +268,24 @@ class Membership:
         if self._core.state.final:
             self._finish()
 
+    def _log_changes(self, report: StepReport) -> None:
+        """Logs a new part of the batch, and the start of the outer learning rate's cooldown."""
+        part = report.work.part if report.work else None
+        if part and part_text(part) != self._logged_part:
+            self._logged_part = part_text(part)
+            self._runtime.log.info(f"takes {self._logged_part}")
+        if self._core.state.cooldown < 1 and not self._has_logged_cooldown:
+            self._has_logged_cooldown = True
+            self._runtime.log.info(
+                "lowering the outer learning rate: the run is ending and the inner one is high",
+                about="protocol",
+            )
+
     def hold(self, has_signal: bool) -> None:
+        """Waits for one poll interval, between two steps or after the script's last.
+
+        `has_signal` says that the process was asked to stop, which ends the wait.
+        """
         self._check_run()
         if self._idle is None:
             self._hold.wait(has_signal)
@@ -271,9 +300,11 @@ class Membership:
             self._finish()
 
     def end_training(self, ending: Ending) -> None:
+        """Makes the learner idle after the script's last step: it only answers rounds."""
         self._check_run()
         runtime = self._runtime
         is_guest = runtime.waits.invitation is not None
+        # A parting learner does not wait for a run that goes on without it.
         is_parting = ending == "exit" or (is_guest and ending != "last step")
         work = self._core.state.work or ScriptWork(speed=0.0, alone_seconds=0.0)
         if not is_parting:
@@ -284,9 +315,10 @@ class Membership:
             self._merged.ask_to_close()
         self._stays = True
         self._merged.has_stopped_early = ending != "last step"
-        self._idle = Idle(runtime, is_parting, self._last_step[0], self._rate_share)
+        self._idle = Idle(runtime, is_parting, self._last_step[0], self._lr_fraction)
 
     def show_merged(self) -> None:
+        """Puts the merged weights into the model for an evaluation, until `hide_merged`."""
         self._check_run()
         self._merged.show()
 
@@ -294,24 +326,28 @@ class Membership:
         self._merged.report(loss)
 
     def hide_merged(self) -> None:
+        """Gives the model its own weights back. The evaluation does not count as step time."""
         self._merged.hide()
         self._update_progress()
         self._stepped_seconds = self._runtime.host.monotonic()
 
     def conclude(self, loss: float | None) -> None:
-        digest, self._unsent_digest = self._unsent_digest, b""
-        if digest:
-            self._merged.report_final(loss)
-            self._merged.flush(REPORT_SECONDS_MAX)
-            if not self._runtime.orphaned_reason:  # else the syncer has given up waiting
-                self._core.request_leave("finished", digest)
-                self._runtime.notify()
-                self._runtime.wait(lambda: self._core.state.left, LEAVE_SECONDS_MAX)
-            self._has_left = self._core.state.left
-            self._end(finished=True)
+        """Reports the final loss and leaves, if the learner has stayed for an evaluation."""
+        digest = self._unsent_digest
+        self._unsent_digest = b""
+        if not digest:
+            return
+        self._merged.report_final(loss)
+        self._merged.flush(REPORT_SECONDS_MAX)
+        if not self._runtime.orphaned_reason:  # else the syncer has given up waiting
+            self._core.request_leave("finished", digest)
+            self._runtime.notify()
+            self._runtime.wait(lambda: self._core.state.left, LEAVE_SECONDS_MAX)
+        self._has_left = self._core.state.left
+        self._end(finished=True)
 
     def leave(self, reason: LeaveReason, seconds: float, checkpoint: bool = True) -> None:
-        """See `Session.leave`."""
+        """Leaves the run within `seconds`, with a last checkpoint unless told otherwise."""
         try:
             if self._core.state.is_active and not self._ended:
                 result = leave_run(self._runtime, reason, seconds, checkpoint)
@@ -326,15 +362,17 @@ class Membership:
         self.leave("failed", LEAVE_SECONDS_MAX)
 
     def _update_progress(self) -> None:
+        """Recomputes the run's progress, and this learner's part of the work, for `view`."""
         state = self._core.state
         progress_min = 1.0 if state.closing else progress(state.end, state.step, tokens=0)
         self._heard = HeardProgress(state.others, state.end.tokens, progress_min)
         self._run_tokens, self._progress = self._heard.at(state.tokens_trained, self._run_tokens)
-        slot = state.joined.slot if state.joined is not None else 0
-        self._stripe = stripe_of(state.shares, slot, commands.learners_needed(state))
-        self._learners = sharing_learners(state.shares, slot, commands.learners_needed(state))
+        slot = _slot_of(state)
+        self._stripe = stripe_of(state.shares, slot, holds.learners_needed(state))
+        self._learners = sharing_learners(state.shares, slot, holds.learners_needed(state))
 
     def _check(self) -> None:
+        """Ends the learner and raises, if its run, its model or its device cannot go on."""
         self._check_run()
         try:
             self._core.tensors.check()
@@ -345,6 +383,7 @@ class Membership:
             raise
 
     def _check_run(self) -> None:
+        """Ends the learner and raises, if it was replaced, its I/O failed or the run is silent."""
         self._check_incarnation()
         try:
             self._runtime.raise_failure()
@@ -362,6 +401,7 @@ class Membership:
             raise Orphaned(f"{why} ({result.checkpoint_status})")
 
     def _check_incarnation(self) -> None:
+        """Ends the learner and raises, if it is quarantined or a newer incarnation has joined."""
         state = self._core.state
         if state.quarantined_for:
             self._end()
@@ -383,13 +423,17 @@ class Membership:
 
     def _finish(self) -> None:
         """Reports the digest of the final model and waits until the tape has it."""
-        digest, closed = self._core.digest(), self._core.state.closed
+        digest = self._core.digest()
+        closed = self._core.state.closed
         # The syncer may exit once all learners have left, so `conclude` sends `LearnerLeft` after
         # the final loss.
-        if self._stays and closed is not None and digest == closed.digest:
+        is_run_model = closed is not None and digest == closed.digest
+        if self._stays and is_run_model:
             self._merged.agree_on_statistics(is_oldest=self._is_oldest())
             self._runtime.waits.held_for = FINAL_EVALUATION
-            self._unsent_digest, self._ended, self._finished = digest, True, True
+            self._unsent_digest = digest
+            self._ended = True
+            self._finished = True
             return
         self._core.request_leave("finished", digest)
         self._runtime.notify()
@@ -402,7 +446,8 @@ class Membership:
             self._end()
             raise
         self._check_incarnation()
-        has_left = self._has_left = self._core.state.left
+        has_left = self._core.state.left
+        self._has_left = has_left
         self._end(finished=has_left)
         self._check_digest(digest)
         if not has_left:
@@ -413,10 +458,14 @@ class Membership:
 
     def _is_oldest(self) -> bool:
         """Whether no learner with a lower slot takes part."""
-        shares, slot = self._core.state.shares, self.view.slot
-        return not (any(shares[:slot]) if shares else slot)
+        shares = self._core.state.shares
+        slot = self.view.slot
+        if not shares:  # the tape does not say who takes part
+            return slot == 0
+        return not any(shares[:slot])
 
     def _check_digest(self, digest: bytes) -> None:
+        """Raises Disagreement unless this is the digest of the closed run's model."""
         closed = self._core.state.closed
         assert closed is not None
         if digest != closed.digest:
@@ -428,6 +477,7 @@ class Membership:
             )
 
     def _end(self, finished: bool = False) -> None:
+        """Closes threads and connections. A learner that has finished also clears its disk."""
         self._ended = True
         self._finished = finished
         self._runtime.close()
@@ -435,68 +485,5 @@ class Membership:
             self._core.disk.remove(self._core.run.name)
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveResult:
-    """`is_delivered`: `LearnerLeft` is on the tape, or in the inbox for the next leader."""
-
-    is_delivered: bool
-    checkpoint_status: str
-
-
-def leave_run(
-    runtime: LearnerRuntime, reason: LeaveReason, seconds: float, checkpoint: bool = True
-) -> LeaveResult:
-    """Stores a checkpoint and sends `LearnerLeft` before the run ends. Call it between two steps.
-
-    Takes at most `seconds`, even if disk, store or network hang.
-    """
-    core = runtime.core
-    deadline_seconds = runtime.host.monotonic() + seconds
-
-    def is_over() -> bool:
-        return core.state.left or bool(core.state.ended_by)
-
-    try:
-        if checkpoint:
-            core.checkpoint(is_last=True)
-    except (RuntimeError, DeviceFailed) as error:  # after a CUDA error every call fails
-        runtime.log.warning(f"leaves without a new checkpoint: {error}".splitlines()[0])
-        checkpoint = False
-    spent_seconds = runtime.host.monotonic() - (deadline_seconds - seconds)
-    checkpoint_seconds = CHECKPOINT_FRACTION * seconds - spent_seconds if checkpoint else 0.0
-    core.request_leave(reason, checkpoint_seconds=checkpoint_seconds)
-    if not checkpoint:
-        core.give_up_checkpoint()
-    runtime.notify()
-    is_stored = False
-    with suppress(Failure):  # a background failure is logged or raised elsewhere
-        is_stored = runtime.wait(
-            lambda: not checkpoints.is_under_way(core.state), CHECKPOINT_FRACTION * seconds
-        )
-        if not is_stored:
-            if core.disk.watch.is_awaited:
-                runtime.log.warning(f"leaves without waiting longer for disk {core.disk.url}")
-            core.give_up_checkpoint()
-            runtime.notify()
-        remaining_seconds = deadline_seconds - runtime.host.monotonic()
-        runtime.wait(lambda: is_over() or runtime.transport.is_leave_delivered, remaining_seconds)
-        remaining_seconds = deadline_seconds - runtime.host.monotonic()
-        runtime.wait(is_over, min(LEAVE_RECORDED_SECONDS_MAX, remaining_seconds))
-    is_delivered = core.state.left or runtime.transport.is_leave_delivered
-    return LeaveResult(is_delivered, _checkpoint_status(core.state, is_stored and checkpoint))
-
-
-def _checkpoint_status(state: LearnerState, is_stored: bool) -> str:
-    if state.joined is not None and state.checkpointed_step == state.joined.learner_step:
-        return "it had no optimizer state to store since it joined"
-    newest = state.checkpoints.get(state.learner)
-    recorded_step = newest.learner_step if newest is not None else 0
-    written = state.disk.newest
-    if written is not None and not state.disk.has_failed and recorded_step != written.learner_step:
-        where = "on the tape" if state.disk.recorded == written else "not on the tape yet"
-        return f"its checkpoint of step {written.learner_step} is on its disk, and {where}"
-    if not is_stored or (state.disk.has_failed and recorded_step != state.checkpointed_step):
-        return f"its optimizer state of step {state.learner_step} could not be stored"
-    if recorded_step == state.checkpointed_step:
-        return f"its checkpoint of step {recorded_step} is on the tape"
-    return f"its checkpoint of step {state.checkpointed_step} is stored, and not on the tape yet"
+def _slot_of(state: LearnerState) -> int:
+    return state.joined.slot if state.joined is not None else 0

@@ -40,14 +40,18 @@ SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
 
 
 class MergedView:
-    """Call it on the training thread. Its messages are sent in the background, in order."""
+    """Shows the merged model in place of the learner's own, and reports on it.
+
+    Call it on the training thread. Its messages are sent in the background, in order.
+    """
 
     def __init__(self, runtime: LearnerRuntime) -> None:
-        self._runtime, self._core = runtime, runtime.core
+        self._runtime = runtime
+        self._core = runtime.core
         self._shown: tuple[RunClock, tuple[int, ...]] | None = None
         self.has_stopped_early = False  # then the script has evaluated all that it wants to
         self._messages = 0
-        elements = sum(each.numel() for each in self._core.tensors.statistics(True).values())
+        elements = sum(tensor.numel() for tensor in self._core.tensors.statistics(True).values())
         self._seconds_max = REPORT_SECONDS_MAX + elements // SLOW_ELEMENTS_PER_SECOND
         self._reported_step = -1
         # The learner's step, and the newest merge, at its last evaluation or its join.
@@ -61,7 +65,7 @@ class MergedView:
 
     @property
     def shown_merge(self) -> int | None:
-        """None while the model holds its own weights."""
+        """The number of the merge that is shown; None while the model holds its own weights."""
         return None if self._shown is None else self._shown[0].step
 
     def show(self) -> None:
@@ -78,9 +82,10 @@ class MergedView:
         self._runtime.notify()
 
     def _is_recent(self, merge: RunClock) -> bool:
-        """Measuring one merge twice would look like a plateau to early stopping or a scheduler.
+        """Whether this merge is new enough to be evaluated. Counts the evaluation if it is not.
 
-        So would a better merged model between worse own ones. Hence evaluations return to merged
+        Measuring one merge twice would look like a plateau to early stopping or a scheduler. So
+        would a better merged model between worse own ones. Hence evaluations return to merged
         weights only when merges come faster than they do.
         """
         state = self._core.state
@@ -103,8 +108,12 @@ class MergedView:
         return not self._own_evaluations
 
     def _download(self, merge: int) -> bool:
-        """Waits at most as long as it has trained since the last wait. Returns whether it came."""
-        core, runtime = self._core, self._runtime
+        """Waits for the versions of this merge, and returns whether they came.
+
+        Within fixed bounds, it waits as long as the learner has trained since the last wait.
+        """
+        core = self._core
+        runtime = self._runtime
         runtime.notify()
         trained_seconds = runtime.host.monotonic() - self._waited_seconds
         # While the store is unreachable, waiting for the versions would only delay training.
@@ -134,14 +143,16 @@ class MergedView:
 
     def hide(self) -> None:
         """Gives the model its own parameters back."""
-        shown, self._shown = self._shown, None
+        shown = self._shown
+        self._shown = None
         if shown is not None:
             self._core.tensors.show_own()
             if shown[0].step == self._reported_step:
-                self._core.adopt_after_pause()
+                self._core.apply_after_pause()
                 self._runtime.notify()
 
     def report_final(self, loss: float | None) -> None:
+        """Reports the final model's loss; without one, warns if an older merge was evaluated."""
         closed = self._core.state.closed
         assert closed is not None
         if loss is not None:
@@ -171,19 +182,25 @@ class MergedView:
                 self._runtime.log.warning("this learner keeps its own statistics and averages")
 
     def load_statistics(self) -> None:
-        """Takes the newest ones on the tape, if there are any."""
-        stored, tensors, runtime = self._core.state.buffers, self._core.tensors, self._runtime
+        """Loads the newest running statistics on the tape into the model, if there are any."""
+        stored = self._core.state.buffers
+        tensors = self._core.tensors
+        runtime = self._runtime
         if stored is None:
             return
         key = key_of_buffers(self._core.run.name, stored)
         read = partial(self._in_thread, read_tensors, runtime.store, key, stored.manifest)
         reading = runtime.submit(self._try("loading the run's running statistics", read))
-        if runtime.host.wait(reading, 2 * self._seconds_max) and (arrays := reading.result()):
-            sizes = {name: each.numel() for name, each in tensors.statistics(True).items()}
-            if all(sizes.get(name) == each.size for name, each in arrays.items()):
-                tensors.write_statistics({name: each.tobytes() for name, each in arrays.items()})
-            else:
-                runtime.log.warning(f"the running statistics of {stored.speaker} do not fit")
+        if not runtime.host.wait(reading, 2 * self._seconds_max):
+            return
+        arrays = reading.result()
+        if not arrays:
+            return
+        sizes = {name: tensor.numel() for name, tensor in tensors.statistics(True).items()}
+        if all(sizes.get(name) == array.size for name, array in arrays.items()):
+            tensors.write_statistics({name: array.tobytes() for name, array in arrays.items()})
+        else:
+            runtime.log.warning(f"the running statistics of {stored.speaker} do not fit")
 
     def flush(self, seconds: float) -> None:
         """Waits for the inbox to take all messages, since the syncer may exit after a leave."""
@@ -191,6 +208,7 @@ class MergedView:
             self._runtime.host.wait(self._sending, seconds)
 
     def _send_loss(self, clock: RunClock, versions: tuple[int, ...], loss: float) -> None:
+        """Sends a merge's validation loss in the background, or logs why it is not recorded."""
         self._reported_step = clock.step
         what = f"the validation loss of merge {clock.step}"
         if self._core.run.model.files:
@@ -211,11 +229,12 @@ class MergedView:
 
     def _send_statistics(self, step: int) -> bool:
         """Uploads the running statistics in the background; returns whether there are any."""
-        tensors, runtime = self._core.tensors, self._runtime
+        tensors = self._core.tensors
+        runtime = self._runtime
         # The first statistics stored for the last merge are final, and that merge may be evaluated
         # before the run is closed. So the averages are included as soon as it is closing.
         live = tensors.statistics(with_averages=self._core.state.closing)
-        arrays = {name: read_local(each.reshape(-1)) for name, each in live.items()}
+        arrays = {name: read_local(tensor.reshape(-1)) for name, tensor in live.items()}
         if not (arrays and rules_of(self._core.state.rules).keeps_buffers):
             return False
         blob = encode_tensors(arrays, LOSSLESS)
@@ -230,13 +249,15 @@ class MergedView:
         return True
 
     def _next_number(self) -> dict[str, Any]:
+        """The fields that identify the next message, so that the syncer admits it once."""
         self._messages += 1
         state = self._core.state
-        life = 1 + int.from_bytes(state.nonce[:6])  # random, like that of an evaluator
+        incarnation = 1 + int.from_bytes(state.nonce[:6])  # random, like that of an evaluator
         # These are the stored names of sender, incarnation and sequence number.
-        return {"speaker": state.learner, "life": life, "said": self._messages}
+        return {"speaker": state.learner, "life": incarnation, "said": self._messages}
 
     async def _try(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
+        """Makes a call after all earlier ones, with retries; warns and returns None if it fails."""
         why = f"no answer in {self._seconds_max:.0f} s"
         try:
             async with asyncio.timeout(self._seconds_max), self._in_order:
@@ -253,5 +274,6 @@ class MergedView:
         return None
 
     async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Runs a blocking function in a thread of its own."""
         with self._runtime.host.daemon_executor(1, "decodiloco-buffers") as executor:
             return await asyncio.wrap_future(executor.submit(function, *arguments))

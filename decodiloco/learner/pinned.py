@@ -41,10 +41,11 @@ class PinnedPool:
         missing = {index: size for index, size in enumerate(sizes_bytes) if index not in slots}
         for block_bytes, starts in _pack(missing):
             memory = torch.empty(block_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
-            weakref.finalize(block := memory.numpy(), self._cached.append, block_bytes)
+            block = memory.numpy()
+            weakref.finalize(block, self._cached.append, block_bytes)
             slots |= {at: block[start:][: missing[at]] for at, start in starts.items()}
         lent = (lend(slots[at], self._free[size].append) for at, size in enumerate(sizes_bytes))
-        return [torch.from_numpy(each) for each in lent]
+        return [torch.from_numpy(slot) for slot in lent]
 
     def release(self) -> None:
         """Gives unused blocks back to the driver, since the script's loader may need to pin."""
@@ -66,16 +67,19 @@ def keep_until(event: Any, tensors: object) -> None:
 def free_copied() -> None:
     """Ends `keep_until` where the device has got there. Raises the device's errors."""
     with _lock:
-        _in_flight[:] = [each for each in _in_flight if not each[0].query()]
+        _in_flight[:] = [(event, tensors) for event, tensors in _in_flight if not event.query()]
 
 
 def _pack(sizes_bytes: dict[int, int]) -> list[tuple[int, dict[int, int]]]:
-    """The size of each block, which is a power of two, and where its tensors start."""
+    """Packs tensors into blocks, the largest first, each into the first block with room.
+
+    Returns the size of each block, which is a power of two, and where its tensors start.
+    """
     sizes = {key: size + -size % ALIGNMENT_BYTES for key, size in sizes_bytes.items()}
     missing_bytes = sum(sizes.values())
     blocks: list[tuple[int, dict[int, int]]] = []
-    rests: list[int] = []
-    for key, size in sorted(sizes.items(), key=lambda each: -each[1]):
+    rests: list[int] = []  # the free bytes of each block
+    for key, size in sorted(sizes.items(), key=lambda item: -item[1]):
         at = next((at for at, rest in enumerate(rests) if rest >= size), len(rests))
         if at == len(rests):
             # The largest power of two that the remaining tensors fill, or the least that holds this
@@ -83,6 +87,8 @@ def _pack(sizes_bytes: dict[int, int]) -> list[tuple[int, dict[int, int]]]:
             filled = 1 << max(1, min(missing_bytes, BLOCK_BYTES_MAX)).bit_length() - 1
             rests.append(max(filled, 1 << (size - 1).bit_length()))
             blocks.append((rests[at], {}))
-        blocks[at][1][key] = blocks[at][0] - rests[at]
-        rests[at], missing_bytes = rests[at] - size, missing_bytes - size
+        block_bytes, starts = blocks[at]
+        starts[key] = block_bytes - rests[at]
+        rests[at] -= size
+        missing_bytes -= size
     return blocks

@@ -27,6 +27,7 @@ class Stall(Value):
     since_seconds: float = 0.0
 
     def after_failure(self, moves: int, now_seconds: float) -> Stall:
+        """This stall if nothing has moved since it began, else one that begins now."""
         return self if moves == self.moves else Stall(moves, now_seconds)
 
 

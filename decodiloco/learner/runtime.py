@@ -1,6 +1,10 @@
 """One incarnation of a learner: owns its network thread, backends, core and transport.
 
-Failures in the background are raised on the calling thread. `Session` is the public API on top.
+Its methods are for the training thread, which waits through them for the network thread. Failures
+in the background are raised on the calling thread. `Session` is the public API on top.
+
+The *backends* are the connections to tape, inboxes and store. The `Opening` is what the run was
+created with. *Moments* are the optimizer's state, which a join restores from a checkpoint.
 """
 
 from __future__ import annotations
@@ -54,7 +58,7 @@ LOAD_TRIES_MAX = 5
 
 
 class LearnerRuntime:
-    """Call `start` first; if it fails, only `close` may be called."""
+    """The resources of one incarnation. Call `start` first; if it fails, only `close`."""
 
     core: LearnerCore
     store: BlobStore
@@ -79,16 +83,7 @@ class LearnerRuntime:
         self.waits.is_joining = True
         backends = self._given_backends
         if backends is None:
-            check_key(self._config, "learner", self._learner)
-            if self.waits.invitation is not None:
-                from decodiloco.connect.wait_for_open import wait_until_open  # it loads NATS
-
-                address = RunAddress(self._config.here.nats_endpoint, self._config.run.name)
-                self._result(
-                    self.submit(wait_until_open(address, "learner", HOST_WAIT_SECONDS)), None
-                )
-            connecting = open_backends(self._config, f"learner-{self._learner}")
-            backends = self._own_backends = self._await_startup("backends", self.submit(connecting))
+            backends = self._connect()
         checked = self._check_tape(backends)
         first = self._retry_unreachable(lambda: joining.read_run_opened(backends))
         opened, digest = self._await_startup("tape", self.submit(first))
@@ -100,6 +95,18 @@ class LearnerRuntime:
         name = disk_name(opening.run.name, digest, self._learner)
         disk = open_disk(self._config, backends, name, opening)
         self._join(open_tensors(opening), backends, disk, checked)
+
+    def _connect(self) -> Backends:
+        """Opens the learner's own backends. A guest first waits for its host to create the run."""
+        check_key(self._config, "learner", self._learner)
+        if self.waits.invitation is not None:
+            from decodiloco.connect.wait_for_open import wait_until_open  # it loads NATS
+
+            address = RunAddress(self._config.here.nats_endpoint, self._config.run.name)
+            self._result(self.submit(wait_until_open(address, "learner", HOST_WAIT_SECONDS)), None)
+        connecting = open_backends(self._config, f"learner-{self._learner}")
+        self._own_backends = self._await_startup("backends", self.submit(connecting))
+        return self._own_backends
 
     def notify(self) -> None:
         """Wakes the network thread after the training thread has changed the state."""
@@ -135,7 +142,8 @@ class LearnerRuntime:
         """Stops the transport and closes its own backends, within seconds. Idempotent."""
         if hasattr(self, "_running"):
             self._running.cancel()
-        opened, self._own_backends = self._own_backends, None
+        opened = self._own_backends
+        self._own_backends = None
         if opened is not None:
             with suppress(Failure, TimeoutError):
                 self._result(self.submit(opened.close()), CONNECTIONS_CLOSE_SECONDS)
@@ -157,6 +165,7 @@ class LearnerRuntime:
         return future.result()
 
     async def _retry_unreachable(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeats a call while its server is unreachable, for at most `orphan_seconds_max`."""
         seconds_max = self._config.run.times.orphan_seconds_max
         return await retry_unreachable(call, self.host.logger("learner"), seconds_max)
 
@@ -178,10 +187,16 @@ class LearnerRuntime:
             self._check_tape(backends)
 
     def _join(self, tensors: LearnerTensors, backends: Backends, disk: Disk, checked: int) -> None:
+        """Starts core and transport, loads the newest model and the moments, and joins.
+
+        `checked` is the position up to which the tape was compared with the store. A closed run is
+        only loaded.
+        """
         region = self._config.here.region
         if region not in backends.inboxes:
             raise ConfigInvalid(f"run {self._config.run.name} has no region {region!r}")
-        self.store, self.inbox = backends.store, backends.inboxes[region]
+        self.store = backends.store
+        self.inbox = backends.inboxes[region]
         self.core = LearnerCore(self._learner, tensors, disk)
         self.transport = Transport(self.core, backends, region, self.waits)
         self._running = self.submit(self.transport.run())
@@ -201,6 +216,7 @@ class LearnerRuntime:
             self._load()  # the run was closed while this learner loaded or joined
 
     def _log_traffic(self, opening: Opening) -> None:
+        """Logs how many bytes the run makes this learner transfer, and the bandwidth for that."""
         run = opening.run
         up, down = rates_needed(opening.layout, run, 1.0)
         self.log.info(
@@ -231,6 +247,8 @@ class LearnerRuntime:
         )
 
     def _restore_moments(self) -> Moments:
+        """Restores the optimizer's state from the best checkpoint, and logs where it came from."""
+
         def run_job(job: FetchCheckpointJob) -> Handle[LoadedState]:
             loading = self.transport.transfers.load_checkpoint(job)
             return cast(Handle[LoadedState], self._run(loading))
@@ -269,7 +287,7 @@ class LearnerRuntime:
             self._waiting = Future()  # its result may be a whole model
 
     def _result(self, future: Future[T], seconds: float | None) -> T:
-        """Raises TimeoutError after `seconds`. What is no longer waited for is cancelled."""
+        """Waits for a future's result. Raises TimeoutError after `seconds`, and cancels it."""
         try:
             self.host.wait(future, seconds)
             return future.result(0)
@@ -278,7 +296,7 @@ class LearnerRuntime:
 
 
 def _raise_failure(running: Future[None]) -> None:
-    """Raises the first error, unwrapped from its exception groups."""
+    """Raises the error that ended the transport, unwrapped from its exception groups."""
     error = None if running.cancelled() else running.exception()
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -1,4 +1,8 @@
-"""Turns micro-batches and optimizer steps into calls of `Session.step`."""
+"""Turns micro-batches and optimizer steps into calls of `Session.step`.
+
+It serves `session.attach`: the script records each micro-batch, and hooks on the optimizers report
+the step. Nothing here makes the CPU wait for a GPU at every step.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +32,14 @@ class MicroBatches:
     """The micro-batches of one optimizer step. Their losses are added on the device."""
 
     def __init__(self) -> None:
-        self.count = self.tokens = 0
+        self.count = 0
+        self.tokens = 0
         self.cursor = b""
         self.leave: LeaveReason | None = None
-        self._nats: Loss = 0.0
+        self._nats: Loss = 0.0  # the sum of the tokens' losses
 
     def add(self, tokens: int, loss: Loss) -> None:
-        """`loss` is the mean over these tokens."""
+        """Adds a micro-batch; `loss` is the mean over its tokens."""
         if isinstance(loss, torch.Tensor):
             loss = local_tensor(loss).detach().float()
         self.count += 1
@@ -44,6 +49,7 @@ class MicroBatches:
 
     @property
     def loss(self) -> Loss:
+        """The mean loss over all tokens; NaN if there are none."""
         return self._nats / self.tokens if self.tokens else float("nan")
 
 
@@ -58,9 +64,12 @@ class SkippedSteps:
         self._copying: dict[Optimizer, deque[tuple[torch.Tensor, Any]]] = {}
 
     def is_skipped(self, optimizer: Optimizer) -> bool:
-        """Call it once in a post hook of each step."""
+        """Whether to leave this step out. Call it once in a post hook of each step."""
         flag = getattr(optimizer, "found_inf", None)
-        if flag is None or not is_gpu((flag := local_tensor(flag)).device):
+        if flag is None:
+            return False
+        flag = local_tensor(flag)
+        if not is_gpu(flag.device):
             return bool(flag)
         copying = self._copying.setdefault(optimizer, deque())
         copying.append(start_reading(flag))
@@ -80,20 +89,23 @@ class StepHook:
     ) -> None:
         is_list = isinstance(given, Iterable) and not isinstance(given, Optimizer)
         several: Any = given if is_list else [given]
-        optimizers = {with_hooks(each) for each in several}
+        optimizers = {with_hooks(optimizer) for optimizer in several}
         if not optimizers:
             raise UsageError("session.attach: pass at least one optimizer")
         self._report = report
         self._pending = MicroBatches()
         self._stepped: set[Optimizer] = set()
         self._skipped = SkippedSteps()
-        self._depth = self._incomplete_steps = 0
+        self._depth = 0  # of nested calls of `step`
+        self._incomplete_steps = 0  # in a row, in which only some optimizers stepped
         before, after = map(torch.compiler.disable, (self._before_step, self._after_step))
-        self._pre_hooks = [each.register_step_pre_hook(before) for each in optimizers]
-        self._post_hooks = {each: each.register_step_post_hook(after) for each in optimizers}
+        self._pre_hooks = [optimizer.register_step_pre_hook(before) for optimizer in optimizers]
+        self._post_hooks = {
+            optimizer: optimizer.register_step_post_hook(after) for optimizer in optimizers
+        }
 
     def record(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
-        """See `Session.record`."""
+        """Adds a micro-batch to the coming step; see `Session.record`."""
         self._incomplete_steps += bool(self._stepped)
         if self._incomplete_steps >= INCOMPLETE_STEPS_MAX:
             raise UsageError(
@@ -111,15 +123,16 @@ class StepHook:
             handle.remove()
 
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Counts the nesting of `step`, and makes `_after_step` the optimizer's last post hook."""
         self._depth += 1  # `super().step()` calls the hooks again
         # Other hooks may still change the parameters, and only the last may remove hooks.
         getattr(optimizer, _POST_HOOKS).move_to_end(self._post_hooks[optimizer].id)
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Notes that this optimizer has stepped, and reports the step once all have."""
         self._depth = max(0, self._depth - 1)
         if not self._pending.count:
-            # torch.distributed.checkpoint creates an optimizer's state by a step at learning rate
-            # 0.
+            # torch.distributed.checkpoint creates an optimizer's state by a step with lr = 0.
             if all(group.get("lr") == 0 for group in optimizer.param_groups):
                 return
             raise UsageError(
@@ -130,7 +143,8 @@ class StepHook:
             return
         self._stepped.add(optimizer)
         if len(self._stepped) == len(self._post_hooks):
-            done, self._pending = self._pending, MicroBatches()
+            done = self._pending
+            self._pending = MicroBatches()
             self._stepped.clear()
             self._incomplete_steps = 0
             self._report(done)
@@ -138,10 +152,10 @@ class StepHook:
 
 def with_hooks(optimizer: Any) -> Optimizer:
     """The optimizer itself, or the one behind a proxy such as Accelerate's or Lightning's."""
-    for each in (optimizer, getattr(optimizer, "optimizer", None)):
-        shares_state = getattr(each, "state", None) is getattr(optimizer, "state", None)
-        if isinstance(each, Optimizer) and shares_state and _POST_HOOKS in vars(each):
-            return each
+    for candidate in (optimizer, getattr(optimizer, "optimizer", None)):
+        has_same_state = getattr(candidate, "state", None) is getattr(optimizer, "state", None)
+        if isinstance(candidate, Optimizer) and has_same_state and _POST_HOOKS in vars(candidate):
+            return candidate
     raise UsageError(
         f"session.attach: {type(optimizer).__name__} has no step hooks; pass a torch optimizer, "
         "or call session.step after each of its steps"

@@ -1,4 +1,9 @@
-"""Runs a learner's uploads, downloads and disk jobs in threads; `retries` says how often."""
+"""Runs a learner's uploads, downloads and disk jobs in threads; `retries` says how often.
+
+`LearnerCore` hands out the jobs and takes their results. Deltas, versions and checkpoints each have
+a *lane*: threads, and a meter of their bandwidth. A *probe* pauses a lane to measure the store's
+latency. The coroutines run on the network thread.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,7 @@ Transfer = StoreJob | FetchCheckpointJob
 
 @dataclass(slots=True)
 class _Lane:
-    """What the jobs of one kind share."""
+    """The threads and measurements that the jobs of one kind share."""
 
     executor: Executor
     meter: BandwidthMeter
@@ -90,7 +95,8 @@ class Transfers:
         self._core = core
         self._store = backends.store
         self._clock = backends.host.monotonic
-        self._wait_log, self._log = waits, waits.log
+        self._wait_log = waits
+        self._log = waits.log
         self._changes = changes
         self._catch_up = catch_up
         self._wait = backends.host.wait
@@ -118,6 +124,7 @@ class Transfers:
         self._upload_executor = threads(1, "checkpoint")
 
     def close(self) -> None:
+        """Shuts the threads down, and makes a paused upload of a checkpoint end."""
         self._is_closed = True
         for executor in self._executors:
             executor.shutdown()
@@ -152,12 +159,15 @@ class Transfers:
             await self._changes.wait(lambda: self._core.has_jobs() or any(self._lanes_to_probe()))
 
     def _lanes_to_probe(self) -> list[_Lane]:
+        """The lanes that are paused for a probe which has not begun."""
         lanes = self._deltas, self._versions
-        return [each for each in lanes if each.is_paused and not each.is_probing]
+        return [lane for lane in lanes if lane.is_paused and not lane.is_probing]
 
     async def _probe(self, lane: _Lane) -> None:
         """Measures the latency of a paused lane, with tiny blobs under the prefix of `doctor`."""
-        state, store, is_up = self._core.state, self._store, lane is self._deltas
+        state = self._core.state
+        store = self._store
+        is_up = lane is self._deltas
         prefix = f"{prefixes_of(state.opening.run.name)['doctor']}{state.learner}/"
         keys = [f"{prefix}up-{index}" for index in range(PROBES)] if is_up else [f"{prefix}down"]
         seconds_max = LATENCY_PROBE_SECONDS_MAX + 2 * PROBES * lane.meter.request_seconds
@@ -176,27 +186,32 @@ class Transfers:
         lane.is_probing = False
 
     async def _busy_seconds(self, lane: _Lane, store: MeteredStore) -> float:
-        """The time of a successful attempt; 0 if the latency in it must be probed first.
+        """The transfer time of a successful attempt; 0 if the latency in it must be probed first.
 
         The first upload waits for that probe. A learner whose connection is too slow to follow the
         merges submits only its first deltas, so these must report the bandwidth for the run to
         adapt.
         """
-        state, seconds = self._core.state, store.seconds
+        state = self._core.state
+        seconds = store.seconds
         is_measured = rules_of(state.rules).measures_latency and lane is not self._checkpoints
-        if is_measured and state.pace_seconds and state.is_active and not state.closing:
+        follows_rounds = state.pace_seconds and state.is_active and not state.closing
+        if is_measured and follows_rounds:
             if not lane.is_probing:
                 lane.is_paused |= lane.meter.begins_probe(state.pace_seconds)
-            if lane.is_paused and lane is self._deltas and not state.up_rates:
+            is_first_upload = lane is self._deltas and not state.up_bandwidths
+            if lane.is_paused and is_first_upload:
                 self._changes.notify()
                 await self._changes.wait(lambda: not lane.is_paused)
-                latency = lane.meter.latency_seconds / lane.meter.request_seconds
-                seconds *= max(1 - latency, BUSY_MIN)
-            up, down = (each.meter.latency_seconds for each in (self._deltas, self._versions))
-            self._core.fold(LatencyMeasured(up, down))
+                latency_fraction = lane.meter.latency_seconds / lane.meter.request_seconds
+                seconds *= max(1 - latency_fraction, BUSY_MIN)
+            up_seconds = self._deltas.meter.latency_seconds
+            down_seconds = self._versions.meter.latency_seconds
+            self._core.fold(LatencyMeasured(up_seconds, down_seconds))
         return 0.0 if lane.is_paused else seconds
 
     async def _run_job(self, job: Job) -> None:
+        """Runs a job to its end, and reports its result or its failure to the core."""
         started_seconds = self._clock()
         try:
             done = await self._carry_out(job)
@@ -215,6 +230,7 @@ class Transfers:
         self._changes.notify()
 
     async def _carry_out(self, job: Job) -> _Done | None:
+        """Runs a job with the threads and the retry policy of its kind; None if it is given up."""
         is_wanted = partial(self._core.is_wanted, job)
         match job:
             case OfferJob():
@@ -231,7 +247,7 @@ class Transfers:
                 assert_never(job)
 
     async def _run_on_disk(self, job: WriteJob | PruneJob) -> _Done | None:
-        """One attempt. The disk limits its own calls."""
+        """Makes one attempt at a job of the disk, which limits its own calls; None if it fails."""
         running: Future[Result] = self._disk_executor.submit(job.run_on, self._store)
         try:
             return _Done(await asyncio.wrap_future(running))
@@ -240,8 +256,13 @@ class Transfers:
             return None
 
     async def _upload(self, job: UploadJob) -> _Done | None:
-        """One attempt, which pauses while a delta is under way. Later checkpoints follow."""
-        loop, core = asyncio.get_running_loop(), self._core
+        """Copies a checkpoint from the disk to the store; None if that fails.
+
+        It pauses while a delta is being uploaded. There is one attempt, since later checkpoints
+        follow.
+        """
+        loop = asyncio.get_running_loop()
+        core = self._core
 
         def may_go_on() -> bool:
             return self._is_closed or not core.state.making or not core.is_wanted(job)
@@ -269,9 +290,12 @@ class Transfers:
     async def _fetch_version(
         self, job: FetchJob, policy: retries.RetryPolicy, is_wanted: Callable[[], bool]
     ) -> _Done | None:
-        """Gives up a missing version if the tape has a newer one, or may have.
+        """Downloads a version, with retries; None if it is given up.
 
-        A learner that is slow, paused or cut off from the tape can ask for what retention deleted.
+        A missing version is given up if the tape has a newer one, or may have: a learner that is
+        slow, paused or cut off from the tape can ask for what retention deleted. If the version is
+        rebuilt from patches and that fails, this first waits for a newer whole version in the
+        store.
         """
         try:
             return await self._retry(job, self._versions, policy, is_wanted)
@@ -292,7 +316,10 @@ class Transfers:
             return None
 
     async def _await_stored_version(self, job: FetchJob, error: Corrupt) -> None:
-        """Asks for a stored version that is newer than the job's. Raises Orphaned if none comes."""
+        """Waits until the store has a newer whole version than the one that the job started from.
+
+        Meanwhile the heartbeats ask the syncer for one. Raises Orphaned if none comes.
+        """
         command = job.command
 
         def has_newer() -> bool:
@@ -317,7 +344,10 @@ class Transfers:
     async def _retry(
         self, job: Transfer, lane: _Lane, policy: retries.RetryPolicy, is_wanted: Callable[[], bool]
     ) -> _Done | None:
-        """Repeats a job while it is wanted and the policy allows. Fails with its last error."""
+        """Repeats a job until it succeeds; None if it is no longer wanted or is given up.
+
+        If the policy's verdict is "fail", it raises the job's last error.
+        """
         failures = retries.Failures()
         while is_wanted():
             store = MeteredStore(self._store, lane.meter, self._on_read)
@@ -349,6 +379,7 @@ class Transfers:
     async def _note_failure(
         self, job: Transfer, error: Failure, failures: retries.Failures
     ) -> retries.Failures:
+        """Logs and classifies the error of an attempt, and returns the job's failures with it."""
         cause: retries.Cause = "corrupt"
         if not isinstance(error, Corrupt):
             self._wait_log.begin("store", str(error))
@@ -370,7 +401,10 @@ class Transfers:
     async def _attempt(
         self, job: Transfer, store: MeteredStore, lane: _Lane, policy: retries.RetryPolicy
     ) -> asyncio.Future[Result]:
-        """Runs one attempt to its end. One that hangs keeps its thread, and is not repeated."""
+        """Runs one attempt to its end, and returns the finished future.
+
+        An attempt that hangs keeps its thread, and is not repeated.
+        """
         await self._changes.wait(lambda: not lane.is_paused)
         lane.attempts += 1
         submitted: Future[Result] = lane.executor.submit(job.run_on, store)
@@ -386,17 +420,23 @@ class Transfers:
         return running
 
     async def _watch(self, running: asyncio.Future[Result], what: str, seconds_max: float) -> None:
-        """Reports a long attempt as slow, or as a wait if a call of the store is silent.
+        """Waits for an attempt, and logs it as slow, or as a wait if a call of the store is silent.
 
-        Raises after `seconds_max` without activity of any job: this one may be queued.
+        Raises StoreUnreachable after `seconds_max` without activity of any job, since this one may
+        be queued behind others.
         """
-        progress, disk = progress_of(self._store), self._core.disk
-        activity, idle_seconds = self._activity(), 0.0
+        progress = progress_of(self._store)
+        disk = self._core.disk
+        activity = self._activity()
+        idle_seconds = 0.0
         pause_seconds = limit_seconds = float(TRANSFER_WAIT_LOG_SECONDS)
-        why, was_silent = f"{what} takes longer than {limit_seconds:.0f} s", progress is None
+        why = f"{what} takes longer than {limit_seconds:.0f} s"
+        was_silent = progress is None
         while not (await asyncio.wait({running}, timeout=pause_seconds))[0]:
-            before, activity = activity, self._activity()
+            before = activity
+            activity = self._activity()
             idle_seconds = idle_seconds + pause_seconds if activity == before else 0.0
+            # None while no call of the store is under way; infinite if the store does not tell.
             silent_seconds = progress.silent_seconds() if progress else math.inf
             if disk.watch.is_awaited and silent_seconds in (None, math.inf):
                 self._wait_log.begin_slow(running, f"{why}: disk {disk.url} is busy")
@@ -415,18 +455,19 @@ class Transfers:
                 )
 
     def _store_moves(self) -> int:
-        """Rises with each read, and during one if the store tracks its bytes."""
+        """A counter that rises with each read, and during one if the store tracks its bytes."""
         progress = progress_of(self._store)
         return self._reads + (progress.moves if progress else 0)
 
     def _activity(self) -> int:
+        """A counter that rises whenever the store, the disk or any attempt gets further."""
         return self._store_moves() + self._attempts_ended + self._core.disk.watch.activity
 
     def _on_read(self) -> None:
         self._reads += 1
 
     def _on_attempt_ended(self, future: asyncio.Future[Result]) -> None:
-        """Also retrieves the exception, which asyncio logs for an abandoned job."""
+        """Counts the attempt, and retrieves its exception, which asyncio would otherwise log."""
         self._attempts_ended += 1
         if not future.cancelled():
             future.exception()

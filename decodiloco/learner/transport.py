@@ -1,4 +1,11 @@
-"""A learner's I/O on the network thread: tape, inbox and heartbeats."""
+"""A learner's I/O on the network thread: tape, inbox and heartbeats.
+
+It follows the tape and folds each record into the `LearnerCore`. It sends the core's messages, such
+as the `DeltaOffered` of an uploaded delta, to the syncer's inbox. `Transfers` moves the blobs.
+`changes` wakes whoever waits for the state, and `wait_log` logs long waits.
+
+A learner with an `invitation` is a guest in the run of a *host*, and cannot repair its servers.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +19,7 @@ from decodiloco.errors import Orphaned
 from decodiloco.health.relay import disk_values, lacking_values
 from decodiloco.health.waits import retry_unreachable
 from decodiloco.learner.core import LearnerCore
+from decodiloco.learner.machine.state import LearnerState
 from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.threads import ChangeNotifier
@@ -19,7 +27,7 @@ from decodiloco.store.run.sweep import UploadCleaner
 from streams.errors import PermissionDenied, TransientError
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of
-from streams.heartbeats import Heartbeat
+from streams.heartbeats import Heartbeat, HeartbeatValue
 from streams.tape import Tape
 
 # The tape is searched backwards in batches of this size. Every round has events that concern all
@@ -47,7 +55,7 @@ class Transport:
         self.transfers = Transfers(core, backends, waits, self.changes, self.catch_up)
 
     async def run(self) -> None:
-        """Runs until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
+        """Runs all tasks until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._follow_tape())
@@ -111,20 +119,28 @@ class Transport:
             self.wait_log.end("syncer")
             self.wait_log.joined(position=state.incarnation, learner_step=state.learner_step)
             # Earlier incarnations have ended, and this one has not begun an upload.
-            host, run = self._backends.host, self.core.run.name
+            host = self._backends.host
+            run = self.core.run.name
             await UploadCleaner(self.store, host, run, state.learner).abort(0.0)
 
     def _why_not_admitted(self) -> str:
-        why = "no syncer has admitted it yet; start one with `decodiloco syncer --id ID`"
-        why = "the host has not admitted it yet" if self.wait_log.invitation else why
+        """The most specific known reason why the join is not on the tape yet."""
+        if self.wait_log.invitation:
+            why = "the host has not admitted it yet"
+        else:
+            why = "no syncer has admitted it yet; start one with `decodiloco syncer --id ID`"
         return self._inbox_error or self.core.state.complaint or why
 
     def _advice(self, check: str) -> str:
-        return (
-            "the host does not answer" if self.wait_log.invitation else f"{check}, then join again"
-        )
+        """The end of an error message: what to `check`, unless the learner is a guest."""
+        return self._unless_guest(f"{check}, then join again")
+
+    def _unless_guest(self, text: str) -> str:
+        """This text, or for a guest, who cannot act on it, that the host does not answer."""
+        return "the host does not answer" if self.wait_log.invitation else text
 
     async def _follow_tape(self) -> None:
+        """Folds the records of the run and of this learner, from the start and as they come."""
         learner = self.core.state.learner
         async with aclosing(self._backends.tape.follow(0, learner)) as envelopes:
             async for envelope in envelopes:
@@ -135,6 +151,7 @@ class Transport:
                 self.changes.notify()
 
     async def _receive_heartbeats(self) -> None:
+        """Notes from a syncer's heartbeats that the run is alive, and logs its problems."""
         async with aclosing(self._backends.heartbeats.listen()) as heartbeats:
             async for heartbeat in heartbeats:
                 if heartbeat.role == "syncer":
@@ -161,28 +178,33 @@ class Transport:
             if needs_admission and self.silent_seconds > times.orphan_seconds_max:
                 raise Orphaned(self.describe_silence())
             if self.silent_seconds > times.lost_seconds and state.incarnation:
-                why = "no syncer heartbeat and no new record"
-                why = "the host does not answer" if self.wait_log.invitation else why
+                why = self._unless_guest("no syncer heartbeat and no new record")
                 limit = f"for {times.orphan_seconds_max:.0f} s at most"
                 self.wait_log.begin("syncer", f"{why}; training continues, {limit}")
-            values = lacking_values(self.transfers.lacking)  # even before the join
-            if state.incarnation and not (state.left or state.ended_by):
-                values |= {
-                    "incarnation": state.incarnation,
-                    "learner_step": state.learner_step,
-                    **({"idle_steps": state.idle_steps} if state.idle_steps else {}),
-                    "tokens_trained": state.tokens_trained,
-                    "step_seconds": state.step_seconds or 0.0,
-                    "loss": state.loss,
-                    **self.wait_log.heartbeat_values(state.tokens_trained),
-                    **disk_values(self.core.disk.write_error),
-                }
+            values = self._heartbeat_values(state)
             if values:
                 await self._backends.heartbeats.send(Heartbeat("learner", state.learner, values))
             await asyncio.sleep(times.heartbeat_seconds)
 
+    def _heartbeat_values(self, state: LearnerState) -> dict[str, HeartbeatValue]:
+        """What the next heartbeat reports; empty if there is nothing to send."""
+        values = lacking_values(self.transfers.lacking)  # even before the join
+        is_member = state.incarnation and not (state.left or state.ended_by)
+        if is_member:
+            values |= {
+                "incarnation": state.incarnation,
+                "learner_step": state.learner_step,
+                **({"idle_steps": state.idle_steps} if state.idle_steps else {}),
+                "tokens_trained": state.tokens_trained,
+                "step_seconds": state.step_seconds or 0.0,
+                "loss": state.loss,
+                **self.wait_log.heartbeat_values(state.tokens_trained),
+                **disk_values(self.core.disk.write_error),
+            }
+        return values
+
     def describe_silence(self) -> str:
-        """For how long nothing was heard, and what to do about it."""
+        """An error message that says for how long nothing was heard, and what to do about it."""
         return (
             f"run {self.core.run.name}: nothing was heard for {self.silent_seconds:.0f} s; "
             + self._advice("check that its NATS server and a syncer are running")
@@ -208,13 +230,12 @@ class Transport:
                     self._leave_wait_seconds = 0.0  # no leader: do not wait for later ones
                     core.release_in_flight()
                 elif is_delivered:
-                    why = f"{message.kind} is not recorded yet"
-                    why = "the host does not answer" if self.wait_log.invitation else why
+                    why = self._unless_guest(f"{message.kind} is not recorded yet")
                     complaint = core.state.complaint
                     self.wait_log.begin("tape", f"{why} ({complaint})" if complaint else why)
 
     async def _wait_recorded(self, message: LearnerMessage) -> bool:
-        """Waits a limited time for the message, or its refusal, to appear on the tape."""
+        """Waits a limited time; returns whether the message, or its refusal, is on the tape."""
         core = self.core
 
         def is_recorded() -> bool:
@@ -224,16 +245,18 @@ class Transport:
             return is_recorded() or self._delays_leave(message)
 
         await self.changes.wait(can_stop_waiting, RESEND_SECONDS)
-        return is_recorded() or (
-            self._delays_leave(message)
-            and await self.changes.wait(is_recorded, self._leave_wait_seconds)
-        )
+        if is_recorded():
+            return True
+        if not self._delays_leave(message):
+            return False
+        return await self.changes.wait(is_recorded, self._leave_wait_seconds)
 
     def _delays_leave(self, message: LearnerMessage) -> bool:
+        """Whether the learner is leaving, and its `LearnerLeft` has to wait for this message."""
         return self.core.state.leaving is not None and not isinstance(message, LearnerLeft)
 
     async def _send_once(self, message: LearnerMessage) -> bool:
-        """Returns whether the inbox acknowledged the message."""
+        """Sends the message to the inbox, and returns whether the inbox acknowledged it."""
         try:
             await self._inbox.send(message)
         except PermissionDenied:

@@ -1,4 +1,8 @@
-"""What a learner waits for and what is wrong with its run, for its log and its heartbeats."""
+"""What a learner waits for and what is wrong with its run, for its log and its heartbeats.
+
+A wait has a `what`, such as "store", and a `why`. Its start and its end are each logged once,
+however often the caller retries.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,8 @@ class WaitLog:
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, and each further kind of cause once."""
-        name, kind = self._name_of(what), kind_of_wait(what, why)
+        name = self._name_of(what)
+        kind = kind_of_wait(what, why)
         kinds = self._kinds.setdefault(name, set())
         self._since_seconds.setdefault(what, self._clock())
         self._reasons[what] = why
@@ -58,13 +63,15 @@ class WaitLog:
 
     def end(self, what: str) -> None:
         """Logs the end of a wait, if there was one."""
-        name, since_seconds = self._name_of(what), self._since_seconds.pop(what, None)
+        name = self._name_of(what)
+        since_seconds = self._since_seconds.pop(what, None)
         if since_seconds is not None and name not in map(self._name_of, self._since_seconds):
             del self._kinds[name]
             seconds = round(self._clock() - since_seconds, 1)
             self.log.info(f"the {name} answers again", after_seconds=seconds)
 
     def _name_of(self, what: str) -> str:
+        """What the log calls this wait: "host" for any service that a guest's host runs."""
         is_hosted = self.invitation and (what != "store" or self.invitation.has_hosted_store)
         return "host" if is_hosted else what
 
@@ -97,7 +104,10 @@ class WaitLog:
         return advance
 
     def waits_for(self, what: str) -> bool:
-        """Also behind a longer wait: a learner that is cut off misses the syncer first."""
+        """Whether there is a wait for this, even if it is not the longest.
+
+        A learner that is cut off misses the syncer first, and only then the store.
+        """
         return what in self._since_seconds
 
     def longest(self) -> str:
@@ -109,9 +119,11 @@ class WaitLog:
         what = self.longest()
         if "syncer" in self._since_seconds and not self.invitation:
             self._problems.update([Problem("no_leader", self._reasons["syncer"])], False)
+        waiting = wait_values(what, self._reasons[what]) if what else {"waiting": self.held_for}
+        slow = {"slow": next(iter(self._slow.values()))} if self._slow and not what else {}
         return {
-            **(wait_values(what, self._reasons[what]) if what else {"waiting": self.held_for}),
-            **({"slow": next(iter(self._slow.values()))} if self._slow and not what else {}),
+            **waiting,
+            **slow,
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
             "lr": self.learning_rate,
         }
@@ -130,7 +142,7 @@ class WaitLog:
             problems = problems_in(heartbeat)
             is_complete = len(problems) == heartbeat.count("problems")
             if self.is_joining:  # the missing learner may be this one
-                problems = [each for each in problems if each.kind not in MISSING_LEARNERS]
-            self._problems.update(
-                [*map(for_guest, problems)] if self.invitation else problems, is_complete
-            )
+                problems = [problem for problem in problems if problem.kind not in MISSING_LEARNERS]
+            if self.invitation:
+                problems = [*map(for_guest, problems)]
+            self._problems.update(problems, is_complete)

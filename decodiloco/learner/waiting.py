@@ -1,10 +1,14 @@
-"""The two waits of the training thread: a `Hold` between two steps, and `Idle` after the last."""
+"""The two waits of the training thread: a `Hold` between two steps, and `Idle` after the last.
+
+`machine.holds` decides when to wait and what to do meanwhile. These classes do the waiting, one
+poll interval per call; the session calls again while `is_active`.
+"""
 
 from __future__ import annotations
 
 import math
 
-from decodiloco.learner.machine import commands
+from decodiloco.learner.machine import holds
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import STOPPED_SPEED
@@ -31,41 +35,49 @@ class Hold:
 
     def __init__(self, runtime: LearnerRuntime) -> None:
         self.is_active = False
-        self._runtime, self._core = runtime, runtime.core
+        self._runtime = runtime
+        self._core = runtime.core
         self._since_seconds = 0.0
         self._limit_seconds: float = HOLD_SECONDS
-        self._merge = -1
-        self._free_steps = 0
+        self._merge = -1  # the newest merge when the limit was last reset
+        self._free_steps = 0  # that are not held, after a signal
 
     def after_step(self, is_leaving: bool) -> None:
-        state, runtime = self._core.state, self._runtime
+        """Decides whether training waits after this step, and logs the start of a wait."""
+        state = self._core.state
+        runtime = self._runtime
         self._free_steps = max(0, self._free_steps - 1)
-        awaited = "" if is_leaving or self._free_steps else commands.awaited(state)
-        # These chained comparisons log each wait only when it begins.
-        if awaited == "other learners" != runtime.waits.held_for:
+        awaited = "" if is_leaving or self._free_steps else holds.awaited(state)
+        is_new_wait = awaited != runtime.waits.held_for
+        if is_new_wait and awaited == "other learners":
             runtime.log.info(
-                f"waits until {commands.learners_needed(state)} learners have joined, as "
+                f"waits until {holds.learners_needed(state)} learners have joined, as "
                 "run.learners_min or run.quorum demands"
             )
-        elif awaited == "last merges" != runtime.waits.held_for:
+        elif is_new_wait and awaited == "last merges":
             runtime.log.info("waits for the last merges: the run has reached its length")
-        runtime.waits.held_for, self.is_active = awaited, bool(awaited)
+        runtime.waits.held_for = awaited
+        self.is_active = bool(awaited)
         self._since_seconds = runtime.host.monotonic()
 
     def wait(self, has_signal: bool) -> None:
         """Waits for one poll interval. After a signal, the loop gets H steps to act on it."""
-        core, runtime = self._core, self._runtime
+        core = self._core
+        runtime = self._runtime
         if has_signal:
-            self.is_active, self._free_steps = False, core.run.inner_steps + 1
+            self.is_active = False
+            self._free_steps = core.run.inner_steps + 1
             return
         runtime.wait(lambda: core.hold_action() != "wait", HOLD_POLL_SECONDS)
         self.is_active = core.hold() in ("wait", "copy")
         runtime.notify()
         if self._merge != core.state.step:
-            self._merge, self._limit_seconds = core.state.step, HOLD_SECONDS
+            self._merge = core.state.step
+            self._limit_seconds = HOLD_SECONDS
             self._since_seconds = runtime.host.monotonic()
         elif runtime.host.monotonic() - self._since_seconds > self._limit_seconds:
-            self.is_active, self._limit_seconds = False, 2 * self._limit_seconds
+            self.is_active = False  # lets one step through
+            self._limit_seconds *= 2
 
 
 class Idle:
@@ -84,7 +96,7 @@ class Idle:
         self.is_active = True
         self._runtime = runtime
         self._core = runtime.core
-        self._rate_share = rate_share  # of the last real step, for the outer cooldown
+        self._lr_fraction = rate_share  # of the last real step, for the outer cooldown
         state = self._core.state
         # The syncer of a run of 0.4 does not hear that a script has ended, and waits for tokens.
         is_heard = rules_of(state.rules).shares_by_speed
@@ -98,11 +110,12 @@ class Idle:
         runtime.log.info("waits for the last merges: the script has made its last step")
 
     def wait(self) -> None:
-        """Waits for one poll interval."""
-        core, runtime = self._core, self._runtime
+        """Waits for one poll interval, and copies, applies or makes an idle step if that is due."""
+        core = self._core
+        runtime = self._runtime
         if core.state.final:
             return
-        runtime.waits.held_for = commands.awaited(core.state)
+        runtime.waits.held_for = holds.awaited(core.state)
         if runtime.wait(self._has_action, HOLD_POLL_SECONDS) and core.hold() == "train":
             self.step()
         runtime.notify()
@@ -111,15 +124,29 @@ class Idle:
             runtime.waits.held_for = ""
 
     def _has_action(self) -> bool:
-        """Empty deltas in every round would soon make a learner that pauses count as hung."""
-        action, state = self._core.hold_action(), self._core.state
-        if action != "train" or state.refresh or not commands.has_nothing_to_offer(state):
+        """Whether there is something to do now. An empty delta counts only if it is needed.
+
+        Empty deltas in every round would soon make a learner that pauses count as hung.
+        """
+        action = self._core.hold_action()
+        state = self._core.state
+        needs_empty_delta = (
+            action == "train" and not state.refresh and holds.has_nothing_to_submit(state)
+        )
+        if not needs_empty_delta:
             return action != "wait"
         is_due = self._runtime.host.monotonic() - self._empty_seconds > EMPTY_DELTA_SECONDS
-        return is_due or self._answers_all or state.closing or state.settings.quorum > 1
+        is_needed_at_once = self._answers_all or state.closing or state.settings.quorum > 1
+        return is_due or is_needed_at_once
 
     def _has_waited_enough(self) -> bool:
-        state, now_seconds = self._core.state, self._runtime.host.monotonic()
+        """Whether to let the script go on without the final model.
+
+        A parting learner goes once its last work has had time to be merged. One that has stopped
+        early goes when no other learner has trained for long.
+        """
+        state = self._core.state
+        now_seconds = self._runtime.host.monotonic()
         if self._is_parting:
             is_merged = state.step - self._first_merge >= PARTING_CYCLES * len(state.fragments)
             return is_merged or now_seconds - self._began_seconds > PARTING_SECONDS_MAX
@@ -131,15 +158,18 @@ class Idle:
         return has_stopped and now_seconds - self._trained_seconds > DESERTED_SECONDS
 
     def step(self) -> None:
-        core, state = self._core, self._core.state
-        if is_empty := commands.has_nothing_to_offer(state):
+        """Makes one idle step, which counts tokens only if it is for an empty delta."""
+        core = self._core
+        state = self._core.state
+        is_empty = holds.has_nothing_to_submit(state)
+        if is_empty:
             self._empty_seconds = self._runtime.host.monotonic()
         core.step(
             tokens=self._tokens if is_empty else 0,
             loss=state.loss,
             cursor=state.cursor,
             step_seconds=state.step_seconds or 0.0,
-            rate_share=self._rate_share,
+            rate_share=self._lr_fraction,
             work=state.work,
         )
         self._runtime.notify()

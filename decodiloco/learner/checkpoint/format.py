@@ -77,7 +77,9 @@ def parse_part_name(name: str) -> tuple[str, Part]:
 
 def to_schema_1(optimizers: Sequence[Notes]) -> Notes | None:
     """The notes of unsharded optimizers in schema 1, or None if that would lose something."""
-    if len(optimizers) != 1 or optimizers[0]["shared"] or any(optimizers[0]["counters"]):
+    if len(optimizers) != 1:
+        return None
+    if optimizers[0]["shared"] or any(optimizers[0]["counters"]):
         return None
     (notes,) = optimizers
     tensors: Notes = {}
@@ -95,7 +97,10 @@ def to_schema_1(optimizers: Sequence[Notes]) -> Notes | None:
 
 
 def from_schema_1(notes: Notes, parameters: Mapping[str, torch.Tensor]) -> Notes:
-    """An optimizer's notes in schema 2. Schema 1 has no parameter shapes, so moments must fit."""
+    """Converts notes of schema 1 to an optimizer's notes in schema 2.
+
+    Schema 1 has no parameter shapes, so the moments must fit those of `parameters`.
+    """
     state: Notes = {}
     for name, fields in notes["tensors"].items():
         whole = tuple(parameters[name].shape)

@@ -2,15 +2,17 @@
 
 Nothing here communicates with other ranks.
 
-`ModelState` has what training changes in a model besides the trained parameters, for a learner's
-checkpoints. Buffers and frozen parameters count from the checkpoint at which their values are no
-longer those of the join. Version counters would miss a write through `.data`, as most EMAs make.
-Buffers outside the state dict are caches by torch's convention, and do not count.
+`InnerState` captures it for a checkpoint, reads it from one, and restores it. The *notes* describe
+the state and name its arrays; see `format`.
+
+`ModelState` has what training changes in a model besides the trained parameters. Buffers and frozen
+parameters count from the checkpoint at which their values are no longer those of the join. Version
+counters would miss a write through `.data`, as most EMAs make. Buffers outside the state dict are
+caches by torch's convention, and do not count.
 """
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,7 +30,7 @@ from decodiloco.errors import BlobCorrupt, DeviceFailed, ModelUnfit, warn
 from decodiloco.fragments.part import is_dtensor, local_tensor
 from decodiloco.fragments.trained_tensors import reshard, unwrapped_modules
 from decodiloco.fragments.untrained import is_unchecked, running_statistics
-from decodiloco.learner.checkpoint.capture import CapturedState, PinnedReserve, StateWriter
+from decodiloco.learner.checkpoint.capture import CapturedState, PinnedReserve
 from decodiloco.learner.checkpoint.format import (
     MOMENT_PREFIX,
     NOTES,
@@ -41,15 +43,20 @@ from decodiloco.learner.checkpoint.format import (
     to_schema_1,
 )
 from decodiloco.learner.checkpoint.optimizers import OptimizerState, empty_for, inner_optimizers
+from decodiloco.learner.checkpoint.random_states import (
+    RANDOM_PREFIX,
+    RandomStates,
+    capture_random,
+    read_random,
+)
 from decodiloco.learner.checkpoint.reader import StateReader
+from decodiloco.learner.checkpoint.writer import StateWriter
 from decodiloco.learner.device_link import DeviceLink, compute_device, first_line, synchronize
 from decodiloco.store.formats.tensors import RangeReader, TensorBlob, open_tensors
 from streams.codec import pack, unpack
 from streams.errors import Unreadable
 from streams.manifest import Manifest
 from streams.sanitize import describe_first_error, sanitize
-
-RANDOM_PREFIX = "random/"
 
 _ADVICE = "use an optimizer whose state is tensors, numbers, strings, and lists and dicts of them"
 _MALFORMED_ERRORS = (
@@ -71,62 +78,11 @@ _INCOMPLETE = object()
 
 
 @dataclass(frozen=True, slots=True)
-class RandomStates:
-    """The validated random states of torch, Python and numpy.
-
-    `accelerator` is None unless the writer had this kind of device.
-    """
-
-    cpu: torch.Tensor
-    accelerator: torch.Tensor | None
-    python: tuple[Any, ...]
-    numpy: tuple[Any, ...]
-
-    def restore(self, device: torch.device) -> None:
-        """Sets the global generators, first the only one that can refuse its state."""
-        if self.accelerator is not None:
-            getattr(torch, device.type).set_rng_state(self.accelerator, device)
-        torch.set_rng_state(self.cpu)
-        random.setstate(self.python)
-        np.random.set_state(self.numpy)
-
-
-def capture_random(device: torch.device) -> tuple[RawArrays, dict[str, Any]]:
-    """The states of the global generators, as arrays and as a part of the notes."""
-    version, python_keys, gauss = random.getstate()
-    kind, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
-    arrays: RawArrays = {
-        "random/torch": torch.get_rng_state().numpy(),
-        "random/python": np.array(python_keys, np.int64),
-        "random/numpy": np.asarray(keys, np.int64),
-    }
-    backend: Any = getattr(torch, device.type, None)
-    if hasattr(backend, "get_rng_state"):
-        arrays[RANDOM_PREFIX + device.type] = backend.get_rng_state(device).numpy()
-    return arrays, {
-        "python": [version, gauss],
-        "numpy": [str(kind), int(position), int(has_gauss), float(cached)],
-    }
-
-
-def read_random(arrays: RawArrays, notes: Mapping[str, Any], device: torch.device) -> RandomStates:
-    """The inverse of `capture_random`. Validates the states on scratch generators."""
-    cpu = torch.from_numpy(arrays["random/torch"])
-    torch.Generator().set_state(cpu)
-    version, gauss = notes["python"]
-    next_gauss = None if gauss is None else float(gauss)
-    python = (version, tuple(int(key) for key in arrays["random/python"]), next_gauss)
-    random.Random().setstate(python)
-    kind, position, has_gauss, cached = notes["numpy"]
-    numpy = (kind, arrays["random/numpy"].astype(np.uint32), position, has_gauss, cached)
-    np.random.RandomState().set_state(numpy)
-    stored = arrays.get(RANDOM_PREFIX + device.type)
-    return RandomStates(cpu, None if stored is None else torch.from_numpy(stored), python, numpy)
-
-
-@dataclass(frozen=True, slots=True)
 class LoadedState:
-    """State for one `restore`. `extra` and `model` are never borrowed; only rank 0 has `extra`."""
+    """A checkpoint as read, for one `restore`.
+
+    `extra` (its other arrays, on rank 0 only) and `model` are never taken from another learner.
+    """
 
     optimizers: list[OptimizerState]
     random: RandomStates | None
@@ -161,7 +117,8 @@ class InnerState:
         self._reserve = PinnedReserve(self._link)
         self._captured: WeakSet[CapturedState] = WeakSet()
         self._is_hooked = False  # whether the last step of every optimizer called its hooks
-        self._rank, self._ranks = rank, ranks
+        self._rank = rank
+        self._ranks = ranks
         self._has_warned = False
         if omitted := self._describe()[1].omitted:
             raise ModelUnfit(f"{omitted[0]}; {_ADVICE}")
@@ -172,14 +129,15 @@ class InnerState:
             optimizer.gate.end_step()
         self._is_hooked = not any(optimizer.gate.is_bypassed for optimizer in self._optimizers)
         # The next checkpoint reuses the pinned memory of the last, which must be free by then.
-        is_due = self._reserve.is_wanted and all(each.is_spooled for each in self._captured)
+        is_due = self._reserve.is_wanted and all(captured.is_spooled for captured in self._captured)
         if is_due and any(optimizer.state for optimizer in self._optimizers):
             self._reserve.prepare(self._describe()[1].tensors)
 
     def capture(self, is_last: bool = False) -> CapturedState:
-        """This rank's parts; of replicas only the first is copied.
+        """Captures this rank's part of the state for a checkpoint; of replicas only the first does.
 
-        They are copied later, if no step follows (`is_last`) or a hook can hold the next one up.
+        The tensors are copied later, if no step follows (`is_last`) or a hook can hold the next one
+        up.
         """
         notes, writer = self._describe()
         if writer.omitted and not self._has_warned:
@@ -194,19 +152,20 @@ class InnerState:
         for optimizer in self._optimizers:
             optimizer.gate.hold(captured.release)
         # Other devices, such as Apple's, must not be used by two threads.
-        shared = {torch.device("cpu"), *([self._link.device] if self._link.is_async else [])}
-        is_shared = all(tensor.device in shared for tensor in writer.tensors.values())
+        thread_safe = {torch.device("cpu"), *([self._link.device] if self._link.is_async else [])}
+        is_thread_safe = all(tensor.device in thread_safe for tensor in writer.tensors.values())
         # The host may read paged state only while no kernel runs (`is_paged`), so it is copied now.
         if writer.has_paged:
             synchronize(self._device)
-        if writer.has_paged or not (is_shared and (is_last or self._is_hooked)):
+        may_copy_later = is_thread_safe and (is_last or self._is_hooked)
+        if writer.has_paged or not may_copy_later:
             captured.release()
         return captured
 
     def read(
         self, store: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> LoadedState:
-        """Reads this rank's parts, and changes nothing.
+        """Reads and checks this rank's parts of a checkpoint, and changes nothing.
 
         `blobs` are the keys and manifests of the writer's ranks, in order; their number and
         sharding may differ from ours. Raises the store's errors, or BlobCorrupt with the reason
@@ -216,7 +175,8 @@ class InnerState:
         with _refuse_malformed():
             first = _read_notes(opened[0])
             described = self._optimizer_notes(first)
-            reader, states = StateReader(opened), []
+            reader = StateReader(opened)
+            states = []
             for optimizer, notes in zip(self._optimizers, described, strict=True):
                 for name in notes["state"]:
                     if notes["shapes"][name] != self._parameters[name].shape:
@@ -267,11 +227,13 @@ class InnerState:
             optimizer.reset()
 
     def _describe(self) -> tuple[Notes, StateWriter]:
-        writer, described = StateWriter(self._rank), []
+        """The notes of the optimizers, in the oldest schema that fits, and their writer."""
+        writer = StateWriter(self._rank)
+        described = []
         for optimizer in self._optimizers:
             optimizer.find_parameters()
             described.append(writer.describe(optimizer))
-        if self._rank:
+        if self._rank:  # only rank 0's notes describe the optimizers
             return {"schema": 2}, writer
         if writer.omitted:
             return {"schema": 2, "optimizers": described, "omitted": writer.omitted[0]}, writer
@@ -279,10 +241,11 @@ class InnerState:
         return notes or {"schema": 2, "optimizers": described}, writer
 
     def _optimizer_notes(self, notes: Notes) -> list[Notes]:
+        """Each optimizer's notes in schema 2. Raises BlobCorrupt if they are of other kinds."""
         kinds = [optimizer.kind for optimizer in self._optimizers]
         if notes["schema"] == 1 and [notes["optimizer"]] == kinds:
             return [from_schema_1(notes, self._parameters)]
-        if notes["schema"] == 2 and [each["kind"] for each in notes["optimizers"]] == kinds:
+        if notes["schema"] == 2 and [stored["kind"] for stored in notes["optimizers"]] == kinds:
             return list(notes["optimizers"])
         raise BlobCorrupt("moments of another kind of optimizer")
 
@@ -297,6 +260,7 @@ def _warn_omitted(what: str, problem: str) -> None:
 
 
 def _read_notes(blob: TensorBlob) -> Notes:
+    """Decodes the notes of one rank's blob, within limits on their size and depth."""
     if blob.size_bytes(NOTES) > NOTES_BYTES_MAX:
         raise ValueError(f"notes of {blob.size_bytes(NOTES)} bytes")
     notes: Notes = unpack(blob.read_raw(NOTES).tobytes(), NOTES_BYTES_MAX, NOTES_DEPTH_MAX)
@@ -304,12 +268,17 @@ def _read_notes(blob: TensorBlob) -> Notes:
 
 
 def _read_extra(blob: TensorBlob) -> RawArrays:
+    """The arrays that others have added to the checkpoint, such as residuals."""
     ours = (MOMENT_PREFIX, PART_PREFIX, RANDOM_PREFIX, NOTES)
     return {name: blob.read_raw(name) for name in blob.names if not name.startswith(ours)}
 
 
 @contextmanager
 def _refuse_malformed() -> Iterator[None]:
+    """Turns the errors that a malformed checkpoint causes in the block into BlobCorrupt.
+
+    A lack of memory becomes DeviceFailed instead.
+    """
     try:
         yield
     except _MALFORMED_ERRORS as error:
@@ -330,22 +299,35 @@ class ModelState:
         self._registered = {"the `state` of join": state} if has_state else {}
         self.is_late = False  # the run had merges at the join
         self._is_restored = False
-        self._model, self._unchecked = model, unchecked
-        self._trained = {id(each): each.shape for each in model.parameters() if each.requires_grad}
+        self._model = model
+        self._unchecked = unchecked
+        self._trained = {
+            id(parameter): parameter.shape
+            for parameter in model.parameters()
+            if parameter.requires_grad
+        }
         self._changed = set(running_statistics(model))  # known without waiting for a device
         self._joined = {name: fingerprint(tensor) for name, tensor in self._watched()}
         self._warnings: set[str] = set()
 
     def describe(self, writer: StateWriter) -> Notes:
-        """The notes of what has changed. The writer gets copies: the next forward pass writes."""
-        found = [name for name, tensor in self._watched() if self._differs(name, tensor)]
-        self._changed.update(found)
-        values: dict[str, Any] = {x: each for x, each in self._tensors() if x in self._changed}
-        large = [name for name, each in values.items() if self._is_base(name, each)]
+        """The notes of what training has changed. Warns of what is left out, or is not merged.
+
+        The writer gets copies, since the next forward pass may write to the tensors.
+        """
+        newly_changed = [name for name, tensor in self._watched() if self._differs(name, tensor)]
+        self._changed.update(newly_changed)
+        values: dict[str, Any] = {
+            name: tensor for name, tensor in self._tensors() if name in self._changed
+        }
+        large = [name for name, tensor in values.items() if self._is_base(name, tensor)]
         problem = "and checkpoints leave it out for its size; list it in run.unchecked_tensors"
         self._warn(large, f"changes in training, {problem} to keep it")
-        values |= {name: each.get_extra_state() for name, each in self._with_extra_state().items()}
-        notes, unfit = {}, []
+        values |= {
+            name: owner.get_extra_state() for name, owner in self._with_extra_state().items()
+        }
+        notes = {}
+        unfit = []
         for name in (name for name in values if name not in large):
             try:
                 described = writer.copy_of(values[name], name)
@@ -361,17 +343,22 @@ class ModelState:
         )
         if self.is_late and not self._is_restored:
             problem = "but no checkpoint of this learner had it: it began with the script's values"
-            self._warn(found, f"changes in training, {problem}")
+            self._warn(newly_changed, f"changes in training, {problem}")
         self._warn(
-            [name for name in found if name in notes and not is_unchecked(name, self._unchecked)],
+            [
+                name
+                for name in newly_changed
+                if name in notes and not is_unchecked(name, self._unchecked)
+            ],
             "changes in training. Each learner keeps its own in its checkpoints; it is neither "
             "merged nor exported, so save it from your script",
         )
         return notes
 
     def build(self, reader: StateReader, notes: Notes) -> dict[str, Any]:
-        """What the notes describe; `_INCOMPLETE` if a rank has not stored its part."""
-        tensors, values = dict(self._tensors()), dict[str, Any]()
+        """The values that the notes describe; `_INCOMPLETE` where a rank's part is missing."""
+        tensors = dict(self._tensors())
+        values = dict[str, Any]()
         for name, described in notes.items():
             like = tensors.get(name, torch.empty(0, device="cpu"))
             try:
@@ -381,11 +368,14 @@ class ModelState:
         return values
 
     def restore(self, values: Mapping[str, Any]) -> None:
-        """Writes in place where the shape allows it."""
-        tensors, extra, lost = dict(self._tensors()), self._with_extra_state(), []
+        """Writes the values from `build` into the model, in place where the shape allows it."""
+        tensors = dict(self._tensors())
+        extra = self._with_extra_state()
+        lost = []
         modules = dict(unwrapped_modules(self._model))
         for name, value in values.items():
-            live, key = tensors.get(name), name.rpartition(".")[2]
+            live = tensors.get(name)
+            key = name.rpartition(".")[2]
             buffers = modules.get(name.removesuffix(key), nn.Module())._buffers
             if name in extra and value is not _INCOMPLETE:
                 extra[name].set_extra_state(value)
@@ -402,8 +392,10 @@ class ModelState:
         self._warn(lost, "of the checkpoint does not fit or is NaN, and keeps the script's values")
 
     def _differs(self, name: str, tensor: torch.Tensor) -> bool:
+        """Whether the tensor has other values than at the join. A mere cast does not count."""
         now = fingerprint(tensor)
-        if name in self._joined and (dtype := self._joined[name][0]) != now[0]:
+        dtype = self._joined[name][0] if name in self._joined else now[0]
+        if dtype != now[0]:
             # A cast is no training. After one to a wider type, the narrower holds all values.
             values = local_tensor(tensor)
             if isinstance(tensor, nn.Parameter) or values.to(dtype).to(values).equal(values):
@@ -420,7 +412,8 @@ class ModelState:
         return isinstance(tensor, nn.Parameter) and not is_kept
 
     def _watched(self) -> list[tuple[str, torch.Tensor]]:
-        return [(name, each) for name, each in self._tensors() if name not in self._changed]
+        """The untrained tensors that are not yet known to have changed."""
+        return [(name, tensor) for name, tensor in self._tensors() if name not in self._changed]
 
     def _tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         """The untrained tensors, tied ones once.
@@ -431,14 +424,15 @@ class ModelState:
         seen = set(self._trained)
         for prefix, module in unwrapped_modules(self._model):
             caches = getattr(module, "_non_persistent_buffers_set", ())
-            for key, each in (*module._parameters.items(), *module._buffers.items()):
-                if each is None or id(each) in seen or key in caches:
+            for key, tensor in (*module._parameters.items(), *module._buffers.items()):
+                if tensor is None or id(tensor) in seen or key in caches:
                     continue
-                seen.add(id(each))
-                if type(each) in (torch.Tensor, nn.Parameter) or is_dtensor(each):
-                    yield prefix + key, each
+                seen.add(id(tensor))
+                if type(tensor) in (torch.Tensor, nn.Parameter) or is_dtensor(tensor):
+                    yield prefix + key, tensor
 
     def _with_extra_state(self) -> dict[str, Any]:
+        """The registered state, and the modules that can both get and set extra state, by name."""
         return self._registered | {
             f"{prefix}get_extra_state()": module
             for prefix, module in unwrapped_modules(self._model)
@@ -447,6 +441,7 @@ class ModelState:
         }
 
     def _warn(self, names: Sequence[str], problem: str) -> None:
+        """Warns of each problem once, with the first of these names."""
         if names and problem not in self._warnings:
             self._warnings.add(problem)
             warn(f"{sanitize(names[0][:300])} ({len(names)} in all) {problem}")

@@ -1,4 +1,9 @@
-"""What a learner knows about torch optimizers: where their state is, and how to set or reset it."""
+"""What a learner knows about torch optimizers: where their state is, and how to set or reset it.
+
+State is in `optimizer.state`, by parameter or *shared* by all, and in *counters*: entries of
+`param_groups` that a step changes. *Fresh* state is what the optimizer's constructor made. *Paged*
+state is that of bitsandbytes, in managed memory.
+"""
 
 from __future__ import annotations
 
@@ -73,10 +78,12 @@ class GroupCounters:
                 groups[index][key] = value
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """Remembers each group's entries, to compare them after the step."""
         entries = map(_entries, optimizer.param_groups)
         self._before.append([(_copied(group), _stamp(group)) for group in entries])
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        """Takes each entry that the step has changed for a counter, and keeps its earlier value."""
         for index, (values, stamps) in enumerate(self._before.pop()):
             for key, stamp in _stamp(_entries(optimizer.param_groups[index])).items():
                 if stamp != stamps.get(key, _ABSENT):
@@ -84,6 +91,7 @@ class GroupCounters:
 
 
 def _entries(group: Group) -> Group:
+    """The entries of a parameter group that may be counters."""
     return {key: value for key, value in group.items() if key not in _NOT_STATE}
 
 
@@ -97,7 +105,10 @@ def _copied(value: Any) -> Any:
 
 
 def _stamp(value: Any) -> Any:
-    """Differs after a value is changed. Reads no tensor, which would wait for its device."""
+    """A stand-in for a value that differs once the value is changed.
+
+    It reads no tensor, which would wait for its device.
+    """
     if isinstance(value, torch.Tensor):
         return id(value), value._version
     if isinstance(value, dict):
@@ -117,20 +128,27 @@ class StepGate:
 
     def hold(self, release: Callable[[], None]) -> None:
         """Calls this method before the next step, unless its object is gone."""
-        self._releases = [*(each for each in self._releases if each()), WeakMethod(release)]
+        self._releases = [
+            *(earlier for earlier in self._releases if earlier()),
+            WeakMethod(release),
+        ]
 
     def open(self) -> None:
         """Calls the methods that were passed to `hold`."""
         while self._releases:
-            if release := self._releases.pop()():
+            release = self._releases.pop()()  # None if its object is gone
+            if release:
                 release()
 
     def before_step(self, *_: Any) -> None:
+        """The optimizer's pre hook: opens the gate."""
         self._has_stepped = True
         self.open()
 
     def end_step(self) -> None:
-        self.is_bypassed, self._has_stepped = not self._has_stepped, False
+        """Notes whether the step that has just ended called `before_step`."""
+        self.is_bypassed = not self._has_stepped
+        self._has_stepped = False
 
 
 # An optimizer can join again, and is then no longer as its constructor left it.
@@ -152,7 +170,8 @@ class InnerOptimizer:
 
     def __init__(self, optimizer: Optimizer, parameters: Mapping[str, torch.Tensor]) -> None:
         self.kind = type(optimizer).__name__
-        self._optimizer = optimizer = _unwrapped(optimizer)
+        optimizer = _unwrapped(optimizer)
+        self._optimizer = optimizer
         self._layout = parameters
         self._is_builtin = type(optimizer).__module__.startswith("torch.optim.")
         # Also Adafactor and Muon, which name the package as their module.
@@ -165,7 +184,8 @@ class InnerOptimizer:
                     "not train; give it only parameters that require gradients"
                 )
         if optimizer not in _first_seen:
-            counters, gate = GroupCounters(), StepGate()
+            counters = GroupCounters()
+            gate = StepGate()
             if hasattr(optimizer, "_optimizer_step_pre_hooks"):
                 untraced: Any = torch.compiler.disable
                 optimizer.register_step_pre_hook(untraced(gate.before_step))
@@ -223,6 +243,7 @@ class InnerOptimizer:
         return empty_for(parameter, dtype, shape, "cpu" if is_staged else None)
 
     def _is_staged(self, parameter: torch.Tensor, key: str, live: Any) -> bool:
+        """Whether restored state of this key first goes to the host, for `place` to move."""
         is_dense = isinstance(live, torch.Tensor) and live.ndim > 0 and not live.is_sparse
         return is_gpu(parameter.device) and (is_dense or self._may_page(key))
 
@@ -237,10 +258,12 @@ class InnerOptimizer:
             if self._is_builtin or any("params" in counters for counters in loaded.counters):
                 raise ValueError(f"counters that {self.kind} does not have")
         for name, parameter in self.parameters.items():
-            fields, group = loaded.state.get(parameter), self._groups[id(parameter)]
+            fields = loaded.state.get(parameter)
+            group = self._groups[id(parameter)]
             for kind, option, key in _OPTIONAL_STATE:
                 is_needed = isinstance(self._optimizer, kind) and group.get(option)
-                if fields and is_needed and key not in fields:
+                is_missing = fields and key not in fields
+                if is_needed and is_missing:
                     raise ValueError(f"{name}: no {key}, which {option} needs")
 
     def get(self) -> OptimizerState:
@@ -262,11 +285,13 @@ class InnerOptimizer:
         are kept because nothing frees them. The tensors of other optimizers may be master weights.
         """
         for parameter in self.parameters.values():
-            fields, replaced = self.state.get(parameter, {}), before.state.pop(parameter, {})
+            fields = self.state.get(parameter, {})
+            replaced = before.state.pop(parameter, {})
             for key, new in fields.items():
                 into = replaced.get(key)
                 is_staged = self._is_staged(parameter, key, into) and torch.is_tensor(new)
-                if not (_is_like(into, new) and (self._is_of_torch or is_paged(into))):
+                keeps_tensor = _is_like(into, new) and (self._is_of_torch or is_paged(into))
+                if not keeps_tensor:
                     if not (is_staged and new.shape == parameter.shape):
                         continue
                     optimizer: Any = self._optimizer
@@ -290,12 +315,13 @@ class InnerOptimizer:
         if not (self.gate.is_bypassed and self._is_of_torch):
             return False
         values = (value for fields in self.state.values() for value in fields.values())
-        return all(isinstance(each, torch.Tensor) and not each.is_sparse for each in values)
+        return all(isinstance(value, torch.Tensor) and not value.is_sparse for value in values)
 
     def reset(self) -> None:
         """Makes the next step that of a new optimizer with the same hyperparameters."""
         self._counters.set(self._optimizer.param_groups, ())
-        kind, defaults = type(self._optimizer), self._optimizer.defaults
+        kind = type(self._optimizer)
+        defaults = self._optimizer.defaults
         if kind in (Adam, AdamW, Adagrad) or self._may_be_graphed():
             # In place: `replay retrain` compares checkpoints that hold Adam's zeros.
             initial = {"sum": defaults.get("initial_accumulator_value", 0)}
@@ -323,8 +349,9 @@ def inner_optimizers(
     given: Sequence[Optimizer], parameters: Mapping[str, torch.Tensor]
 ) -> list[InnerOptimizer]:
     """The given optimizers and those inside them, each once. Raises ModelUnfit."""
-    found: list[InnerOptimizer] = []
-    pending, seen = list(given), set()
+    wrapped: list[InnerOptimizer] = []
+    pending = list(given)
+    seen = set()
     for optimizer in pending:
         if id(optimizer) in seen:
             continue
@@ -332,18 +359,19 @@ def inner_optimizers(
         _check_kind(optimizer)
         pending += _nested(optimizer)
         # A proxy has the same `state` as the optimizer behind it, which must be stored only once.
-        if not any(optimizer.state is other.state for other in found):
-            found.append(InnerOptimizer(optimizer, parameters))
-    if not any(optimizer.parameters for optimizer in found):
-        kinds = " or ".join(optimizer.kind for optimizer in found) or "any optimizer"
+        if not any(optimizer.state is other.state for other in wrapped):
+            wrapped.append(InnerOptimizer(optimizer, parameters))
+    if not any(optimizer.parameters for optimizer in wrapped):
+        kinds = " or ".join(optimizer.kind for optimizer in wrapped) or "any optimizer"
         raise ModelUnfit(
             f"none of the model's parameters is held by {kinds}; build the optimizer after "
             "wrapping or sharding the model, and pass float32 copies that it trains as masters="
         )
-    return found
+    return wrapped
 
 
 def _check_kind(optimizer: Optimizer) -> None:
+    """Raises ModelUnfit unless this is an optimizer whose state a checkpoint can hold."""
     kind = type(optimizer).__name__
     if not (hasattr(optimizer, "param_groups") and hasattr(optimizer, "state")):
         raise ModelUnfit(f"{kind} is not an optimizer; pass a torch.optim.Optimizer or a list")
@@ -379,7 +407,7 @@ def _unwrapped(optimizer: Optimizer) -> Optimizer:
 
 
 def is_paged(holder: object) -> bool:
-    """Whether it is an optimizer of bitsandbytes with state in managed memory, or such a tensor.
+    """Whether this is an optimizer of bitsandbytes with paged state, or a tensor of such state.
 
     That looks like a CPU tensor, but under WSL the host may touch it only while no kernel runs.
     """
@@ -389,8 +417,9 @@ def is_paged(holder: object) -> bool:
 def empty_for(
     parameter: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...], device: str | None = None
 ) -> torch.Tensor:
-    """Sharded like the parameter in the dimensions that have its size, replicated in others.
+    """An empty tensor for a parameter's state, on its device and sharded to match.
 
+    It is sharded like the parameter in the dimensions that have its size, and replicated in others.
     `device` applies only to the parameter's own shape: other state is small.
     """
     if shape == parameter.shape:  # fused kernels need the same strides
@@ -435,23 +464,27 @@ def _fresh_state(optimizer: Optimizer) -> FreshState:
 
 
 def _is_like(first: Any, second: Any) -> bool:
+    """Whether both are dense tensors of the same kind, shape and dtype."""
     pair = first, second
-    if not all(isinstance(each, torch.Tensor) and not each.is_sparse for each in pair):
+    if not all(isinstance(value, torch.Tensor) and not value.is_sparse for value in pair):
         return False
-    return len({(is_dtensor(each), each.shape, each.dtype) for each in pair}) == 1
+    return len({(is_dtensor(value), value.shape, value.dtype) for value in pair}) == 1
 
 
 def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
+    """Whether the value is a tensor that equals the parameter, in the value's dtype."""
     if not isinstance(value, torch.Tensor) or value.is_sparse or value.device != parameter.device:
         return False
     return torch.equal(local_tensor(value), local_tensor(parameter).to(value.dtype))
 
 
 def _maker(parameter: torch.Tensor, value: Any, is_copy: bool) -> Callable[[], Any] | None:
+    """A function that makes this value anew; None if no constructor would have made it."""
     if not isinstance(value, torch.Tensor):
         if isinstance(value, SCALARS):
             return lambda: value
-        return type(value) if type(value) in (list, tuple, dict) and not value else None
+        is_empty_container = type(value) in (list, tuple, dict) and not value
+        return type(value) if is_empty_container else None
     dtype, shape = value.dtype, tuple(value.shape)
     if is_copy:
         return lambda: parameter.detach().to(dtype, copy=True)

@@ -1,4 +1,7 @@
-"""Reads one rank's optimizer state from the blobs of a checkpoint of any number of ranks."""
+"""Reads one rank's optimizer state from the blobs of a checkpoint of any number of ranks.
+
+The *notes* describe the state, and name the arrays that hold its tensors; see `format`.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class _Source:
 
 
 class StateReader:
-    """`build` allocates tensors; `fill` then reads each needed chunk once.
+    """Rebuilds state from notes: `build` allocates tensors, `fill` reads each needed chunk once.
 
     Malformed notes raise Python's and torch's own errors.
     """
@@ -76,12 +79,13 @@ class StateReader:
                 self._pending.pop(source)(reader)
 
     def value(self, described: Any, allocate: Allocate) -> Any:
-        """Like `build`, for one value of the notes."""
+        """The value that one entry of the notes describes. Its tensors are empty before `fill`."""
         match described:
             case ["tensor", name, dtype, shape]:
                 return self._tensor(name, DTYPES[dtype], shape, allocate)
             case ["sparse", shape, is_coalesced, indices, values]:
-                indices, values = self.value(indices, allocate), self.value(values, allocate)
+                indices = self.value(indices, allocate)
+                values = self.value(values, allocate)
                 # The indices must have their values before torch can check them.
                 self.fill()
                 return torch.sparse_coo_tensor(
@@ -100,7 +104,10 @@ class StateReader:
     def _tensor(
         self, name: str, dtype: torch.dtype, shape: tuple[int, ...], allocate: Allocate
     ) -> torch.Tensor:
-        """Uses each array once and checks its size first, so the blobs bound the allocation."""
+        """Allocates a stored tensor, and plans the reads that `fill` it with this rank's part.
+
+        It uses each array once and checks its size first, so the blobs bound the allocation.
+        """
         sources = self._parts.pop(name, {})
         if name in self._whole:
             sources = {Part((0,) * len(shape), shape): self._whole.pop(name)}
@@ -112,9 +119,11 @@ class StateReader:
             if self._blobs[source.rank].size_bytes(source.name) != part.elements * dtype.itemsize:
                 raise ValueError(f"{source.name} has the wrong size")
         tensor = allocate(dtype, shape)
-        own, covered = part_of(tensor), []
+        own = part_of(tensor)
+        covered = []
         for part, source in sources.items():
-            if (both := own.overlap(part)) is not None:
+            both = own.overlap(part)
+            if both is not None:
                 covered.append(both.within(own))
                 into = local_tensor(tensor)[both.within(own).slices]
                 self._pending[source] = partial(
@@ -135,7 +144,9 @@ def _copy_rows(
 ) -> None:
     """Copies a part of a stored array of this shape, about one chunk at a time."""
     if not shape:
-        shape, wanted, into = (1,), Part((0,), (1,)), into.unsqueeze(0)
+        shape = (1,)
+        wanted = Part((0,), (1,))
+        into = into.unsqueeze(0)
     row_bytes = math.prod(shape[1:]) * dtype.itemsize
     start = wanted.start[0] * row_bytes
     for rows in torch.split(into, max(1, CHUNK_BYTES // row_bytes)):

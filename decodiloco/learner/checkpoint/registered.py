@@ -46,17 +46,20 @@ class RegisteredState:
         self, model: nn.Module, entries: dict[str, Any], averages: Collection[str] | None = None
     ) -> None:
         self._declared = averages
-        self.entries, self.is_restored = entries, False
+        self.entries = entries
+        self.is_restored = False
         self.plateaus: list[Any] = []  # schedulers, which the session registers itself
         self.lowest_loss = math.inf  # of the evaluations that these entries have seen
         self._model = model
         reshard(model)
-        self.trained = trained = [each for each in model.parameters() if each.requires_grad]
+        trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        self.trained = trained
         self.left_out = {*map(address, trained)} - {0}  # these come from the run
         whole = model.state_dict(keep_vars=True) if entries else {}
-        self._orders = [_weights(each) for each in (whole, [*model.parameters()], trained)]
-        for name, each in entries.items():
-            if self._read(each) is None and hasattr(each, "__slots__"):
+        # The sequences of the model's tensors that a copy may follow.
+        self._orders = [_weights(order) for order in (whole, [*model.parameters()], trained)]
+        for name, entry in entries.items():
+            if self._read(entry) is None and hasattr(entry, "__slots__"):
                 raise UsageError(f"join: state[{name!r}] cannot be read; give it a state_dict")
         for name in averages or ():
             if name not in entries or not self._pairs(name):
@@ -66,10 +69,13 @@ class RegisteredState:
                 )
 
     def get_extra_state(self) -> Any:
+        """All that is registered, as lists and dicts of live tensors and numbers."""
         return [self._read(self.entries), self._read(self.plateaus), self.lowest_loss]
 
     def set_extra_state(self, stored: Any) -> None:
-        self.is_restored, self.lowest_loss = True, stored[-1]
+        """Restores what `get_extra_state` has given."""
+        self.is_restored = True
+        self.lowest_loss = stored[-1]
         _write([self.entries, self.plateaus], stored)
 
     def addresses(self) -> set[int]:
@@ -78,42 +84,52 @@ class RegisteredState:
         return {0, *self.left_out, *map(address, tensors)}
 
     def numbers(self) -> list[float]:
-        found = leaves(self.get_extra_state()[:-1])
-        return [float(x) for x in found if isinstance(x, int | float) or _shape(x) == ()]
+        """The numbers and scalar tensors among the entries and schedulers."""
+        values = leaves(self.get_extra_state()[:-1])
+        return [
+            float(leaf) for leaf in values if isinstance(leaf, int | float) or _shape(leaf) == ()
+        ]
 
     def has_best(self) -> bool:
         """Whether an entry keeps the best result, by its name or its value."""
         read = self._read(self.entries)
         others = [*leaves(read, without=BEST_NAME)]
-        values = (abs(each) for each in others if isinstance(each, float))
+        values = (abs(leaf) for leaf in others if isinstance(leaf, float))
         return len(others) < len([*leaves(read)]) or abs(self.lowest_loss) in values
 
     def copies(self) -> dict[str, Pairs]:
-        """By entry: the declared averages, or else all but best weights, which stay its own."""
+        """The entries that are copies of the weights, each paired with the model's tensors.
+
+        These are the declared averages, or else all but the best weights, which stay as they are.
+        """
         names = self.entries if self._declared is None else self._declared
         return {name: pairs for name in names if (pairs := self._pairs(name))}
 
     def averages(self) -> dict[str, torch.Tensor]:
         """The `copies` and the counters beside them, which all learners agree on at the end."""
-        found = {}
+        averages = {}
         for name, pairs in self.copies().items():
-            counters = (each for each in self._leaves(name) if _shape(each) == ())
-            for index, each in enumerate([*(own for own, _ in pairs), *counters]):
-                found[f"{AVERAGE_PREFIX}{name}/{index}"] = each.detach()
-        return {name: each for name, each in found.items() if not is_dtensor(each)}
+            counters = (tensor for tensor in self._leaves(name) if _shape(tensor) == ())
+            for index, tensor in enumerate([*(own for own, _ in pairs), *counters]):
+                averages[f"{AVERAGE_PREFIX}{name}/{index}"] = tensor.detach()
+        return {name: tensor for name, tensor in averages.items() if not is_dtensor(tensor)}
 
     def _pairs(self, name: str) -> Pairs:
+        """An entry's tensors, each with the model's that it copies; empty if it is no copy."""
         own = _weights(self._leaves(name))
         # A single tensor may have a parameter's shape by chance, so it takes two if the model has
         # two.
-        for order in self._orders if len(own) >= min(2, len(self._orders[-1])) else ():
-            shapes = [each.shape for each in own[: len(order)]]  # a backup may follow
+        if len(own) < min(2, len(self._orders[-1])):
+            return []
+        for order in self._orders:
+            shapes = [tensor.shape for tensor in own[: len(order)]]  # a backup may follow
             for first in range(len(order) - len(shapes) + 1):  # it may be of a part of the model
-                if [each.shape for each in order[first : first + len(shapes)]] == shapes:
+                if [tensor.shape for tensor in order[first : first + len(shapes)]] == shapes:
                     return [*zip(own, order[first:], strict=False)]
         return []
 
     def _leaves(self, name: str) -> list[Any]:
+        """An entry's leaves; without those under "best" names, unless averages are declared."""
         without = BEST_NAME if self._declared is None else None
         return [*leaves(self._read({name: self.entries[name]}), without)]
 
@@ -131,12 +147,12 @@ class RegisteredState:
         if isinstance(value, Path):  # such as the file of the best model
             return {PATH: str(value)}
         members = value.state_dict() if hasattr(value, "load_state_dict") else value
-        read = {key: self._read(each, depth + 1) for key, each in _members(members)}
+        read = {key: self._read(member, depth + 1) for key, member in _members(members)}
         if isinstance(members, list | tuple | deque | set):
             return (tuple if isinstance(members, tuple) else list)(read.values())
         if isinstance(value, Mapping):
             return read
-        return read | {KIND: type(value).__name__} if read else None
+        return (read | {KIND: type(value).__name__}) if read else None
 
 
 def _members(value: Any) -> list[tuple[Any, Any]]:
@@ -144,10 +160,11 @@ def _members(value: Any) -> list[tuple[Any, Any]]:
     if isinstance(value, list | tuple | deque | set):
         return [*enumerate(value)]
     items = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
-    return [(_stored_key(key, at), each) for at, (key, each) in enumerate(items.items())]
+    return [(_stored_key(key, at), member) for at, (key, member) in enumerate(items.items())]
 
 
 def _stored_key(key: Any, index: int) -> Any:
+    """The form in which a dict's key is stored; its position, if it has no other."""
     if isinstance(key, Path):
         return f"{PATH}{key}"
     return key if isinstance(key, SCALARS) else f"{INDEX}{index}"
@@ -158,9 +175,9 @@ def leaves(value: Any, without: re.Pattern[str] | None = None) -> Iterator[Any]:
     if not isinstance(value, Mapping | list | tuple):
         yield value
         return
-    for key, each in _members(value):
+    for key, member in _members(value):
         if not (without and without.search(str(key))):
-            yield from leaves(each, without)
+            yield from leaves(member, without)
 
 
 def largest(pairs: Pairs) -> tuple[torch.Tensor, torch.Tensor]:
@@ -175,7 +192,8 @@ def address(tensor: torch.Tensor) -> int:
 
 
 def _weights(value: Any) -> list[torch.Tensor]:
-    return [x for x in leaves(value) if _shape(x) and x.is_floating_point()]
+    """The floating-point tensors, other than scalars, in nested dicts and lists."""
+    return [leaf for leaf in leaves(value) if _shape(leaf) and leaf.is_floating_point()]
 
 
 def _shape(value: Any) -> torch.Size | None:
@@ -201,7 +219,7 @@ def _write(live: Any, stored: Any) -> Any:
     elif isinstance(live, np.ndarray):
         return np.array(stored, live.dtype)
     elif isinstance(live, list | tuple | deque | set) and isinstance(stored, list | tuple):
-        items = [*map(_write, live, stored), *(_write(None, x) for x in stored[len(live) :])]
+        items = [*map(_write, live, stored), *(_write(None, item) for item in stored[len(live) :])]
         if isinstance(live, tuple):
             return type(live)(*items) if hasattr(live, "_fields") else tuple(items)
         live.clear()
@@ -216,14 +234,15 @@ def _write(live: Any, stored: Any) -> Any:
 
 
 def _write_members(members: MutableMapping[Any, Any], stored: dict[Any, Any]) -> None:
+    """Restores the items of a dict, or the attributes of an object, from their stored form."""
     keys = {_stored_key(key, at): key for at, key in enumerate(members)}
-    for short in (each for each in stored if each != KIND):
-        if short not in keys and str(short).startswith(INDEX):
+    for stored_key in (name for name in stored if name != KIND):
+        if stored_key not in keys and str(stored_key).startswith(INDEX):
             _warn_of_loss("key of a dict")
             continue
-        is_path = str(short).startswith(PATH)
-        key = Path(short.removeprefix(PATH)) if is_path else keys.get(short, short)
-        members[key] = _write(members.get(key), stored[short])
+        is_path = str(stored_key).startswith(PATH)
+        key = Path(stored_key.removeprefix(PATH)) if is_path else keys.get(stored_key, stored_key)
+        members[key] = _write(members.get(key), stored[stored_key])
 
 
 def _warn_of_loss(kind: str) -> None:

@@ -3,6 +3,9 @@
 Under `uses_disk`, a checkpoint is written to the disk and announced by `CheckpointWritten`. Now and
 then the newest is copied to the store and announced by `CheckpointStored`. Otherwise every
 checkpoint goes straight to the store.
+
+`state.checkpointing` is true from a checkpoint's capture until it is written. A *draft* is one that
+waits to be announced. Each `on_` function returns the state after one local event.
 """
 
 from __future__ import annotations
@@ -37,31 +40,36 @@ def uses_disk(state: LearnerState) -> bool:
 
 
 def inherit(state: LearnerState) -> LearnerState:
-    """A fork's first checkpoints: those of the parent, as of each learner's step 0."""
+    """Gives a fork its first checkpoints: those of the parent, as of each learner's step 0."""
 
-    def record(name: str, found: ParentCheckpoint) -> CheckpointRecord:
-        first, *parts = found.manifests
+    def record(name: str, of_parent: ParentCheckpoint) -> CheckpointRecord:
+        first, *parts = of_parent.manifests
         return CheckpointRecord(name, 0, state.step, first, (), tuple(parts), position=1)
 
     inherited = state.opening.inherited
-    stored = {name: record(name, each.stored) for name, each in inherited.items() if each.stored}
+    stored = {
+        name: record(name, learner.stored) for name, learner in inherited.items() if learner.stored
+    }
     own = inherited.get(state.learner)
     recorded = record(own.id, own.on_disk) if own and own.on_disk else None
     return replace(state, checkpoints=stored, disk=replace(state.disk, recorded=recorded))
 
 
 def is_due(state: LearnerState) -> bool:
-    """Whether to checkpoint. It takes a new merge, so that a stalled run does not pile them up."""
-    if state.learner_step - state.checkpointed_step < state.opening.run.checkpoint_steps:
+    """Whether it is time for a checkpoint: after enough steps, training time and a new merge."""
+    steps_since = state.learner_step - state.checkpointed_step
+    if steps_since < state.opening.run.checkpoint_steps:
         return False
     disk = state.disk
-    if uses_disk(state) and disk.since_seconds < TIME_PER_WRITING_TIME * disk.write_seconds:
-        return False
-    if uses_disk(state) and state.learner_step - state.checkpointed_step < _spaced_steps(state):
-        return False
+    if uses_disk(state):
+        if disk.since_seconds < TIME_PER_WRITING_TIME * disk.write_seconds:
+            return False
+        if steps_since < _spaced_steps(state):
+            return False
     # The run asks for all checkpoints.
     if state.opening.run.retention.keep_checkpoints == 0:
         return True
+    # It takes a merge since the last checkpoint, so that a stalled run does not pile them up.
     steps = [draft.record.step for draft in state.drafted_checkpoints]
     if isinstance(state.in_flight, CheckpointStored | CheckpointWritten):
         steps.append(state.in_flight.step)
@@ -71,7 +79,10 @@ def is_due(state: LearnerState) -> bool:
 
 
 def must_prove_alive(state: LearnerState) -> bool:
-    """A lost learner with no pending message sends a checkpoint, as no round may be open."""
+    """Whether to checkpoint only to show the syncer that this learner is alive.
+
+    A lost learner with no pending message sends a checkpoint, as no round may be open.
+    """
     # Without a disk the proof is an upload, for which a second checkpoint is of no use.
     is_uploading = state.disk.has_failed and is_under_way(state)
     return _needs_message(state) and not is_uploading
@@ -83,27 +94,51 @@ def is_under_way(state: LearnerState) -> bool:
 
 
 def disk_commands(state: LearnerState) -> Iterator[UploadCheckpoint | PruneDisk]:
-    """Background commands. Pruning waits for a write, whose blobs have no name yet."""
-    if not state.incarnation or state.ended_by or state.closed or not uses_disk(state):
+    """Yields the background commands for the disk's checkpoints: an upload, and a pruning."""
+    is_in_open_run = state.incarnation and not state.ended_by and not state.closed
+    if not (is_in_open_run and uses_disk(state)):
         return
     if _is_upload_due(state):
         assert state.disk.newest is not None
         yield UploadCheckpoint(state.disk.newest)
     present = state.disk.present
     # Between two checkpoints the disk has only the newest, which is needed.
-    if not state.checkpointing and present != (state.disk.newest,) and present != ():
+    may_have_unneeded = present != (state.disk.newest,) and present != ()
+    # Pruning waits for a write, whose blobs have no name yet.
+    if may_have_unneeded and not state.checkpointing:
         needed = _needed(state)
         if present is None or any(record not in needed for record in present):
             yield PruneDisk(needed)
 
 
+def on_captured(state: LearnerState, event: local.CheckpointCaptured) -> LearnerState:
+    """Notes that a checkpoint is being written, and starts timing it."""
+    disk = replace(state.disk, write_seconds=0.0, since_seconds=0.0)
+    return replace(state, checkpointing=True, checkpointed_step=event.learner_step, disk=disk)
+
+
+def on_capture_timed(state: LearnerState, event: local.CaptureTimed) -> LearnerState:
+    """Adds the pause of training to the time that the checkpoint has cost."""
+    seconds = state.disk.write_seconds + event.seconds
+    return replace(state, disk=replace(state.disk, write_seconds=seconds))
+
+
+def on_failed(state: LearnerState) -> LearnerState:
+    """Ends the checkpoint under way. A leaving learner tries no other."""
+    if state.leaving:
+        return give_up(state)
+    return replace(state, checkpointing=False)
+
+
 def on_saved(state: LearnerState, event: local.CheckpointSaved) -> LearnerState:
+    """Queues the announcement of a checkpoint that went straight to the store."""
     return _end_checkpointing(_with_stored(state, event.checkpoint), event.checkpoint)
 
 
 def on_kept(state: LearnerState, event: local.CheckpointKept) -> LearnerState:
     """Notes a finished write. The checkpoint is announced only if it has reached the disk."""
-    record, disk = event.checkpoint, state.disk
+    record = event.checkpoint
+    disk = state.disk
     disk = replace(
         disk,
         newest=record,
@@ -124,7 +159,8 @@ def drop_unwritten(state: LearnerState) -> LearnerState:
     It stays until the next step ends, because a leave makes no second checkpoint of one step.
     """
     disk = state.disk
-    if not disk.has_failed or disk.newest is None or disk.is_newest_sent:
+    is_only_in_memory = disk.has_failed and not disk.is_newest_sent
+    if disk.newest is None or not is_only_in_memory:
         return state
     if disk.newest.learner_step == state.learner_step or _is_upload_due(state):
         return state
@@ -135,7 +171,8 @@ def on_upload(
     state: LearnerState, event: local.CheckpointUploadStarted | local.CheckpointUploadEnded
 ) -> LearnerState:
     """Tracks an upload. A failed one counts in full, so that failures cannot use up bandwidth."""
-    record, disk = event.checkpoint, state.disk
+    record = event.checkpoint
+    disk = state.disk
     if isinstance(event, local.CheckpointUploadStarted):
         return replace(state, disk=replace(disk, uploading=record, is_newest_sent=True))
     if disk.uploading == record:
@@ -148,26 +185,31 @@ def on_upload(
 
 
 def on_pruned(state: LearnerState, event: local.DiskPruned) -> LearnerState:
+    """Notes which checkpoints the disk still has."""
     return replace(state, disk=replace(state.disk, present=event.kept))
 
 
 def on_leave(state: LearnerState) -> LearnerState:
     """Cancels the upload of an older checkpoint, which would take bandwidth from the last one."""
     disk = state.disk
-    if disk.uploading is None or (disk.uploading == disk.newest and not state.checkpointing):
+    is_uploading_last = disk.uploading == disk.newest and not state.checkpointing
+    if disk.uploading is None or is_uploading_last:
         return state
     return replace(state, disk=replace(disk, uploading=None))
 
 
 def on_released(state: LearnerState) -> LearnerState:
-    """A checkpoint in the inbox will be the newest on the tape if no later message gets there."""
+    """Protects from pruning the checkpoint whose message a leaving learner no longer waits for.
+
+    A checkpoint in the inbox will be the newest on the tape if no later message gets there.
+    """
     if not isinstance(state.in_flight, CheckpointWritten):
         return state
     return replace(state, disk=replace(state.disk, released=record_of(state.in_flight)))
 
 
 def give_up(state: LearnerState) -> LearnerState:
-    """A leaving learner has no more time for checkpoints."""
+    """Stops writing and uploading checkpoints, for which a leaving learner has no more time."""
     leaving = state.leaving and Leaving(state.leaving.reason, state.leaving.digest)
     disk = replace(state.disk, uploading=None)
     return replace(state, checkpointing=False, leaving=leaving, disk=disk)
@@ -196,26 +238,33 @@ def _spaced_steps(state: LearnerState) -> int:
 
 
 def _needs_message(state: LearnerState) -> bool:
+    """Whether the learner was declared lost, and has no message coming that would undo that."""
     return state.lost and state.in_flight is None and not (state.drafts or state.making)
 
 
 def _is_upload_due(state: LearnerState) -> bool:
+    """Whether to copy the newest checkpoint from the disk to the store now.
+
+    Usually it is only while all such uploads stay within a fraction of the bytes of deltas.
+    """
     disk = state.disk
-    if disk.newest is None or disk.is_newest_sent or disk.uploading or state.checkpointing:
+    is_busy = disk.uploading or state.checkpointing
+    if disk.newest is None or disk.is_newest_sent or is_busy:
         return False
-    has_room = state.opening.run.retention.upload_checkpoints
+    may_upload = state.opening.run.retention.upload_checkpoints
     # A leaving learner may never see its disk again, so only time limits this upload, not the
     # budget.
     if state.leaving is not None:
         seconds = state.leaving.checkpoint_seconds - disk.write_seconds
         has_time = seconds > 0 and traffic.upload_seconds(state, disk.newest.bytes) <= seconds
-        return has_room and has_time
+        return may_upload and has_time
     # Without a disk, a lost learner has no other message to show that it is alive.
     if disk.has_failed and _needs_message(state):
         return True
-    if not has_room:
+    if not may_upload:
         return False
-    own, earlier = state.moved, state.moved_earlier
+    own = state.moved
+    earlier = state.moved_earlier
     spent_bytes = (
         own.checkpoints_up + earlier.checkpoints_up + disk.failed_bytes + disk.newest.bytes
     )
@@ -225,26 +274,34 @@ def _is_upload_due(state: LearnerState) -> bool:
 
 def _needed(state: LearnerState) -> tuple[CheckpointRecord, ...]:
     """The checkpoints to keep: on the tape, on their way to it, or being uploaded."""
-    disk, message = state.disk, state.in_flight
-    drafted = [each.record for each in state.drafted_checkpoints if each.is_on_disk]
+    disk = state.disk
+    message = state.in_flight
+    drafted = [draft.record for draft in state.drafted_checkpoints if draft.is_on_disk]
     sent = record_of(message) if isinstance(message, CheckpointWritten) else None
     records = (disk.recorded, disk.released, sent, *drafted, disk.newest, disk.uploading)
     return tuple(dict.fromkeys(record for record in records if record is not None))
 
 
 def _end_checkpointing(state: LearnerState, record: CheckpointRecord) -> LearnerState:
-    """A leave captures a checkpoint even while an older one is stored, and waits for the newer."""
+    """Notes that no checkpoint is being written, unless one newer than `record` is.
+
+    A leave captures a checkpoint even while an older one is stored, and waits for the newer.
+    """
     is_newest = record.learner_step == state.checkpointed_step
     return replace(state, checkpointing=state.checkpointing and not is_newest)
 
 
 def _with_stored(state: LearnerState, record: CheckpointRecord) -> LearnerState:
+    """Counts the bytes of a checkpoint that has reached the store, and queues its announcement."""
     return _add_draft(traffic.add(state, checkpoints_up=record.bytes), DraftCheckpoint(record))
 
 
 def _add_draft(state: LearnerState, draft: DraftCheckpoint) -> LearnerState:
-    """Only the newest checkpoint of each place waits to be sent, so that drafts are bounded."""
+    """Queues a checkpoint's announcement, in place of an older one for the same place.
+
+    Only the newest checkpoint of each place waits to be sent, so that drafts are bounded.
+    """
     if state.closed:
         return state
-    older = [each for each in state.drafted_checkpoints if each.is_on_disk == draft.is_on_disk]
-    return replace(state, drafts=(*(each for each in state.drafts if each not in older), draft))
+    older = [other for other in state.drafted_checkpoints if other.is_on_disk == draft.is_on_disk]
+    return replace(state, drafts=(*(other for other in state.drafts if other not in older), draft))

@@ -1,11 +1,13 @@
 """Derives a learner's pending commands from its state.
 
-Only boundary commands touch the live tensors, so training needs no lock on them. Background
-commands work on host copies while the next step runs.
+Only *boundary* commands, which run between two steps, touch the live tensors, so training needs no
+lock on them. Background commands work on host copies while the next step runs.
 
-`learners_needed`, `awaited` and `next_action` decide when training waits, because further steps
-would only use up the run's tokens. That is before the first round, while the run lacks learners,
-and once it has trained all its tokens, or the script all its steps.
+A delta is a fragment's *anchor*, the version last applied, minus a *copy* of its live tensors.
+`state.making` has the copies being uploaded. A *refresh* overwrites all fragments at once, to heal
+or at the run's end. *Pinned* versions are held for an evaluation. A version of -1 means none.
+
+`holds` decides when training waits instead of taking another step.
 
 `due_offers` says which fragments a learner submits next, and for which rounds. With enough
 bandwidth, these are the open rounds. On a slower connection, uploads that queue would all be late.
@@ -17,7 +19,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator
-from typing import Literal
 
 from decodiloco.config.changes import staleness_limit
 from decodiloco.fragments.schedule import fragment_of_round
@@ -42,7 +43,8 @@ from streams.value import replace
 # The fractions of all fragments that may be in host memory as copies, and as downloaded versions.
 # Less memory means later deltas when many are due at once. With anchors and residuals, a large
 # model takes under 2.2 times its size, and a small one 2.5.
-COPIES_FRACTION, SPARE_FRAGMENTS_FRACTION = 3 / 8, 1 / 8
+COPIES_FRACTION = 3 / 8
+SPARE_FRAGMENTS_FRACTION = 1 / 8
 # Copies of this many elements are always allowed: saving less memory is not worth a later delta.
 COPIED_ELEMENTS_MIN = 2**26
 # So are this many copies, about the number under way on a connection that just keeps up.
@@ -50,8 +52,6 @@ COPIES_MIN = 10
 # So are the copies of this many steps, since a copy is kept until its merge has been applied.
 COPY_STEPS_MIN = 4
 
-Awaited = Literal["", "other learners", "last merges"]
-HoldAction = Literal["wait", "copy", "finish", "train"]
 
 # After this many missed windows a fragment is submitted out of turn. Otherwise a slow learner could
 # miss the same fragments in every cycle.
@@ -63,8 +63,8 @@ def boundary_commands(
 ) -> tuple[BoundaryCommand, ...]:
     """The commands that the training thread runs between two steps, in order.
 
-    Copies come before adoptions, so that work is submitted before it is overwritten. `ahead` are
-    the rounds that may open before the next boundary.
+    Fragments are copied before versions are applied, so that work is submitted before it is
+    overwritten. `ahead` are the rounds that may open before the next boundary.
     """
     if not state.is_active:
         return ()
@@ -75,21 +75,18 @@ def background_commands(state: LearnerState) -> tuple[BackgroundCommand, ...]:
     """Downloads of merged versions and uploads for open rounds, which run during training."""
     if not state.is_active:
         return ()
-    return (*_fetches(state), *_offers(state))
+    return (*_fetches(state), *_deltas_to_submit(state))
 
 
 def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[int, ...]:
-    """Fragments with unmerged work whose offer is due or whose round opens soon."""
+    """The fragments to copy now: those with unmerged work whose delta is due, or soon will be.
+
+    `ahead` are the rounds that may open before the next boundary. Bandwidth and host memory limit
+    the number, and the most urgent fragments are chosen.
+    """
     soon = {fragment_of_round(number, len(state.fragments)) for number in ahead}
-    due = ((index, state.fragments[index]) for index, _ in due_offers(state, soon))
-    ready = [
-        index
-        for index, fragment in due
-        if state.learner_step >= fragment.offered_step + fragment.wait_steps
-        and state.tokens_trained > fragment.anchor.tokens_trained
-        and _is_free(fragment, fragment.anchor.version, fragment.anchor.learner_step)
-        and not _is_too_stale(state, fragment, fragment.anchor.version)
-    ]
+    due = due_offers(state, soon)
+    ready = [index for index, _ in due if _has_mergeable_work(state, state.fragments[index])]
     count = uploads_within_step(state)
     if ready and _is_memory_limited(state):
         kept = sum(map(len, copies_in_use(state, with_boundary=False)))
@@ -100,11 +97,22 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
     return tuple(sorted(ready[:count]))
 
 
+def _has_mergeable_work(state: LearnerState, fragment: FragmentState) -> bool:
+    """Whether a copy of the fragment, if made now, would satisfy `is_mergeable`."""
+    anchor = fragment.anchor
+    return (
+        state.learner_step >= fragment.submitted_step + fragment.wait_steps
+        and state.tokens_trained > anchor.tokens_trained
+        and _is_free(fragment, anchor.version, anchor.learner_step)
+        and not _is_too_stale(state, fragment, anchor.version)
+    )
+
+
 def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
-    """Whether an offer of this copy could be merged: it has unmerged work and is not too stale."""
+    """Whether this copy's delta could be merged: it has unmerged work and is not too stale."""
     fragment = state.fragments[copy.fragment]
     return (
-        copy.learner_step >= fragment.offered_step + fragment.wait_steps
+        copy.learner_step >= fragment.submitted_step + fragment.wait_steps
         and copy.tokens > 0
         and not _is_too_stale(state, fragment, copy.base.version)
         and _is_free(fragment, copy.base.version, copy.base.learner_step)
@@ -112,20 +120,21 @@ def is_mergeable(state: LearnerState, copy: FragmentCopy) -> bool:
 
 
 def copies_in_use(state: LearnerState, with_boundary: bool = True) -> tuple[frozenset[int], ...]:
-    """Per fragment, the steps of copies that may still be merged or whose merge is not applied."""
-    steps: list[set[int]] = [
-        {fragment.merged_step}
-        if fragment.merged_step_since_anchor(fragment.newest) is not None
-        else set()
-        for fragment in state.fragments
-    ]
-    boundary = (each.copy for each in state.fragments if with_boundary and each.copy)
-    for offer in (*state.offers_under_way, *boundary):
-        steps[offer.fragment].add(offer.learner_step)
+    """Per fragment, the steps of copies that may still be merged or whose merge is not applied.
+
+    `with_boundary` includes the copies of the last boundary that are not submitted yet.
+    """
+    steps: list[set[int]] = []
+    for fragment in state.fragments:
+        merged_step = fragment.merged_step_since_anchor(fragment.newest)
+        steps.append(set() if merged_step is None else {merged_step})
+    boundary = (fragment.copy for fragment in state.fragments if with_boundary and fragment.copy)
+    for delta in (*state.deltas_under_way, *boundary):
+        steps[delta.fragment].add(delta.learner_step)
     return tuple(map(frozenset, steps))
 
 
-def adoptable_versions(state: LearnerState) -> tuple[tuple[int, int], ...]:
+def versions_to_apply(state: LearnerState) -> tuple[tuple[int, int], ...]:
     """Pairs of fragment and version that may be put into the model now.
 
     A refresh waits until every fragment is fetched and then writes all of them at once.
@@ -163,28 +172,32 @@ def fetch_newest(index: int, fragment: FragmentState) -> FetchVersion:
 
 
 def is_anchored(state: LearnerState, wanted: FetchVersion) -> bool:
-    """Whether all ranks have this version as their anchor. Without *carry* it may be a blend."""
+    """Whether this version is the anchor on all ranks, so that it need not be downloaded."""
     anchor = state.fragments[wanted.fragment].anchor
+    # Without carry the anchor may be a blend.
     return state.opening.run.adoption.carry and anchor.version == wanted.version
 
 
 def missing_pinned(state: LearnerState) -> list[FetchVersion]:
     """The pinned versions that are not in host memory."""
     return [
-        each
-        for each in state.pinned
-        if state.fragments[each.fragment].fetched != each.version and not is_anchored(state, each)
+        wanted
+        for wanted in state.pinned
+        if state.fragments[wanted.fragment].fetched != wanted.version
+        and not is_anchored(state, wanted)
     ]
 
 
 def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[BoundaryCommand]:
+    """Yields the commands of a boundary: copy, then apply versions, then checkpoint."""
     if state.final:
         yield Leave()
         return
-    # Also with no fragments, which frees the last copies. Work that a refresh will overwrite is not
-    # submitted.
-    yield CopyFragments(() if state.refresh or state.closed else fragments_to_copy(state, ahead))
-    versions = adoptable_versions(state)
+    # Work that a refresh will overwrite is not submitted.
+    may_submit = not (state.refresh or state.closed)
+    # Also with no fragments, which frees the last copies.
+    yield CopyFragments(fragments_to_copy(state, ahead) if may_submit else ())
+    versions = versions_to_apply(state)
     if versions:
         yield AdoptVersions(versions, state.refresh)
     # A checkpoint before the healing would keep the optimizer state that it is to reset.
@@ -198,28 +211,34 @@ def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
 
 
 def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
+    """Yields the downloads to start now, as far as host memory has room for their versions."""
     # During an evaluation, a newer version would replace the one that is to be shown.
     if state.pinned:
         missing = missing_pinned(state)
-        yield from (each for each in missing if state.fragments[each.fragment].fetching < 0)
+        yield from (fetch for fetch in missing if state.fragments[fetch.fragment].fetching < 0)
         return
     fetches = list(_missing_versions(state))
     if fetches and _is_memory_limited(state):
         # At least one version may wait: its adoption is what frees a copy.
         room = max(1, _fragments_held_max(state) - state.copies_held) - _versions_held(state)
         # Replacing a version that waits takes no more room. The oldest merges come first.
-        new = [each for each in fetches if state.fragments[each.fragment].fetched < 0]
-        deferred = sorted(new, key=lambda each: state.fragments[each.fragment].anchor.version)
-        fetches = [each for each in fetches if each not in deferred[max(0, room) :]]
+        new = [fetch for fetch in fetches if state.fragments[fetch.fragment].fetched < 0]
+        new.sort(key=lambda fetch: state.fragments[fetch.fragment].anchor.version)
+        deferred = new[max(0, room) :]
+        fetches = [fetch for fetch in fetches if fetch not in deferred]
     yield from fetches
 
 
 def _is_memory_limited(state: LearnerState) -> bool:
-    """Under *carry* a fragment can have an anchor, a copy and a new version at the same time."""
+    """Whether the copies and waiting versions in host memory are limited in number.
+
+    Under *carry* a fragment can have an anchor, a copy and a new version at the same time.
+    """
     return state.opening.run.adoption.carry and rules_of(state.rules).fits_bandwidth
 
 
 def _copies_max(state: LearnerState) -> int:
+    """The most copies in host memory at once: the largest allowance, up to one per fragment."""
     count = len(state.fragments)
     fractions = (
         COPIES_FRACTION,
@@ -237,10 +256,12 @@ def _fragments_held_max(state: LearnerState) -> int:
 
 
 def _versions_held(state: LearnerState) -> int:
-    return sum(max(each.fetching, each.fetched) >= 0 for each in state.fragments)
+    """How many fragments have a version that is being downloaded or waits to be applied."""
+    return sum(max(fragment.fetching, fragment.fetched) >= 0 for fragment in state.fragments)
 
 
 def _missing_versions(state: LearnerState) -> Iterator[FetchVersion]:
+    """Yields a download for each newest version that is needed, and neither here nor under way."""
     for index, fragment in enumerate(state.fragments):
         # A refresh downloads even the version that the model holds, to undo the steps since.
         is_wanted = fragment.newest > fragment.anchor.version or state.refresh
@@ -248,27 +269,43 @@ def _missing_versions(state: LearnerState) -> Iterator[FetchVersion]:
             yield fetch_newest(index, fragment)
 
 
-def _offers(state: LearnerState) -> Iterator[OfferDelta]:
-    """One upload per fragment at a time, so that its offers are sent in order."""
+def _deltas_to_submit(state: LearnerState) -> Iterator[OfferDelta]:
+    """Yields the uploads to start now: mergeable copies that are due, the most urgent first.
+
+    One upload per fragment at a time, so that its offers are sent in order.
+    """
     if state.refresh or state.closed:
         return
     busy = [copy.fragment for copy in state.making]
     free = uploads_free(state)
-    copies = [each.copy for each in state.fragments if each.copy] if free else []
-    ready = {x.fragment: x for x in copies if x.fragment not in busy and is_mergeable(state, x)}
-    for index, number in due_offers(state) if ready else ():
-        if free and (copy := ready.get(index)):
-            free -= 1
-            held = residuals.to_add(state, copy)
-            yield OfferDelta(number, replace(copy, residuals=held) if held else copy)
+    if not free:
+        return
+    copies = [fragment.copy for fragment in state.fragments if fragment.copy]
+    ready = {
+        copy.fragment: copy
+        for copy in copies
+        if copy.fragment not in busy and is_mergeable(state, copy)
+    }
+    if not ready:
+        return
+    due = [(number, ready[index]) for index, number in due_offers(state) if index in ready]
+    for round_number, copy in due[:free]:
+        positions = residuals.to_add(state, copy)
+        yield OfferDelta(round_number, replace(copy, residuals=positions) if positions else copy)
 
 
 def _is_too_stale(state: LearnerState, fragment: FragmentState, base_version: int) -> bool:
-    """Predicts the syncer's staleness gate, to save an upload that would be refused."""
-    run, stale = state.opening.run, fragment.newest - base_version
-    is_beyond_usual = stale > run.merge.staleness_versions_max
-    if not (is_beyond_usual and rules_of(state.rules).fits_bandwidth):
-        return is_beyond_usual
+    """Whether the syncer would refuse a delta from this base as too many versions behind.
+
+    It predicts the syncer's staleness gate, to save an upload that would be refused.
+    """
+    run = state.opening.run
+    stale = fragment.newest - base_version
+    if stale <= run.merge.staleness_versions_max:
+        return False
+    if not rules_of(state.rules).fits_bandwidth:
+        return True
+    # A slow learner is allowed more versions, by its time for a step, an upload and a download.
     cycle_seconds = run.inner_steps * pacing_step_seconds(state)
     seconds = (state.step_seconds or 0.0) + (state.upload_seconds or 0.0) + fragment.fetch_seconds
     return stale > staleness_limit(run, seconds, cycle_seconds)
@@ -279,81 +316,32 @@ def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool
     return base_version >= fragment.merged_version and base_step >= fragment.merged_step
 
 
-def learners_needed(state: LearnerState) -> int:
-    """How many must have joined before the first round opens."""
-    return max(state.settings.learners_min, state.settings.quorum)
-
-
-def awaited(state: LearnerState) -> Awaited:
-    """What training waits for; empty if it may go on."""
-    if not state.is_active or state.final or state.refresh == "heal":
-        return ""
-    is_done = state.end.tokens is not None and state.run_tokens >= state.end.tokens
-    if state.is_idle or state.has_script_steps_left:  # a script ends by its steps
-        is_done = state.is_idle
-    if not (state.round or state.closing) and learners_needed(state) > 1:
-        # The first H steps are not wasted, since they make up the first deltas.
-        has_period = state.learner_step >= state.settings.inner_steps
-        return "other learners" if has_period or is_done else ""
-    return "last merges" if is_done else ""
-
-
-def has_nothing_to_offer(state: LearnerState) -> bool:
-    """Whether rounds ask only for fragments in which all of this learner's tokens are merged."""
-    asked = [*filter(unanswered_round, state.fragments)]
-    return bool(asked) and all(x.anchor.tokens_trained == state.tokens_trained for x in asked)
-
-
-def next_action(state: LearnerState, adopted: Collection[int]) -> HoldAction:
-    """What the training thread does next. `adopted` are the fragments written since the last step.
-
-    Those are not copied again: on the tape, the copies of a step come before its adoptions.
-    """
-    if not awaited(state):
-        return "train"
-    if state.closed:  # the final versions need the memory of the copies
-        return "finish" if adoptable_versions(state) else "copy" if state.copies_held else "wait"
-    # Pending uploads must take their copies before new copies replace them.
-    if background_commands(state):
-        return "wait"
-    if any(state.fragments[index].copy is None for index in to_copy(state, adopted)):
-        return "copy"
-    unanswered = [each for each in state.fragments if unanswered_round(each)]
-    is_sending = state.making or state.drafts or state.in_flight
-    # An offer needs a step that is not merged yet, and a round needs offers.
-    needs_step = unanswered and not is_sending and all(each.fetching < 0 for each in unanswered)
-    return "train" if needs_step else "wait"
-
-
-def to_copy(state: LearnerState, adopted: Collection[int]) -> tuple[int, ...]:
-    """The fragments to copy without a further step."""
-    due = () if state.closed else fragments_to_copy(state)
-    return tuple(index for index in due if index not in adopted)
-
-
 def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[int, int]]:
-    """Pairs of fragment and round, the most urgent first.
+    """The deltas to submit next, as pairs of fragment and round, the most urgent first.
 
     `soon` are fragments whose rounds are about to open; they have round 0 if they are not due yet.
     """
-    if not rules_of(state.rules).fits_bandwidth:
-        found = [(index, unanswered_round(each)) for index, each in enumerate(state.fragments)]
-        return [(index, number) for index, number in found if number or index in soon]
-    under_way, count = fragments_under_way(state), len(state.fragments)
+    if not rules_of(state.rules).fits_bandwidth:  # under older rules, every open round is answered
+        numbers = enumerate(map(unanswered_round, state.fragments))
+        return [(index, number) for index, number in numbers if number or index in soon]
+    under_way = fragments_under_way(state)
+    count = len(state.fragments)
     ranked = []
     for index, fragment in enumerate(state.fragments):
         number = unanswered_round(fragment)
-        # The closing pass opens each fragment once more; after that no merge would take the offer.
+        # The closing pass opens each fragment once more; after that no merge would take the delta.
         is_out_of_turn = not number and fragment.skipped >= SKIPPED_MAX and not state.closing
-        if not (number or index in soon or is_out_of_turn):
+        is_due = number or index in soon or is_out_of_turn
+        if not is_due:
             continue
         is_stalled = bool(number) and _is_stalled(state, fragment)
-        if index in under_way and not is_stalled and not _answers_in_time(state, fragment):
-            continue  # that offer joins the merge; a newer one would come too late to replace it
+        may_be_redundant = index in under_way and not is_stalled
+        if may_be_redundant and not _answers_in_time(state, fragment):
+            continue  # that delta joins the merge; a newer one would come too late to replace it
         if is_out_of_turn:
             number = state.round - (state.round - 1 - index) % count  # its last round
         # A round without its quorum blocks the run, so it comes first. Then come fragments with no
-        # offer under way, those skipped most often, and the oldest rounds.
+        # delta under way, those skipped most often, and the oldest rounds.
         urgency = not is_stalled, index in under_way, -fragment.skipped, not number, number
         ranked.append((urgency, index, number))
     return [(index, number) for _, index, number in sorted(ranked)]
@@ -371,7 +359,8 @@ def uploads_within_step(state: LearnerState) -> int:
 
     Copies beyond that number would be replaced before they are used.
     """
-    step_seconds, upload_seconds = state.step_seconds or 0.0, state.upload_seconds or 0.0
+    step_seconds = state.step_seconds or 0.0
+    upload_seconds = state.upload_seconds or 0.0
     count = len(state.fragments)
     if not rules_of(state.rules).fits_bandwidth or step_seconds >= count * upload_seconds:
         return count
@@ -384,15 +373,16 @@ def pacing_step_seconds(state: LearnerState) -> float:
 
 
 def fragments_under_way(state: LearnerState) -> frozenset[int]:
-    """The fragments with an offer that may still be merged."""
-    return frozenset(offer.fragment for offer in state.offers_under_way)
+    """The fragments with a delta that may still be merged."""
+    return frozenset(delta.fragment for delta in state.deltas_under_way)
 
 
 def unanswered_round(fragment: FragmentState) -> int:
-    """The number of the fragment's round if that awaits an offer of this learner, else 0."""
+    """The number of the fragment's round if that awaits a delta of this learner, else 0."""
     round_ = fragment.round
-    is_open = round_ is not None and round_.collecting and fragment.answered != round_.number
-    return round_.number if round_ is not None and is_open else 0
+    if round_ is None or not round_.collecting:
+        return 0
+    return 0 if fragment.answered == round_.number else round_.number
 
 
 def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
@@ -401,8 +391,11 @@ def _answers_in_time(state: LearnerState, fragment: FragmentState) -> bool:
     A window that is not open yet is assumed to last as long as the time between two rounds.
     """
     seconds = fragment.round.grace_seconds if fragment.round else state.pace_seconds
-    link, step = traffic.bandwidth_to_report(state), pacing_step_seconds(state)
-    is_awaited = state.closing or keeps_up(link, state.opening.layout, state.settings, step)
+    bandwidth = traffic.bandwidth_to_report(state)
+    step_seconds = pacing_step_seconds(state)
+    is_awaited = state.closing or keeps_up(
+        bandwidth, state.opening.layout, state.settings, step_seconds
+    )
     return is_awaited and (state.upload_seconds or 0.0) <= seconds
 
 

@@ -1,8 +1,11 @@
 """A learner's state machine: one function from a state and an input to the next state.
 
 Inputs are the records of the tape and local events: a trained step, a finished upload. `rounds` has
-the handlers of offers and of merged versions; this module has the others. Before the join, records
-of this learner's id are those of earlier incarnations, and say where it continues.
+the handlers of deltas and of merged versions; this module has the others.
+
+`state.incarnation` is 0 until this process's `LearnerJoined` is folded. Before that, records of
+this learner's id are those of earlier incarnations, and say where it continues. A message's `said`
+is its sequence number, and its `adopted` lists the merged versions that the learner has applied.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ PAUSE_STEPS_MIN = 3  # a step that takes longer than so many average steps conta
 
 
 def begin(opening: Opening, learner: str) -> LearnerState:
-    """The state before any input."""
+    """The state before any input: each fragment's newest version is its initial one."""
     clock = RunClock(opening.step, opening.tokens)
     initial = zip(opening.versions, opening.fragments, strict=True)
     fragments = tuple(FragmentState(version, manifest, clock) for version, manifest in initial)
@@ -74,21 +77,15 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
         case local.Downloaded():
             return _on_downloaded(state, event)
         case local.CheckpointCaptured():
-            disk = replace(state.disk, write_seconds=0.0, since_seconds=0.0)
-            return replace(
-                state, checkpointing=True, checkpointed_step=event.learner_step, disk=disk
-            )
+            return checkpoints.on_captured(state, event)
         case local.CaptureTimed():
-            seconds = state.disk.write_seconds + event.seconds
-            return replace(state, disk=replace(state.disk, write_seconds=seconds))
+            return checkpoints.on_capture_timed(state, event)
         case local.CheckpointSaved():
             return checkpoints.on_saved(state, event)
         case local.CheckpointKept():
             return checkpoints.on_kept(state, event)
         case local.CheckpointFailed():
-            return (
-                checkpoints.give_up(state) if state.leaving else replace(state, checkpointing=False)
-            )
+            return checkpoints.on_failed(state)
         case local.CheckpointUploadStarted() | local.CheckpointUploadEnded():
             return checkpoints.on_upload(state, event)
         case local.DiskPruned():
@@ -101,17 +98,13 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             assert state.leaving and not isinstance(state.in_flight, events.LearnerLeft)
             return replace(checkpoints.on_released(state), in_flight=None)
         case local.LeaveRequested():
-            # The first reason stands. Uploads are given up, but stored deltas are still submitted.
-            if state.leaving is not None:
-                return state
-            return checkpoints.on_leave(
-                replace(state, leaving=event.leaving, making=(), refresh="")
-            )
+            return _on_leave_requested(state, event)
         case _:
             assert_never(event)
 
 
 def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
+    """The state after an event of the tape, whose position is `state.position`."""
     match event:
         case events.LearnerJoined() if event.learner == state.learner:
             return _on_learner_joined(state, event)
@@ -126,10 +119,8 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
         case events.CheckpointStored():
             return _on_checkpoint_stored(state, event)
         case events.CheckpointWritten() if event.learner == state.learner:
-            recorded = checkpoints.record_of(event, state.position)
-            return _on_own_checkpoint(
-                replace(state, disk=replace(state.disk, recorded=recorded)), event
-            )
+            disk = replace(state.disk, recorded=checkpoints.record_of(event, state.position))
+            return _on_own_checkpoint(replace(state, disk=disk), event)
         # The source is the subject in.RUN.REGION.SENDER.
         case events.MessageRefused() if event.source.split(".")[3:4] == [state.learner]:
             return replace(state, complaint=event.reason)
@@ -159,7 +150,15 @@ def _fold_record(state: LearnerState, event: events.Event) -> LearnerState:
             return state
 
 
+def _on_leave_requested(state: LearnerState, event: local.LeaveRequested) -> LearnerState:
+    """Begins to leave. Uploads are given up, but stored deltas are still submitted."""
+    if state.leaving is not None:  # the first reason stands
+        return state
+    return checkpoints.on_leave(replace(state, leaving=event.leaving, making=(), refresh=""))
+
+
 def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerState:
+    """Makes the loaded versions the first anchors, and notes the nonce of the join to come."""
     assert not state.incarnation and len(event.nonce) == 16
     fragments = tuple(
         replace(fragment, anchor=Anchor(version, state.learner_step, state.tokens_trained))
@@ -169,17 +168,20 @@ def _on_model_loaded(state: LearnerState, event: local.ModelLoaded) -> LearnerSt
 
 
 def _count_copies(state: LearnerState) -> LearnerState:
-    """A refresh overwrites everything, so the boundary keeps no copy for it."""
+    """Updates the number of copies in host memory, which only *carry* keeps for long."""
     if not state.opening.run.adoption.carry:
         return state
-    return replace(state, copies_held=0 if state.refresh else sum(map(len, copies_in_use(state))))
+    if state.refresh:  # it overwrites everything, so the boundary keeps no copy for it
+        return replace(state, copies_held=0)
+    return replace(state, copies_held=sum(map(len, copies_in_use(state))))
 
 
 def _on_downloaded(state: LearnerState, event: local.Downloaded) -> LearnerState:
+    """Counts a download's bytes, and takes a sample of the bandwidth from it."""
     size_bytes = event.patch_bytes + event.version_bytes
-    rates = traffic.with_rate(state.down_rates, size_bytes, event.busy_seconds)
+    samples = traffic.with_bandwidth_sample(state.down_bandwidths, size_bytes, event.busy_seconds)
     return traffic.add(
-        replace(state, down_rates=rates),
+        replace(state, down_bandwidths=samples),
         patches_down=event.patch_bytes,
         versions_down=event.version_bytes,
         checkpoints_down=event.checkpoint_bytes,
@@ -187,10 +189,11 @@ def _on_downloaded(state: LearnerState, event: local.Downloaded) -> LearnerState
 
 
 def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerState:
-    """A long step after H steady ones is a pause, and stays out of the step time.
+    """Counts a step and its tokens, and updates the step time and the recent learning rates.
 
-    The step time paces the rounds, so a pause in it would put more than H steps between versions.
-    Long steps that come more often are part of the learner's speed.
+    A long step after H steady ones is a pause, and stays out of the step time. That time paces the
+    rounds, so a pause in it would put more than H steps between versions. Long steps that come more
+    often are part of the learner's speed.
     """
     assert state.incarnation and event.tokens >= 0 and event.step_seconds >= 0
     average = state.step_seconds
@@ -219,7 +222,8 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
 
 
 def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> LearnerState:
-    """This incarnation begins, or a newer one ends it; earlier ones change nothing."""
+    """Begins this incarnation at its own join, and ends it at a later join under the same id."""
+    # The join of another process. One from before this incarnation changes nothing.
     if event.nonce != state.nonce:
         return replace(state, ended_by=state.position) if state.incarnation else state
     # Admission sets the counters, which a late message of the last incarnation may have moved since
@@ -232,7 +236,9 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
         )
         for fragment in state.fragments
     )
-    others = OthersTokens(max(0, event.run_tokens - event.tokens_trained))
+    others = state.others
+    if event.shares:  # only then does the join give the run's tokens
+        others = OthersTokens(max(0, event.run_tokens - event.tokens_trained))
     return replace(
         state,
         incarnation=state.position,
@@ -242,15 +248,17 @@ def _on_learner_joined(state: LearnerState, event: events.LearnerJoined) -> Lear
         tokens_trained=event.tokens_trained,
         cursor=event.cursor,
         checkpointed_step=event.learner_step,
-        offered_tokens=event.tokens_trained,
+        reported_tokens=event.tokens_trained,
         shares=event.shares,
-        others=others if event.shares else state.others,
+        others=others,
     )
 
 
 def _on_learner_left(state: LearnerState, event: events.LearnerLeft) -> LearnerState:
+    """Notes that this incarnation has left, or continues from where an earlier one left."""
     if not state.incarnation:
-        if state.work and state.work.step:  # only offers have it, and the script has trained on
+        # Only deltas report the script's step, and the script has trained on since the last one.
+        if state.work and state.work.step:
             trained = max(0, event.learner_step - event.idle_steps - state.learner_step)
             step = state.work.step + trained
             state = replace(state, work=state.work.model_copy(update={"step": step}))
@@ -261,7 +269,10 @@ def _on_learner_left(state: LearnerState, event: events.LearnerLeft) -> LearnerS
 
 
 def _on_learner_lost(state: LearnerState, event: events.LearnerLost) -> LearnerState:
-    """Silence ends with the next message on the tape; a quarantine ends the incarnation."""
+    """Notes that the syncer has declared this incarnation silent, or has quarantined it.
+
+    Silence ends with the next message on the tape; a quarantine ends the incarnation.
+    """
     if not state.incarnation or event.incarnation != state.incarnation:
         return state
     if event.reason == "quarantined":
@@ -271,21 +282,22 @@ def _on_learner_lost(state: LearnerState, event: events.LearnerLost) -> LearnerS
 
 
 def _on_delta_offered(state: LearnerState, event: events.DeltaOffered) -> LearnerState:
-    if not state.incarnation:
+    """Notes that a delta of this learner is on the tape, which lets the next message be sent."""
+    if not state.incarnation:  # it is a delta of an earlier incarnation
         state = replace(state, work=event.work)
-        return residuals.add_earlier_offer(_continue_counters(state, event), event)
+        return residuals.add_earlier_delta(_continue_counters(state, event), event)
     if event.incarnation != state.incarnation:
         return state
-    sent = (*state.sent, residuals.sent_offer(state.position, event))
-    tokens = max(state.offered_tokens, event.tokens_trained)
+    sent = (*state.sent, residuals.sent_delta(state.position, event))
+    tokens = max(state.reported_tokens, event.tokens_trained)
     state = outbox.on_journal_recorded(state, event.journal)
-    return replace(outbox.on_message_recorded(state, event.said), sent=sent, offered_tokens=tokens)
+    return replace(outbox.on_message_recorded(state, event.said), sent=sent, reported_tokens=tokens)
 
 
 def _continue_counters(
     state: LearnerState, message: events.DeltaOffered | events.LearnerLeft
 ) -> LearnerState:
-    """The next incarnation continues from the highest counters, and the cursor, on the tape."""
+    """Raises step and tokens to those of an earlier incarnation's message, and takes its cursor."""
     steps = [adoption.learner_step for adoption in message.adopted]
     tokens = [adoption.tokens_trained for adoption in message.adopted]
     return replace(
@@ -298,6 +310,7 @@ def _continue_counters(
 
 
 def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -> LearnerState:
+    """Remembers any learner's newest checkpoint in the store, which a join may restore."""
     stored = checkpoints.record_of(event, state.position)
     state = replace(state, checkpoints={**state.checkpoints, event.learner: stored})
     if event.learner != state.learner:
@@ -311,6 +324,8 @@ def _on_checkpoint_stored(state: LearnerState, event: events.CheckpointStored) -
 def _on_own_checkpoint(
     state: LearnerState, event: events.CheckpointStored | events.CheckpointWritten
 ) -> LearnerState:
+    """Notes that the message of a checkpoint is on the tape, if this incarnation has sent it."""
     if event.incarnation != state.incarnation:
         return state
-    return outbox.on_message_recorded(outbox.on_journal_recorded(state, event.journal), event.said)
+    state = outbox.on_journal_recorded(state, event.journal)
+    return outbox.on_message_recorded(state, event.said)

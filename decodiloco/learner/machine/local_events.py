@@ -47,7 +47,7 @@ class StepTrained(Value):
 
 
 class TrainingEnded(Value):
-    """The script has made its last step. Further offers report this `work`."""
+    """The script has made its last step. Further deltas report this `work`."""
 
     work: ScriptWork
 
@@ -184,7 +184,7 @@ class LatencyMeasured(Value):
 
 
 class Downloaded(Value):
-    """So many bytes came from the store; `busy_seconds` as in `OfferStored`."""
+    """So many bytes came from the store, in `busy_seconds` of the connection's time."""
 
     patch_bytes: int = 0
     version_bytes: int = 0

@@ -1,7 +1,11 @@
-"""Which message a learner sends next.
+"""Decides which message a learner sends next, and builds it.
 
-Messages of an incarnation are numbered 1, 2, 3 ... and sent one at a time: each is resent unchanged
-until it, or its refusal, is on the tape. A message names only durable blobs.
+Messages of an incarnation are numbered 1, 2, 3 ... in their field `said`, and sent one at a time:
+each is *in flight*, and resent unchanged, until it or its refusal is on the tape. A message names
+only durable blobs: a *draft* is a stored delta or checkpoint that waits for its turn.
+
+Messages also carry `Adoption`s, which report the merged versions that the learner has applied, and
+pieces of the script's journal (see `learner.journal`).
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from typing import Any
 from decodiloco.config.rate_schedule import RATE_FLOOR
 from decodiloco.learner.machine import checkpoints, traffic
 from decodiloco.learner.machine.commands import is_mergeable
-from decodiloco.learner.machine.state import DraftCheckpoint, DraftOffer, LearnerState
+from decodiloco.learner.machine.state import DraftCheckpoint, DraftDelta, LearnerState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import JOURNAL_BYTES_MAX, LOW_RATE_MIN, Adoption, Moments, ScriptWork
 from streams.events import (
@@ -31,11 +35,12 @@ RESIDUALS_BESIDE_JOURNAL_MAX = 512  # more leave it no room in the message of a 
 
 
 def has_message(state: LearnerState) -> bool:
-    """Whether there is one to send, and none in flight.
+    """Whether `next_message` has one: a draft or the leave is due, and nothing is in flight.
 
     `LearnerLeft` is an incarnation's last message, so it waits for a checkpoint being stored.
     """
-    if not state.incarnation or state.ended_by or state.left or state.in_flight is not None:
+    is_member = state.incarnation and not state.ended_by and not state.left
+    if not is_member or state.in_flight is not None:
         return False
     may_leave = state.leaving and (state.closed or not checkpoints.is_under_way(state))
     return bool(state.drafts or may_leave)
@@ -47,7 +52,8 @@ def next_message(state: LearnerState) -> LearnerMessage | None:
         return None
     if not state.drafts:
         return _learner_left(state)
-    if isinstance(draft := state.drafts[0], DraftOffer):
+    draft = state.drafts[0]
+    if isinstance(draft, DraftDelta):
         return _delta_offered(state, draft)
     return _checkpoint_message(state, draft)
 
@@ -77,7 +83,7 @@ def join_message(
 
 
 def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerState:
-    """The next message is in flight. The adoptions that it reports are not reported again."""
+    """Puts the next message in flight, and removes its draft and its reports from the queues."""
     assert state.in_flight is None
     assert isinstance(message, DeltaOffered | CheckpointStored | CheckpointWritten | LearnerLeft)
     assert message.said == state.said + 1, "messages are numbered without gaps"
@@ -92,14 +98,17 @@ def on_message_sent(state: LearnerState, message: LearnerMessage) -> LearnerStat
 
 
 def on_message_recorded(state: LearnerState, number: int) -> LearnerState:
-    """A message of this incarnation, or its refusal, is on the tape: the next may be sent."""
+    """Notes that this message, or its refusal, is on the tape, so that the next may be sent."""
     # A leaving learner may have sent its next message already (`InFlightReleased`).
     is_in_flight = state.in_flight is not None and getattr(state.in_flight, "said", 0) == number
     return replace(state, in_flight=None if is_in_flight else state.in_flight, lost=False)
 
 
 def on_journal_recorded(state: LearnerState, piece: bytes) -> LearnerState:
-    """Pieces overlap if a leaving learner has sent one before the tape had the last."""
+    """Drops from the unsent journal what this piece has put on the tape.
+
+    Pieces overlap if a leaving learner has sent one before the tape had the last.
+    """
     offset, recorded = split_journal_piece(piece)
     end = offset + len(recorded)
     if end <= state.journal_offset:
@@ -108,18 +117,21 @@ def on_journal_recorded(state: LearnerState, piece: bytes) -> LearnerState:
 
 
 def split_journal_piece(piece: bytes) -> tuple[int, bytes]:
-    """Its offset in the incarnation's journal, and its bytes."""
+    """A piece's offset in the incarnation's journal, and its bytes."""
     return int.from_bytes(piece[:OFFSET_BYTES]), piece[OFFSET_BYTES:]
 
 
 def _journal_piece(state: LearnerState) -> bytes:
+    """As much of the unsent journal as fits into a message, after its offset; empty if none."""
     if not state.journal:
         return b""
     return (state.journal_offset.to_bytes(OFFSET_BYTES) + state.journal)[:JOURNAL_BYTES_MAX]
 
 
-def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
-    copy, adopted = draft.copy, _reportable_adoptions(state, draft)
+def _delta_offered(state: LearnerState, draft: DraftDelta) -> DeltaOffered:
+    """The message that submits a stored delta, with the learner's measurements and reports."""
+    copy = draft.copy
+    adopted = _reportable_adoptions(state, draft)
     return DeltaOffered(
         learner=state.learner,
         incarnation=state.incarnation,
@@ -138,11 +150,11 @@ def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
         cursor=copy.cursor,
         adopted=adopted,
         # For readers of the tape only: the syncer checks these, but does not apply them.
-        held=tuple(each for each in state.adoptions if each not in adopted)[:ADOPTIONS_MAX],
+        held=tuple(report for report in state.adoptions if report not in adopted)[:ADOPTIONS_MAX],
         residuals=copy.residuals,
         manifest=draft.manifest,
         traffic=traffic.to_report(state),
-        line=traffic.bandwidth_to_report(state),
+        line=traffic.bandwidth_to_report(state),  # the stored name of the bandwidth
         cooldown=state.cooldown,
         low_rate=_low_rate(state, draft.movement, copy.inner_steps),
         work=_work_to_report(state),
@@ -151,7 +163,7 @@ def _delta_offered(state: LearnerState, draft: DraftOffer) -> DeltaOffered:
 
 
 def _work_to_report(state: LearnerState) -> ScriptWork | None:
-    """Without what the release that created the run cannot read."""
+    """The script's progress, without the fields that the run's rules version does not know."""
     rules = rules_of(state.rules)
     if state.work is None or not rules.shares_by_speed:
         return None
@@ -161,6 +173,7 @@ def _work_to_report(state: LearnerState) -> ScriptWork | None:
 
 
 def _checkpoint_message(state: LearnerState, draft: DraftCheckpoint) -> LearnerMessage:
+    """The message that announces a checkpoint, on the learner's disk or in the store."""
     record = draft.record
     fields: dict[str, Any] = {
         "learner": state.learner,
@@ -176,13 +189,14 @@ def _checkpoint_message(state: LearnerState, draft: DraftCheckpoint) -> LearnerM
         fields["journal"] = _journal_piece(state)
     if not draft.is_on_disk:
         return CheckpointStored(**fields)
-    held = tuple(each for each in state.adoptions if each.learner_step <= record.learner_step)
+    held = tuple(report for report in state.adoptions if report.learner_step <= record.learner_step)
     # The parts need the room, and a learner of several ranks cannot be retrained anyway.
     held = () if record.parts else held[:ADOPTIONS_MAX]
     return CheckpointWritten(**fields, tokens_trained=draft.tokens_trained, held=held)
 
 
 def _learner_left(state: LearnerState) -> LearnerLeft:
+    """The incarnation's last message: its counters, and the applied versions not reported yet."""
     assert state.leaving is not None
     return LearnerLeft(
         learner=state.learner,
@@ -200,16 +214,17 @@ def _learner_left(state: LearnerState) -> LearnerLeft:
     )
 
 
-def _reportable_adoptions(state: LearnerState, draft: DraftOffer) -> tuple[Adoption, ...]:
-    """The adoptions that an offer reports, in order; if too many, those of its fragment first.
+def _reportable_adoptions(state: LearnerState, draft: DraftDelta) -> tuple[Adoption, ...]:
+    """The applied versions that a delta reports, in order; if too many, its fragment's first.
 
-    An adoption waits for offers of the same fragment that were copied before it, sent or not yet
-    made: otherwise the tape would have their steps overwritten before they are submitted. It also
-    waits if it was made after this offer's copy: the next incarnation continues from the cursor of
-    the newest reported step, and this offer has the cursor of its copy.
+    A report waits for deltas of the same fragment that were copied before it, sent or not yet made:
+    otherwise the tape would have their steps overwritten before they are submitted. It also waits
+    if the version was applied after this delta's copy: the next incarnation continues from the
+    cursor of the newest reported step, and this delta has the cursor of its copy.
     """
-    others = (each.copy for each in state.drafts if isinstance(each, DraftOffer) and each != draft)
-    copy, waiting = draft.copy, [*state.making, *others]
+    copy = draft.copy
+    drafts = (other for other in state.drafts if isinstance(other, DraftDelta) and other != draft)
+    waiting = [*state.making, *(other.copy for other in drafts)]
     for fragment in state.fragments:
         if fragment.copy is not None and is_mergeable(state, fragment.copy):
             waiting.append(fragment.copy)
@@ -224,8 +239,7 @@ def _reportable_adoptions(state: LearnerState, draft: DraftOffer) -> tuple[Adopt
     ]
     if len(free) <= ADOPTIONS_MAX:
         return tuple(free)
-    # The syncer checks the offer's base against this fragment's adoptions, so those must be
-    # included.
+    # The syncer checks the delta's base against this fragment's reports, so those must be included.
     free.sort(key=lambda adoption: adoption.fragment != copy.fragment)
     chosen = free[:ADOPTIONS_MAX]
     return tuple(adoption for adoption in state.adoptions if adoption in chosen)
@@ -242,5 +256,5 @@ def _low_rate(state: LearnerState, movement: float, steps: int) -> float:
         return 1.0
     walk = state.adam_rate * math.sqrt(steps)
     fractions = max(state.lr_fractions), movement / walk if walk else 0.0
-    low = [each / RATE_FLOOR for each in fractions if 0 < each < RATE_FLOOR]
+    low = [fraction / RATE_FLOOR for fraction in fractions if 0 < fraction < RATE_FLOOR]
     return max(LOW_RATE_MIN, math.prod(low, start=1.0))

@@ -1,7 +1,8 @@
 """Tracks a learner's residuals for error feedback, and which deltas include them.
 
-A residual is the quantization error of an offer, identified by the offer's position. It exists from
-the merge of that offer until an offer that includes it is merged.
+A residual is the quantization error of a delta, identified by the delta's position on the tape. It
+exists from the merge of that delta until a delta that includes it is merged. `state.earlier` has
+the deltas of earlier incarnations that may still be merged.
 
 `ResidualStore` has the tensors, encoded (`residual_codec`) to keep memory and checkpoints small.
 The functions on the state decide which residual is added to which later delta.
@@ -17,7 +18,7 @@ import numpy.typing as npt
 
 from decodiloco.errors import BlobCorrupt
 from decodiloco.fragments.layout import Layout
-from decodiloco.learner.machine.state import FragmentCopy, LearnerState, Residual, SentOffer
+from decodiloco.learner.machine.state import FragmentCopy, LearnerState, Residual, SentDelta
 from decodiloco.store.formats.codecs import decode, encoded_bytes, encoded_view, tensor_codec
 from decodiloco.store.formats.quantization import Floats, pad_to_blocks
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
@@ -33,26 +34,27 @@ RESIDUAL_PREFIX = "residual/"  # of the arrays that hold residuals in a checkpoi
 def to_add(state: LearnerState, copy: FragmentCopy) -> tuple[int, ...]:
     """The positions of the residuals to add to this copy's delta.
 
-    These are all of its fragment, except those in a pending offer of earlier steps, since both
-    offers could be merged. At most one of two overlapping offers is merged, so they may share one.
+    These are all of its fragment, except those in a pending delta of earlier steps, since both
+    deltas could be merged. At most one of two overlapping deltas is merged, so they may share one.
     """
     reserved = [
-        offer.residuals
-        for offer in (*state.earlier, *state.offers_under_way)
-        if offer.fragment == copy.fragment and offer.learner_step <= copy.base.learner_step
+        delta.residuals
+        for delta in (*state.earlier, *state.deltas_under_way)
+        if delta.fragment == copy.fragment and delta.learner_step <= copy.base.learner_step
     ]
-    found = [
+    available = [
         entry.position
         for entry in state.residuals
-        if entry.fragment == copy.fragment and not any(entry.position in held for held in reserved)
+        if entry.fragment == copy.fragment
+        and not any(entry.position in positions for positions in reserved)
     ]
-    return tuple(sorted(found)[:RESIDUALS_MAX])
+    return tuple(sorted(available)[:RESIDUALS_MAX])
 
 
 def at_positions(state: LearnerState, positions: Collection[int]) -> tuple[Residual, ...]:
     """The existing residuals among these positions, sorted by position."""
-    found = [entry for entry in state.residuals if entry.position in positions]
-    return tuple(sorted(found, key=lambda entry: entry.position))
+    existing = [entry for entry in state.residuals if entry.position in positions]
+    return tuple(sorted(existing, key=lambda entry: entry.position))
 
 
 def to_store(state: LearnerState) -> tuple[Residual, ...]:
@@ -61,23 +63,23 @@ def to_store(state: LearnerState) -> tuple[Residual, ...]:
 
 
 def in_use(state: LearnerState) -> tuple[frozenset[int], ...]:
-    """Per fragment, the steps of offers that have a residual or may still get one."""
+    """Per fragment, the steps of deltas that have a residual or may still get one."""
     steps: list[set[int]] = [set() for _ in state.fragments]
-    for entry in (*state.earlier, *state.offers_under_way, *state.residuals):
+    for entry in (*state.earlier, *state.deltas_under_way, *state.residuals):
         steps[entry.fragment].add(entry.learner_step)
     return tuple(map(frozenset, steps))
 
 
-def add_earlier_offer(state: LearnerState, event: DeltaOffered) -> LearnerState:
-    """Tracks an offer that an earlier incarnation left on the tape."""
+def add_earlier_delta(state: LearnerState, event: DeltaOffered) -> LearnerState:
+    """Tracks a delta that an earlier incarnation left on the tape, if the run keeps residuals."""
     if not state.opening.run.codecs.feeds_back:
         return state
-    return replace(state, earlier=(*state.earlier, sent_offer(state.position, event)))
+    return replace(state, earlier=(*state.earlier, sent_delta(state.position, event)))
 
 
-def sent_offer(position: int, event: DeltaOffered) -> SentOffer:
-    """An offer of this learner on the tape."""
-    return SentOffer(
+def sent_delta(position: int, event: DeltaOffered) -> SentDelta:
+    """What the learner remembers of its delta at this position of the tape."""
+    return SentDelta(
         position,
         event.fragment,
         event.round,
@@ -89,9 +91,9 @@ def sent_offer(position: int, event: DeltaOffered) -> SentOffer:
 
 
 def apply_merge(state: LearnerState, event: FragmentMerged) -> LearnerState:
-    """Replaces the residuals that merged offers included with the residuals of those offers.
+    """Replaces the residuals that merged deltas included with the residuals of those deltas.
 
-    After the join, an earlier incarnation's offer adds none: its tensors can no longer be restored.
+    After the join, an earlier incarnation's delta adds none: its tensors can no longer be restored.
     Nor does one that was two versions behind. The model has little of its error, so the residual
     would be noise, at the full weight of a later delta that may be far shorter.
     """
@@ -105,9 +107,9 @@ def apply_merge(state: LearnerState, event: FragmentMerged) -> LearnerState:
     # A delta that is merged alone has the full weight, however stale it is.
     if event.weighting == "staleness" and len(contributions) > 1:
         merged = [entry for entry in merged if event.version - 1 - entry.base_version < 2]
-    found = [entry for entry in state.residuals if entry.position not in applied]
-    found += [Residual(entry.position, entry.fragment, entry.learner_step) for entry in merged]
-    return replace(release_offers(state, contributions), residuals=tuple(found))
+    pending = [entry for entry in state.residuals if entry.position not in applied]
+    pending += [Residual(entry.position, entry.fragment, entry.learner_step) for entry in merged]
+    return replace(forget_earlier_deltas(state, contributions), residuals=tuple(pending))
 
 
 def restore(state: LearnerState, positions: Collection[int]) -> LearnerState:
@@ -116,8 +118,8 @@ def restore(state: LearnerState, positions: Collection[int]) -> LearnerState:
     return replace(state, residuals=held, restored=tuple(entry.position for entry in held))
 
 
-def release_offers(state: LearnerState, positions: Collection[int]) -> LearnerState:
-    """Forgets offers of earlier incarnations, which frees the residuals that they include."""
+def forget_earlier_deltas(state: LearnerState, positions: Collection[int]) -> LearnerState:
+    """Forgets these deltas of earlier incarnations, which frees the residuals that they include."""
     earlier = tuple(entry for entry in state.earlier if entry.position not in positions)
     return replace(state, earlier=earlier)
 
@@ -149,13 +151,13 @@ def _flip_signs(values: Floats, codec: str) -> Floats:
 
 
 class ResidualStore:
-    """Residuals of one incarnation, by the fragment and the learner step of their offers."""
+    """Residuals of one incarnation, by the fragment and the learner step of their deltas."""
 
     def __init__(self) -> None:
         self._residuals: dict[tuple[int, int], EncodedResidual] = {}
 
     def put(self, fragment: int, learner_step: int, residual: EncodedResidual) -> None:
-        """Stores the residual of an offer."""
+        """Stores the residual of a delta."""
         self._residuals[fragment, learner_step] = residual
 
     def get(self, residuals: Sequence[Residual]) -> tuple[EncodedResidual, ...]:
@@ -174,7 +176,7 @@ class ResidualStore:
 def residuals_to_arrays(
     held: Mapping[int, EncodedResidual],
 ) -> Iterator[tuple[str, npt.NDArray[np.uint8]]]:
-    """Residuals, by the positions of their offers, as arrays of a checkpoint, one at a time."""
+    """Yields residuals, by the positions of their deltas, as the arrays of a checkpoint."""
     for position, residual in held.items():
         for name, payload in residual.items():
             yield f"{RESIDUAL_PREFIX}{position}/{name}", np.frombuffer(payload, np.uint8)
@@ -187,24 +189,24 @@ def residuals_from_arrays(
 
     Raises BlobCorrupt if one is missing or invalid; its text is recorded in `LearnerJoined`.
     """
-    found: dict[int, EncodedResidual] = {}
+    by_position: dict[int, EncodedResidual] = {}
     for entry in wanted:
         residual = {}
         for tensor in layout.tensors_of(entry.fragment):
             array_name = f"{RESIDUAL_PREFIX}{entry.position}/{tensor.name}"
-            payload = (
-                arrays[array_name].reshape(-1).view(np.uint8).data if array_name in arrays else b""
-            )
-            if not _is_valid(
-                payload, residual_codec(tensor_codec(codec, tensor.shape)), tensor.elements
-            ):
+            payload: bytes | memoryview = b""
+            if array_name in arrays:
+                payload = arrays[array_name].reshape(-1).view(np.uint8).data
+            stored_codec = residual_codec(tensor_codec(codec, tensor.shape))
+            if not _is_valid(payload, stored_codec, tensor.elements):
                 raise BlobCorrupt(f"a checkpoint without a sound {array_name}")
             residual[tensor.name] = payload
-        found[entry.position] = residual
-    return found
+        by_position[entry.position] = residual
+    return by_position
 
 
 def _is_valid(payload: bytes | memoryview, codec: str, elements: int) -> bool:
+    """Whether the payload decodes to this many finite values."""
     if len(payload) != encoded_bytes(elements, codec):
         return False
     try:

@@ -1,6 +1,11 @@
-"""How a learner's state follows a round: its offer, the verdict, the fetch and the adoption.
+"""How a learner's state follows a round: its delta, the verdict, the fetch and the new weights.
 
-A verdict against the content of an offer can start a healing: the learner overwrites all fragments
+Each `on_` function returns the state after one event. A delta is in `state.making` during its
+upload, in `drafts` until its message is sent, and in `sent` while it is on the tape. Events name
+deltas by their position on the tape. An `Adoption` is the learner's report that it has applied a
+merged version; that version becomes the fragment's *anchor*, the base of its next delta.
+
+A verdict against the content of a delta can start a *healing*: the learner overwrites all fragments
 with merged versions and resets its optimizer.
 """
 
@@ -21,7 +26,7 @@ from decodiloco.learner.machine.local_events import (
 )
 from decodiloco.learner.machine.state import (
     Anchor,
-    DraftOffer,
+    DraftDelta,
     FragmentCopy,
     FragmentState,
     LearnerState,
@@ -52,7 +57,7 @@ UNREPORTED_ADOPTIONS_MAX = 64  # bounds the state while no message is admitted
 
 
 def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerState:
-    """Replaces all earlier copies."""
+    """Records a copy of each of these fragments at this step, and drops all earlier copies."""
     copies = {
         index: FragmentCopy(
             fragment=index,
@@ -72,24 +77,20 @@ def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerS
 
 def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFailed) -> LearnerState:
     """Tracks a delta's upload. If it was cancelled meanwhile, only its bytes are counted."""
+    if isinstance(event, OfferStarted):
+        return _on_upload_started(state, event)
     copy = event.copy
     fragment = state.fragments[copy.fragment]
-    if isinstance(event, OfferStarted):
-        busy = [other.fragment for other in state.making]
-        assert copy.fragment not in busy, "one upload per fragment at a time"
-        state = replace(state, making=(*state.making, copy))
-        fragment = replace(
-            fragment, answered=event.round, offered_step=copy.learner_step, skipped=0
-        )
-        return state.with_fragment(copy.fragment, fragment)
     if isinstance(event, OfferStored):
-        rates = traffic.with_rate(state.up_rates, event.manifest.bytes, event.busy_seconds)
-        state = traffic.add(replace(state, up_rates=rates), deltas_up=event.manifest.bytes)
-    if copy not in state.making:
+        samples = traffic.with_bandwidth_sample(
+            state.up_bandwidths, event.manifest.bytes, event.busy_seconds
+        )
+        state = traffic.add(replace(state, up_bandwidths=samples), deltas_up=event.manifest.bytes)
+    if copy not in state.making:  # it was cancelled
         return state
     state = replace(state, making=tuple(other for other in state.making if other != copy))
     if isinstance(event, OfferStored):
-        draft = DraftOffer(event.round, copy, event.manifest, event.movement)
+        draft = DraftDelta(event.round, copy, event.manifest, event.movement)
         return replace(
             state,
             upload_seconds=moving_average(state.upload_seconds, event.upload_seconds),
@@ -102,15 +103,29 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
     return state
 
 
+def _on_upload_started(state: LearnerState, event: OfferStarted) -> LearnerState:
+    """Counts the round as answered, and the copy as submitted."""
+    copy = event.copy
+    busy = [other.fragment for other in state.making]
+    assert copy.fragment not in busy, "one upload per fragment at a time"
+    fragment = state.fragments[copy.fragment]
+    fragment = replace(fragment, answered=event.round, submitted_step=copy.learner_step, skipped=0)
+    state = replace(state, making=(*state.making, copy))
+    return state.with_fragment(copy.fragment, fragment)
+
+
 def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
-    """The round is unanswered again, and adoptions that the message carried are unreported."""
+    """Lets the round of a refused delta be answered again, and heals if the reason demands it.
+
+    The reports of applied versions that its message carried are queued again.
+    """
     if not state.incarnation or event.incarnation != state.incarnation:
         return state
     message = state.in_flight
     if isinstance(message, DeltaOffered) and message.said == event.said:
-        # Adoptions that caused the refusal would get every later offer refused too.
+        # Reports that caused the refusal would get every later delta refused too.
         unreported = () if event.reason.startswith("adopted") else message.adopted
-        adoptions = sorted((*unreported, *state.adoptions), key=lambda each: each.learner_step)
+        adoptions = sorted((*unreported, *state.adoptions), key=lambda report: report.learner_step)
         state = replace(state, adoptions=tuple(adoptions))
         state = replace(state, adoptions=unreported_adoptions(state))
     state = outbox.on_message_recorded(state, event.said)
@@ -125,56 +140,60 @@ def on_delta_refused(state: LearnerState, event: DeltaRefused) -> LearnerState:
 
 
 def on_round_opened(state: LearnerState, event: RoundOpened) -> LearnerState:
-    """The fragment's new round asks for an offer."""
+    """Notes that a fragment's new round asks for a delta, and the run's pace and tokens."""
     fragment = replace(
         state.fragments[event.fragment],
         round=PendingRound(
-            event.round,
-            event.version,
-            True,
-            event.tokens,
-            event.grace_seconds_max,
-            state.learner_step,
+            number=event.round,
+            version=event.version,
+            collecting=True,
+            tokens=event.tokens,
+            grace_seconds=event.grace_seconds_max,
+            opened_step=state.learner_step,
         ),
         refusals=0,
         wait_steps=1,
     )
     # The round's total has only the tokens that this learner has reported, so only those are taken
     # off.
-    own = state.offered_tokens if state.incarnation else state.tokens_trained
+    own = state.reported_tokens if state.incarnation else state.tokens_trained
     others = state.others.after_round(event.tokens - own, state.tokens_trained)
     state = replace(state, round=event.round, pace_seconds=event.pace_seconds, others=others)
-    return replace(state, shares=event.shares or state.shares).with_fragment(
-        event.fragment, fragment
-    )
+    state = replace(state, shares=event.shares or state.shares)
+    return state.with_fragment(event.fragment, fragment)
 
 
 def on_window_closed(state: LearnerState, event: WindowClosed) -> LearnerState:
-    """Drops queued offers that overlap an offer being merged, as happens under *carry*.
+    """Ends a round's collecting, and forgets the deltas that the window has made useless.
 
-    Should the merge be abandoned, the round is answered again from a newer copy.
+    Those are superseded ones, and queued ones that overlap a delta being merged, as happens under
+    *carry*. Should the merge be abandoned, the round is answered again from a newer copy.
     """
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
     fragment = replace(fragment, round=replace(fragment.round, collecting=False))
     if state.incarnation and event.fragment not in commands.fragments_under_way(state):
         fragment = replace(fragment, skipped=fragment.skipped + 1)
-    sent = tuple(offer for offer in state.sent if offer.position not in event.superseded)
-    state = residuals.release_offers(replace(state, sent=sent), event.superseded)
-    merging = [offer.learner_step for offer in sent if offer.position in event.offers]
+    sent = tuple(delta for delta in state.sent if delta.position not in event.superseded)
+    state = residuals.forget_earlier_deltas(replace(state, sent=sent), event.superseded)
+    merging = [delta.learner_step for delta in sent if delta.position in event.offers]
     kept = _drop_overlapping(state, event.fragment, max(merging, default=0))
-    if (kept.making, kept.drafts) != (state.making, state.drafts):
+    has_dropped = (kept.making, kept.drafts) != (state.making, state.drafts)
+    if has_dropped:
         fragment = replace(fragment, answered=0)
     return kept.with_fragment(event.fragment, fragment)
 
 
 def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerState:
-    """A fragment has a new version. Steps that it contains must not be submitted again."""
+    """Notes a fragment's new version, and forgets the deltas that the merge took or left out.
+
+    Steps that the version contains must not be submitted again.
+    """
     fragment = state.fragments[event.fragment]
     assert fragment.round is not None and fragment.round.number == event.round
     patches = (*fragment.patches, Patch(fragment.manifest, event.patch)) if event.patch else ()
-    has_weights = event.stored == "whole" or event.patch is None
-    stored_age = 0 if has_weights else fragment.stored_age + 1
+    is_stored_whole = event.stored == "whole" or event.patch is None
+    stored_age = 0 if is_stored_whole else fragment.stored_age + 1
     fragment = replace(
         fragment,
         newest=event.version,
@@ -184,34 +203,38 @@ def on_fragment_merged(state: LearnerState, event: FragmentMerged) -> LearnerSta
         patches=_useful_patches(patches, stored_age, event.parameters.bytes),
         stored_age=stored_age,
     )
-    for offer in state.sent:
-        if offer.position in event.contributions:
+    for delta in state.sent:
+        if delta.position in event.contributions:
             fragment = replace(fragment, merged_version=event.version)
-            if offer.learner_step > fragment.merged_step:
+            if delta.learner_step > fragment.merged_step:
                 fragment = replace(
-                    fragment, merged_step=offer.learner_step, merged_tokens=offer.tokens_trained
+                    fragment, merged_step=delta.learner_step, merged_tokens=delta.tokens_trained
                 )
     state = replace(state.with_fragment(event.fragment, fragment), step=event.step)
     state = _drop_overlapping(state, event.fragment, fragment.merged_step)
-    state = _drop_left_out(state, {each.position: each.reason for each in event.left_out})
+    state = _drop_left_out(state, {delta.position: delta.reason for delta in event.left_out})
     state = residuals.apply_merge(state, event)
-    sent = tuple(offer for offer in state.sent if offer.position not in event.contributions)
+    sent = tuple(delta for delta in state.sent if delta.position not in event.contributions)
     return replace(state, sent=sent)
 
 
 def _useful_patches(
     patches: tuple[Patch, ...], stored_age: int, whole_bytes: int
 ) -> tuple[Patch, ...]:
-    """The patches since the stored version, and earlier ones that together are smaller than it."""
+    """The patches worth remembering, oldest first.
+
+    These are the last `stored_age`, which follow the version that the store has whole, and as many
+    earlier ones as together are smaller than a whole version.
+    """
     earlier = patches[: len(patches) - stored_age]
     since = patches[len(earlier) :]
-    while earlier and sum(each.manifest.bytes for each in earlier) >= whole_bytes:
+    while earlier and sum(patch.manifest.bytes for patch in earlier) >= whole_bytes:
         earlier = earlier[1:]
     return earlier + since
 
 
 def on_version_stored(state: LearnerState, event: VersionStored) -> LearnerState:
-    """A whole download can start from this version."""
+    """Notes that the store has this version whole, so that a download can start from it."""
     fragment = state.fragments[event.fragment]
     stored_age = min(fragment.stored_age, fragment.newest - event.version)
     patches = _useful_patches(fragment.patches, stored_age, fragment.manifest.bytes)
@@ -220,41 +243,50 @@ def on_version_stored(state: LearnerState, event: VersionStored) -> LearnerState
 
 
 def on_merge_abandoned(state: LearnerState, event: MergeAbandoned) -> LearnerState:
-    """The round collects offers again; a learner that was left out may answer it again."""
+    """Lets the round collect deltas again; a learner that was left out may answer it again."""
     for index, fragment in enumerate(state.fragments):
         if fragment.round is not None and fragment.round.number == event.round:
             reopened = replace(fragment.round, collecting=True)
             state = state.with_fragment(index, replace(fragment, round=reopened))
-    reasons = {each.position: each.reason for each in event.left_out}
+    reasons = {delta.position: delta.reason for delta in event.left_out}
     return _drop_left_out(state, reasons, reopened_round=event.round)
 
 
 def _drop_overlapping(state: LearnerState, index: int, merged_step: int) -> LearnerState:
-    """Drops queued offers of a fragment that would be refused for steps merged already."""
-    stale = [each for each in state.unsent_copies if _overlaps(each, index, merged_step)]
-    making = tuple(each for each in state.making if each not in stale)
-    drafts = tuple(x for x in state.drafts if not (isinstance(x, DraftOffer) and x.copy in stale))
+    """Drops a fragment's unsent deltas that begin before `merged_step`: they would be refused."""
+    stale = [copy for copy in state.unsent_copies if _overlaps(copy, index, merged_step)]
+    making = tuple(copy for copy in state.making if copy not in stale)
+    drafts = tuple(
+        draft
+        for draft in state.drafts
+        if not (isinstance(draft, DraftDelta) and draft.copy in stale)
+    )
     return replace(state, making=making, drafts=drafts)
 
 
 def _overlaps(copy: FragmentCopy, index: int, merged_step: int) -> bool:
+    """Whether the copy is of this fragment, and its delta begins before `merged_step`."""
     return copy.fragment == index and copy.base.learner_step < merged_step
 
 
 def _drop_left_out(
     state: LearnerState, reasons: Mapping[int, str], reopened_round: int = 0
 ) -> LearnerState:
-    """Forgets offers that a merge left out, by position, and answers a reopened round again."""
-    left_out = [offer for offer in state.sent if offer.position in reasons]
-    state = residuals.release_offers(state, reasons)
-    sent = tuple(offer for offer in state.sent if offer.position not in reasons)
+    """Forgets this learner's deltas that a merge left out, and heals if a reason demands it.
+
+    `reasons` are by position. `reopened_round` is the round of an abandoned merge, which the
+    learner may then answer again.
+    """
+    left_out = [delta for delta in state.sent if delta.position in reasons]
+    state = residuals.forget_earlier_deltas(state, reasons)
+    sent = tuple(delta for delta in state.sent if delta.position not in reasons)
     state = replace(state, sent=sent)
-    for offer in left_out:
-        fragment = state.fragments[offer.fragment]
-        if reopened_round and fragment.answered == offer.round == reopened_round:
-            state = state.with_fragment(offer.fragment, replace(fragment, answered=0))
+    for delta in left_out:
+        fragment = state.fragments[delta.fragment]
+        if reopened_round and fragment.answered == delta.round == reopened_round:
+            state = state.with_fragment(delta.fragment, replace(fragment, answered=0))
         state = _heal_if_needed(
-            state, reasons[offer.position], offer.learner_step, reopened_round > 0
+            state, reasons[delta.position], delta.learner_step, reopened_round > 0
         )
     return state
 
@@ -274,7 +306,10 @@ def needs_healing(rules: int, reason: str, is_abandoned: bool = False) -> bool:
 def _heal_if_needed(
     state: LearnerState, reason: str, learner_step: int, is_abandoned: bool = False
 ) -> LearnerState:
-    """Heals once per fault: one bad step is in several offers, whose verdicts come one by one."""
+    """Starts a healing if the verdict on the delta of this step demands one.
+
+    It heals once per fault: one bad step is in several deltas, whose verdicts come one by one.
+    """
     if needs_healing(state.rules, reason, is_abandoned) and learner_step > state.healed_step:
         return start_healing(state)
     return state
@@ -283,7 +318,7 @@ def _heal_if_needed(
 def on_fetch(
     state: LearnerState, event: FetchStarted | FetchCompleted | FetchFailed
 ) -> LearnerState:
-    """A download starts, completes or fails."""
+    """Tracks the download of a version as it starts, completes or fails."""
     fragment = state.fragments[event.fragment]
     match event:
         case FetchStarted():
@@ -298,7 +333,7 @@ def on_fetch(
 
 
 def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerState:
-    """Moves the anchors and queues a report of each write, so that the tape can reproduce it.
+    """Moves the anchors to the applied versions, and queues a report of each for the tape.
 
     At the end of a run, versions that the model already held are not reported: `RunClosed` has
     them.
@@ -337,21 +372,21 @@ def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerS
 
 
 def start_healing(state: LearnerState) -> LearnerState:
-    """Stops submitting until all live parameters are overwritten."""
+    """Begins a healing: nothing is submitted until all live parameters are overwritten."""
     if state.refresh or state.leaving:
         return state
     fragments = tuple(replace(fragment, copy=None, answered=0) for fragment in state.fragments)
-    # Queued offers come from the same bad parameters, so only checkpoints are still sent.
+    # Queued deltas come from the same bad parameters, so only checkpoints are still sent.
     checkpoints = state.drafted_checkpoints
     return replace(state, refresh="heal", fragments=fragments, making=(), drafts=checkpoints)
 
 
 def unreported_adoptions(state: LearnerState) -> tuple[Adoption, ...]:
-    """The adoptions still to report, in order.
+    """The reports of applied versions that are still to be sent, in order.
 
-    Beyond `UNREPORTED_ADOPTIONS_MAX`, which happens while no message is admitted, only the newest
-    of each fragment and the anchors of copies: a newer adoption tells the syncer all that an older
-    one does.
+    Beyond `UNREPORTED_ADOPTIONS_MAX`, which happens while no message is admitted, it keeps only the
+    newest of each fragment and the anchors of copies: a newer report tells the syncer all that an
+    older one does.
     """
     if len(state.adoptions) <= UNREPORTED_ADOPTIONS_MAX:
         return state.adoptions
@@ -367,7 +402,7 @@ def unreported_adoptions(state: LearnerState) -> tuple[Adoption, ...]:
 
 
 def _anchor(state: LearnerState, fragment: FragmentState, version: int, refresh: Refresh) -> Anchor:
-    """The anchor after an adoption: at this step, since it overwrites all earlier work.
+    """The anchor once `version` is applied: at this step, since that overwrites all earlier work.
 
     Under *carry* unmerged work stays in the model, so the anchor's counters stay at the last merged
     copy.

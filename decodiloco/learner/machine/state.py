@@ -1,8 +1,14 @@
 """A learner's state as frozen values, and the commands that it can ask for.
 
 Holds steps, versions and manifests only: `LearnerCore` has the tensors, the session the clocks.
-An offer moves through the state in this order: `FragmentState.copy`, `making`, `drafts`,
-`in_flight`, `sent`. It is forgotten when it is merged, left out, superseded or refused.
+
+A delta moves through the state in this order: `FragmentState.copy` (in host memory), `making`
+(being encoded and uploaded), `drafts` (stored), `in_flight` (its message is sent) and `sent` (on
+the tape). It is forgotten when it is merged, left out, superseded or refused.
+
+A `position` is that of an event on the tape. `step` alone counts the run's merges, and
+`learner_step` this learner's optimizer steps. Under *carry*, applying a merged version keeps the
+local progress that it does not contain yet.
 """
 
 from __future__ import annotations
@@ -21,6 +27,7 @@ from streams.manifest import Manifest
 from streams.value import Value, replace
 
 LeaveReason = Literal["finished", "asked", "preempted", "failed"]
+# Why all fragments are to be overwritten at once: to heal, or because the run is closed.
 Refresh = Literal["", "heal", "close"]
 
 
@@ -47,11 +54,12 @@ class OthersTokens(Value):
     own: tuple[int, int] = (0, 0)  # this learner's tokens when those opened
 
     def after_round(self, reported: int, own: int) -> OthersTokens:
+        """The counts after a new round, at which the others have `reported` tokens in all."""
         gain = max(0, reported - self.reported)
         return OthersTokens(self.reported + gain, (self.gains[1], gain), (self.own[1], own))
 
     def estimate(self, own: int) -> int:
-        """The others' tokens by now, given this learner's `own`.
+        """Estimates the others' tokens by now, given this learner's `own`.
 
         Their reports are a round old, and they are assumed to have trained on like this learner. It
         extrapolates at most two rounds, so it errs little if they have stopped.
@@ -71,8 +79,8 @@ NO_TRAFFIC = Traffic(
 class Anchor(Value):
     """The version that deltas are computed against, and the learner's counters at that point.
 
-    The counters are those of the adoption. Under *carry* they are those of the learner's copy that
-    was merged last.
+    The counters are those at which the version was applied. Under *carry* they are those of the
+    learner's copy that was merged last.
     """
 
     version: int
@@ -83,7 +91,7 @@ class Anchor(Value):
 class FragmentCopy(Value):
     """A fragment as copied at a step boundary, and the anchor of its delta.
 
-    `residuals` names the offers, by position, whose residuals are added to the delta.
+    `residuals` are the positions of earlier deltas whose quantization errors are added to this one.
     """
 
     fragment: int
@@ -91,7 +99,7 @@ class FragmentCopy(Value):
     learner_step: int
     tokens_trained: int
     loss: float
-    cursor: bytes  # as of the copy: training has moved on when the offer is sent
+    cursor: bytes  # the data position at the copy: training has moved on when the delta is sent
     residuals: tuple[int, ...] = ()
 
     @property
@@ -108,20 +116,20 @@ class FragmentCopy(Value):
 class PendingRound(Value):
     """A fragment's round that is not merged yet.
 
-    `collecting`: offers are still accepted. `tokens`: trained by the run when the round opened.
+    `collecting`: deltas are still accepted. `tokens`: trained by the run when the round opened.
     """
 
     number: int
     version: int
     collecting: bool
     tokens: int = 0
-    # How long its window waits, and the learner's step at its opening.
+    # How long its window waits, and the learner's step when it opened.
     grace_seconds: float = 0.0
     opened_step: int = 0
 
 
-class SentOffer(Value):
-    """An offer of this learner that is on the tape, neither merged nor dropped yet."""
+class SentDelta(Value):
+    """A delta of this learner that is on the tape, neither merged nor dropped yet."""
 
     position: int
     fragment: int
@@ -133,7 +141,7 @@ class SentOffer(Value):
 
 
 class Residual(Value):
-    """The quantization error of a merged offer, until a later merge includes it."""
+    """The quantization error of a merged delta, until a later merge includes it."""
 
     position: int
     fragment: int
@@ -158,31 +166,34 @@ class FragmentState(Value):
     copy: FragmentCopy | None = None
     round: PendingRound | None = None
     answered: int = 0  # the last round that was answered; reset to 0 to answer it again
-    skipped: int = 0  # windows in a row that closed without any offer of this learner under way
-    refusals: int = 0  # in this round; limits how often a refused offer is repeated
-    offered_step: int = -1  # of the newest submitted copy, so that no copy is submitted twice
-    wait_steps: int = 1  # from `offered_step` to the next copy; H after too many refusals
-    # This learner's last merged offer, and the version that contains it. Until that version is
+    skipped: int = 0  # windows in a row that closed without any delta of this learner under way
+    refusals: int = 0  # in this round; limits how often a refused delta is repeated
+    submitted_step: int = -1  # of the newest submitted copy, so that no copy is submitted twice
+    wait_steps: int = 1  # from `submitted_step` to the next copy; H after too many refusals
+    # This learner's last merged delta, and the version that contains it. Until that version is
     # applied, a new delta would repeat merged steps.
     merged_step: int = -1
     merged_tokens: int = 0
     merged_version: int = -1
     fetching: int = -1  # being downloaded; one download per fragment at a time
     fetched: int = -1  # in host memory, waiting for a step boundary
-    fetch_seconds: float = 0.0  # reported with the adoption, for the pace of the run
+    fetch_seconds: float = 0.0  # reported once it is applied, for the pace of the run
     # Those that lead to `newest`, oldest first, as long as they are less than a fresh download.
     patches: tuple[Patch, ...] = ()
     stored_age: int = 0  # how many of them follow the newest version that the store has whole
 
     def merged_step_since_anchor(self, version: int) -> int | None:
-        """The step of the last copy made since the anchor, if merged in a version up to this."""
+        """The step of this learner's last merged copy, if `version` has it and the anchor does not.
+
+        None if there is no such copy. *Carry* keeps the progress since that step.
+        """
         is_merged = self.anchor.version < self.merged_version <= version
         is_newer = self.merged_step > self.anchor.learner_step
         return self.merged_step if is_merged and is_newer else None
 
 
-class DraftOffer(Value):
-    """An offer to send once its turn comes; its delta is durable."""
+class DraftDelta(Value):
+    """A delta that is in the store, and waits for its turn to be announced by `DeltaOffered`."""
 
     round: int
     copy: FragmentCopy
@@ -269,29 +280,30 @@ class LearnerState(Value):
     steady_steps: int = 0  # since the last step that took far longer than `step_seconds`
     upload_seconds: float | None = None
     upload_bytes: float | None = None  # of a delta, averaged like its seconds
-    up_rates: tuple[float, ...] = ()  # bytes per second of the last transfers, oldest first
-    down_rates: tuple[float, ...] = ()
+    up_bandwidths: tuple[float, ...] = ()  # bytes per second of the last transfers, oldest first
+    down_bandwidths: tuple[float, ...] = ()
     latencies: tuple[float, float] = (0.0, 0.0)  # seconds up and down that the rates leave out
     changes: tuple[SettingsChange, ...] = ()
     moved: Traffic = NO_TRAFFIC  # by this process
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
-    said: int = 0  # sequence number of the last message sent
-    making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its offer
+    said: int = 0  # the sequence number of the last message sent, named as in the events
+    making: tuple[FragmentCopy, ...] = ()  # being uploaded; removing one cancels its delta
     copies_held: int = 0  # in memory under *carry*, as of the last boundary
-    drafts: tuple[DraftOffer | DraftCheckpoint, ...] = ()  # blobs are durable; sent in this order
+    drafts: tuple[DraftDelta | DraftCheckpoint, ...] = ()  # blobs are durable; sent in this order
     in_flight: LearnerMessage | None = None  # resent until it is on the tape
-    # Merges name offers by position only, so the learner remembers which ones are its own.
-    sent: tuple[SentOffer, ...] = ()
-    adoptions: tuple[Adoption, ...] = ()  # not reported yet; the next offer or leave carries them
-    journal: bytes = b""  # the part that the tape lacks; a refused offer does not record its piece
+    # Merges name deltas by position only, so the learner remembers which ones are its own.
+    sent: tuple[SentDelta, ...] = ()
+    # Reports of applied versions that are not sent yet; the next delta or the leave carries them.
+    adoptions: tuple[Adoption, ...] = ()
+    journal: bytes = b""  # the part that the tape lacks; a refused delta does not record its piece
     journal_offset: int = 0  # the bytes that the tape has
     step: int = 0  # the newest merge on the tape
-    # Of the newest merge in the model. It changes at joins and adoptions only, so that the learning
-    # rate of every step can be recomputed from the tape.
+    # Of the newest merge in the model. It changes only when the learner joins or applies a version,
+    # so that the learning rate of every step can be recomputed from the tape.
     clock: RunClock = RUN_START
     round: int = 0  # with `pace_seconds`, predicts the next rounds, to copy ahead of them
     pace_seconds: float = 0.0
-    offered_tokens: int = 0  # how many of `tokens_trained` the tape has
+    reported_tokens: int = 0  # how many of `tokens_trained` the tape has
     others: OthersTokens = NO_OTHERS
     shares: Shares = ()  # the learners' relative speeds, from the newest round that has them
     work: ScriptWork | None = None  # as of the last step, perhaps of an earlier incarnation
@@ -305,7 +317,7 @@ class LearnerState(Value):
     # All fragments are to be fetched and overwritten at once: to heal after a bad delta, or to take
     # the last versions of a closed run.
     refresh: Refresh = ""
-    healed_step: int = 0  # verdicts on offers up to this step do not heal again
+    healed_step: int = 0  # verdicts on deltas up to this step do not heal again
     final: bool = False  # the model holds the run's last versions and must not be trained
     complaint: str = ""  # why the syncer refused its messages; shown while it waits
     leaving: Leaving | None = None  # LearnerLeft is to be sent
@@ -317,7 +329,7 @@ class LearnerState(Value):
     disk: DiskState = DiskState()
     residuals: tuple[Residual, ...] = ()  # quantization errors that no merge contains yet
     restored: tuple[int, ...] = ()  # positions of those whose tensors the checkpoint had
-    earlier: tuple[SentOffer, ...] = ()  # offers of past incarnations, which may still be merged
+    earlier: tuple[SentDelta, ...] = ()  # deltas of past incarnations, which may still be merged
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -331,13 +343,13 @@ class LearnerState(Value):
 
     @property
     def end(self) -> EndConfig:
-        """The run's end. A change of it applies at once."""
+        """When the run ends, by the newest settings: a change of the end applies at once."""
         newest = self.changes[-1].round if self.changes else 0
         return settings_at(self.opening.run, self.changes, newest).end
 
     @property
     def run_tokens(self) -> int:
-        """About what the run has trained. Unlike `clock`, it rises with each step."""
+        """An estimate of the tokens of the whole run. Unlike `clock`, it rises with each step."""
         return self.others.estimate(self.tokens_trained) + self.tokens_trained
 
     @property
@@ -347,26 +359,30 @@ class LearnerState(Value):
 
     @property
     def has_script_steps_left(self) -> bool:
-        """A script makes its last step even in a closed run, since it may save there."""
+        """Whether a user's script has reported steps, and has yet to make its last one.
+
+        A script makes its last step even in a closed run, since it may save there.
+        """
         return bool(self.work and self.work.step) and not self.is_idle
 
     @property
     def is_active(self) -> bool:
-        """Joined, not leaving, and not ended by the tape."""
+        """Whether this incarnation has joined, is not leaving, and was not ended by the tape."""
         return bool(self.incarnation) and not self.ended_by and self.leaving is None
 
     @property
     def drafted_checkpoints(self) -> tuple[DraftCheckpoint, ...]:
-        return tuple(each for each in self.drafts if isinstance(each, DraftCheckpoint))
+        """The checkpoints that wait to be announced."""
+        return tuple(draft for draft in self.drafts if isinstance(draft, DraftCheckpoint))
 
     @property
     def unsent_copies(self) -> tuple[FragmentCopy, ...]:
         """The copies whose deltas are being uploaded, or wait to be announced."""
-        return *self.making, *(each.copy for each in self.drafts if isinstance(each, DraftOffer))
+        return *self.making, *(draft.copy for draft in self.drafts if isinstance(draft, DraftDelta))
 
     @property
-    def offers_under_way(self) -> tuple[FragmentCopy | DeltaOffered | SentOffer, ...]:
-        """The offers of this incarnation that may still be merged."""
+    def deltas_under_way(self) -> tuple[FragmentCopy | DeltaOffered | SentDelta, ...]:
+        """The deltas of this incarnation that may still be merged, from upload to tape."""
         in_flight = [self.in_flight] if isinstance(self.in_flight, DeltaOffered) else []
         return *self.unsent_copies, *in_flight, *self.sent
 

@@ -1,4 +1,9 @@
-"""Counts the bytes of blobs that a learner id transfers, and estimates its bandwidth."""
+"""Counts the bytes of blobs that a learner id transfers, and estimates its bandwidth.
+
+Deltas report both to the syncer, which adapts the run to slow connections. `state.moved` has the
+bytes of this process, and `moved_earlier` those of earlier incarnations. `LineRates` is the stored
+name for bandwidths and latencies.
+"""
 
 from __future__ import annotations
 
@@ -37,24 +42,26 @@ def to_report(state: LearnerState) -> Traffic | None:
     """
     if not rules_of(state.rules).spares_the_line:
         return None
-    unsent = (each.record for each in state.drafted_checkpoints if not each.is_on_disk)
-    return plus(total(state), checkpoints_up=-sum(each.bytes for each in unsent))
+    unsent = (draft.record for draft in state.drafted_checkpoints if not draft.is_on_disk)
+    return plus(total(state), checkpoints_up=-sum(record.bytes for record in unsent))
 
 
-def with_rate(rates: tuple[float, ...], size_bytes: int, busy_seconds: float) -> tuple[float, ...]:
-    """The recent bandwidth samples after one more transfer."""
+def with_bandwidth_sample(
+    samples: tuple[float, ...], size_bytes: int, busy_seconds: float
+) -> tuple[float, ...]:
+    """The recent bandwidth samples, in bytes per second, after one more transfer."""
     if not (size_bytes and busy_seconds > 0.0):
-        return rates
-    return (*rates, size_bytes / busy_seconds)[-RATES_KEPT:]
+        return samples
+    return (*samples, size_bytes / busy_seconds)[-RATES_KEPT:]
 
 
 def bandwidth_to_report(state: LearnerState) -> LineRates | None:
     """The median bandwidths and the latencies; None before an upload has been measured."""
-    if not (state.up_rates and rules_of(state.rules).fits_bandwidth):
+    if not (state.up_bandwidths and rules_of(state.rules).fits_bandwidth):
         return None
     up, down = (
-        math.ceil(min(RATE_MAX, median(rates))) if rates else 0
-        for rates in (state.up_rates, state.down_rates)
+        math.ceil(min(RATE_MAX, median(samples))) if samples else 0
+        for samples in (state.up_bandwidths, state.down_bandwidths)
     )
     up_seconds, down_seconds = state.latencies
     return LineRates(
@@ -68,9 +75,11 @@ def upload_seconds(state: LearnerState, size_bytes: int) -> float:
     A checkpoint is as large as hundreds of deltas. If their encoding or round trips counted as
     transfer time, none would ever fit into a preemption notice, even on a fast connection.
     """
-    if not (state.upload_bytes and state.up_rates):
+    if not (state.upload_bytes and state.up_bandwidths):
         return 0.0
-    busy_seconds = max(0.0, state.upload_bytes / median(state.up_rates) - UPLOAD_OVERHEAD_SECONDS)
+    busy_seconds = max(
+        0.0, state.upload_bytes / median(state.up_bandwidths) - UPLOAD_OVERHEAD_SECONDS
+    )
     return size_bytes * busy_seconds / state.upload_bytes
 
 

@@ -2,7 +2,7 @@
 
 Only *loose* blocks pass between ranks as float32, and rank 0 encodes them: those in which a shard
 ends, and all of a tensor that is sharded by columns. A residual stays where its blocks were
-encoded.
+encoded. A *span* is a tensor's name and a range of positions in it, flattened.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ import torch
 from decodiloco.exact import Floats
 from decodiloco.learner.machine.residuals import EncodedResidual, residual_codec
 from decodiloco.learner.ranks import requests
-from decodiloco.learner.ranks.requests import PeerHandles, RootHandles, send_request
+from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
+from decodiloco.learner.ranks.requests import send_request
 from decodiloco.learner.ranks.sharding import Sharding
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import share
@@ -44,24 +45,30 @@ Residual = dict[Span, Part]  # of one rank
 
 
 class _Encoder:
-    """What all ranks do alike."""
+    """The encoding of a rank's own blocks, which rank 0 and its peers do alike."""
 
     def __init__(self, wire: Wire, sharding: Sharding, tensors: LearnerTensors) -> None:
-        self._wire, self._sharding = wire, sharding
-        self._shapes, self._threads = tensors.shapes, tensors.threads
+        self._wire = wire
+        self._sharding = sharding
+        self._shapes = tensors.shapes
+        self._threads = tensors.threads
 
     def _spans(self, rank: int, fragment: int) -> list[Span]:
+        """The spans of a fragment that this rank encodes by itself."""
         shards = self._sharding.of_rank[rank]
         spans = ((name, shards[name].blocks) for name in self._shapes[fragment] if name in shards)
         return [span for span in spans if span[1]]
 
     def _codecs(self, fragment: int, codec: str) -> dict[str, str]:
+        """The codec of each tensor of a fragment, under the run's `codec`."""
         return {name: tensor_codec(codec, shape) for name, shape in self._shapes[fragment].items()}
 
     def _encode_own(
         self, fragment: int, copy: HostCopy, codec: str, residuals: Sequence[Residual] | None
     ) -> dict[Span, Encoded]:
-        spans, codecs = self._spans(self._sharding.rank, fragment), self._codecs(fragment, codec)
+        """Encodes this rank's spans of a copy's delta, with these residuals added."""
+        spans = self._spans(self._sharding.rank, fragment)
+        codecs = self._codecs(fragment, codec)
         differences = [
             Difference(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
             for span in spans
@@ -69,12 +76,16 @@ class _Encoder:
         return dict(zip(spans, encode_differences(differences, self._threads), strict=True))
 
     def _own_difference(self, copy: HostCopy, span: Span) -> tuple[Floats, Growth]:
-        base, live = (each.float().numpy() for each in self._own_elements(copy, span))
+        """Anchor minus live, in float32, for this rank's elements of a span; also their growth."""
+        base, live = (tensor.float().numpy() for tensor in self._own_elements(copy, span))
         with np.errstate(all="ignore"):  # the merge detects and records non-finite values
             return base - live, measure_growth(base, live)
 
     def _own_elements(self, copy: HostCopy, span: Span) -> tuple[torch.Tensor, torch.Tensor]:
-        indices, (base, live) = self._sharding.own[span[0]].indices(span[1]), copy.flat(span[0])
+        """This rank's elements of a span, in the anchor and in the live copy."""
+        name, positions = span
+        indices = self._sharding.own[name].indices(positions)
+        base, live = copy.flat(name)
         return base[indices.start : indices.stop], live[indices.start : indices.stop]
 
 
@@ -84,7 +95,9 @@ class ShardedResidual(Mapping[str, memoryview]):
     def __init__(
         self, own: Handle[Residual], names: Sequence[str], gather: Callable[[str], memoryview]
     ) -> None:
-        self.own, self._names, self._gather = own, names, gather
+        self.own = own
+        self._names = names
+        self._gather = gather
 
     def __getitem__(self, name: str) -> memoryview:
         return self._gather(name)
@@ -103,7 +116,8 @@ class RootDeltas(_Encoder):
         self, wire: Wire, sharding: Sharding, tensors: LearnerTensors, handles: RootHandles
     ) -> None:
         super().__init__(wire, sharding, tensors)
-        self._handles, self._lock = handles, Lock()
+        self._handles = handles
+        self._lock = Lock()
 
     def encode(
         self,
@@ -113,42 +127,57 @@ class RootDeltas(_Encoder):
         residuals: Sequence[EncodedResidual] | None,
         with_activity: bool,
     ) -> tuple[PreparedBlob, EncodedResidual | None]:
-        """See `tensors.delta.encode_delta`."""
-        lost: Handle[Residual] = self._handles.new({})
+        """Encodes a fragment's delta with all ranks; returns its blob and its new residual.
+
+        The bytes are those that `tensors.delta.encode_delta` gives in one process.
+        """
+        new_residual: Handle[Residual] = self._handles.new({})
         codecs = self._codecs(fragment, codec)
         with self._lock:
-            shared = [self._scatter(fragment, codec, each) for each in residuals or ()]
-            numbers = None if residuals is None else [each.number for each in shared]
-            held = None if residuals is None else [each.value for each in shared]
-            request = requests.EncodeDelta(lost.number, copy.number, fragment, codec, numbers)
+            scattered = [self._scatter(fragment, codec, residual) for residual in residuals or ()]
+            numbers = None if residuals is None else [handle.number for handle in scattered]
+            held = None if residuals is None else [handle.value for handle in scattered]
+            request = requests.EncodeDelta(
+                new_residual.number, copy.number, fragment, codec, numbers
+            )
             send_request(self._wire, self._wire.peers, request)
             encoded = self._encode_own(fragment, copy.value, codec, held)
             theirs = self._receive_encoded(fragment, codecs)
             for span in self._loose_spans(fragment):
                 encoded[span] = self._encode_loose(copy, span, codecs[span[0]], _at(held, span))
-        lost.value.update({span: each.residual.data for span, each in encoded.items()})
+        new_residual.value.update({span: piece.residual.data for span, piece in encoded.items()})
         pieces: dict[str, list[Encoded]] = {name: [] for name in codecs}
-        for (name, _), each in sorted((encoded | theirs).items(), key=lambda x: x[0][1].start):
-            pieces[name].append(each)
+        spans = encoded | theirs
+        for name, positions in sorted(spans, key=lambda span: span[1].start):
+            pieces[name].append(spans[name, positions])
         blob = delta_blob(self._shapes[fragment], pieces, codec, with_activity)
-        gather = partial(self._gather_residual, lost, fragment, codecs)
-        return blob, None if residuals is None else ShardedResidual(lost, list(codecs), gather)
+        gather = partial(self._gather_residual, new_residual, fragment, codecs)
+        return blob, None if residuals is None else ShardedResidual(
+            new_residual, list(codecs), gather
+        )
 
     def _receive_encoded(self, fragment: int, codecs: Mapping[str, str]) -> dict[Span, Encoded]:
-        wire, found = self._wire, {}
+        """Receives the spans that the peers have encoded. Their residuals stay with them."""
+        wire = self._wire
+        received = {}
         for rank in wire.peers:
             [sums] = wire.receive(Channel.DELTAS, [rank])
             for span, (squares, growth) in zip(self._spans(rank, fragment), sums, strict=True):
                 size = encoded_bytes(len(span[1]), codecs[span[0]])
                 payload = wire.receive_array(Channel.DELTAS, rank, size)
-                found[span] = Encoded(payload, np.frombuffer(squares), payload[:0], Growth(*growth))
-        return found
+                received[span] = Encoded(
+                    payload, np.frombuffer(squares), payload[:0], Growth(*growth)
+                )
+        return received
 
     def _loose_spans(self, fragment: int) -> Iterator[Span]:
+        """Yields the spans that no rank encodes by itself, each at most one slab long."""
         for name, shape in self._shapes[fragment].items():
-            encoded = [each[name].blocks for each in self._sharding.of_rank if name in each]
-            done, end = 0, math.prod(shape)
-            for start, stop in [*sorted((x.start, x.stop) for x in encoded if x), (end, end)]:
+            encoded = [shards[name].blocks for shards in self._sharding.of_rank if name in shards]
+            done = 0
+            end = math.prod(shape)
+            bounds = sorted((blocks.start, blocks.stop) for blocks in encoded if blocks)
+            for start, stop in [*bounds, (end, end)]:
                 for slab in share.split_range(range(done, start), share.SLAB_ELEMENTS):
                     yield name, slab
                 done = stop
@@ -156,11 +185,16 @@ class RootDeltas(_Encoder):
     def _encode_loose(
         self, copy: Handle[HostCopy], span: Span, codec: str, residuals: Sequence[Part] | None
     ) -> Encoded:
-        (name, positions), wire, own = span, self._wire, self._sharding.own.get(span[0])
-        peers = {r: x for r, x in self._sharding.peers_with(name).items() if x.indices(positions)}
+        """Collects the float32 differences of a loose span from its owners, and encodes them."""
+        name, positions = span
+        wire = self._wire
+        own = self._sharding.own.get(name)
+        owners = self._sharding.peers_with(name)
+        peers = {rank: shard for rank, shard in owners.items() if shard.indices(positions)}
         request = requests.SendDifference(copy.number, name, positions.start, positions.stop)
         send_request(wire, peers, request)
-        values, growth = np.empty(len(positions), np.float32), []
+        values = np.empty(len(positions), np.float32)
+        growth = []
         if own is not None:
             taken, grown = self._own_difference(copy.value, span)
             own.put(values, positions.start, taken)
@@ -200,15 +234,16 @@ class RootDeltas(_Encoder):
     def _gather_residual(
         self, own: Handle[Residual], fragment: int, codecs: Mapping[str, str], name: str
     ) -> memoryview:
+        """One tensor's whole encoded residual, put together from the pieces of all ranks."""
         codec = residual_codec(codecs[name])
         whole = allocate_bytes(encoded_bytes(math.prod(self._shapes[fragment][name]), codec))
         for (tensor, positions), payload in own.value.items():
             if tensor == name:
                 whole[byte_range(positions, codec)] = np.frombuffer(payload, np.uint8)
         places = {
-            rank: torch.from_numpy(whole[byte_range(each.blocks, codec)])
-            for rank, each in self._sharding.peers_with(name).items()
-            if each.blocks
+            rank: torch.from_numpy(whole[byte_range(shard.blocks, codec)])
+            for rank, shard in self._sharding.peers_with(name).items()
+            if shard.blocks
         }
         with self._lock:
             send_request(self._wire, places, requests.SendResidual(own.number, name))
@@ -217,7 +252,7 @@ class RootDeltas(_Encoder):
 
 
 class PeerDeltas(_Encoder):
-    """The side of another rank."""
+    """A peer's side of `RootDeltas`."""
 
     def __init__(
         self, wire: Wire, sharding: Sharding, tensors: LearnerTensors, handles: PeerHandles
@@ -226,22 +261,27 @@ class PeerDeltas(_Encoder):
         self._handles = handles
 
     def serve(self, request: requests.DeltaRequest) -> None:
-        wire, handles = self._wire, self._handles
+        """Carries out one of rank 0's requests about deltas and residuals."""
+        wire = self._wire
+        handles = self._handles
         match request:
             case requests.EncodeDelta(number, copy, fragment, codec, residuals):
-                held = None if residuals is None else [handles.get(each) for each in residuals]
+                held = None if residuals is None else [handles.get(kept) for kept in residuals]
                 encoded = self._encode_own(fragment, handles.get(copy), codec, held)
-                handles.put(number, {span: each.residual.data for span, each in encoded.items()})
-                sums = ((each.squares.tobytes(), tuple(each.growth)) for each in encoded.values())
+                handles.put(number, {span: piece.residual.data for span, piece in encoded.items()})
+                sums = (
+                    (piece.squares.tobytes(), tuple(piece.growth)) for piece in encoded.values()
+                )
                 wire.send(Channel.DELTAS, [0], *sums)
-                for each in encoded.values():
-                    wire.send_array(Channel.DELTAS, 0, each.payload)
+                for piece in encoded.values():
+                    wire.send_array(Channel.DELTAS, 0, piece.payload)
             case requests.SendDifference(copy, name, start, stop):
                 values, growth = self._own_difference(handles.get(copy), (name, range(start, stop)))
                 wire.send(Channel.DELTAS, [0], *growth)
                 wire.send_array(Channel.DELTAS, 0, values)
             case requests.TakeResidual(number, fragment, codec):
-                codecs, residual = self._codecs(fragment, codec), dict[Span, Any]()
+                codecs = self._codecs(fragment, codec)
+                residual = dict[Span, Any]()
                 for name, positions in self._spans(self._sharding.rank, fragment):
                     size = encoded_bytes(len(positions), residual_codec(codecs[name]))
                     residual[name, positions] = wire.receive_array(Channel.DELTAS, 0, size).data
@@ -254,4 +294,5 @@ class PeerDeltas(_Encoder):
 
 
 def _at(residuals: Sequence[Residual] | None, span: Span) -> list[Part] | None:
+    """Each residual's bytes of one span; None without error feedback."""
     return None if residuals is None else [residual[span] for residual in residuals]

@@ -3,17 +3,12 @@
 A `number` names a value that the ranks keep until it is released; see `tensors.model.Handle`.
 "Then" says what follows a request on its channel.
 
-`RootHandles` and `PeerHandles` hold values of which every rank keeps a part, under one number,
-while rank 0 refers to its own.
+The other ranks are its *peers*. `ranks.handles` keeps the numbered values on both sides.
 """
 
 from __future__ import annotations
 
-import itertools
-import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Any, NamedTuple
@@ -21,7 +16,6 @@ from typing import Any, NamedTuple
 from pydantic import TypeAdapter
 
 from decodiloco.learner.ranks.wire import Channel, Wire, decode_error, encode_error
-from decodiloco.learner.tensors.model import Handle
 from decodiloco.learner.tensors.version_part import Version
 from streams.errors import Failure
 from streams.manifest import Manifest
@@ -50,7 +44,7 @@ class RetainCopies(NamedTuple):
 
 
 class Adopt(NamedTuple):
-    """See `LearnerTensors.adopt`; the version is released."""
+    """Applies a version, as `LearnerTensors.adopt` does; the version is released."""
 
     number: int
     fragment: int
@@ -236,7 +230,10 @@ Request = StepRequest | DeltaRequest | VersionRequest | CheckpointRequest
 
 
 def channel_of(request: Request) -> Channel:
-    """Each channel has a thread on every peer, so its requests wait for no others."""
+    """The channel that carries this kind of request.
+
+    Each channel has a thread on every peer, so its requests wait for no others.
+    """
     if isinstance(request, StepRequest):
         return Channel.STEP
     if isinstance(request, DeltaRequest):
@@ -245,26 +242,29 @@ def channel_of(request: Request) -> Channel:
 
 
 def send_request(wire: Wire, ranks: Iterable[int], request: Request) -> None:
-    """Returns when these ranks have taken it."""
+    """Sends a request, and returns when these ranks have taken it."""
     kind = type(request).__name__
     wire.send(channel_of(request), ranks, kind, _adapter(kind).dump_python(request))
 
 
 def receive_request(wire: Wire, channel: Channel) -> Any:
-    """One of the channel's requests."""
+    """Waits for rank 0's next request on this channel."""
     [(kind, fields)] = wire.receive(channel, [0])
     return _adapter(kind).validate_python(fields)
 
 
 def on_all_ranks(wire: Wire, request: Request) -> AbstractContextManager[list[Any]]:
-    """Sends a request to which the peers `reply`."""
+    """Sends all peers a request to which they `reply`; enter the result to await the replies."""
     send_request(wire, wire.peers, request)
     return awaiting_replies(wire, channel_of(request))
 
 
 @contextmanager
 def awaiting_replies(wire: Wire, channel: Channel) -> Iterator[list[Any]]:
-    """The peers work during the block. After it, the list has their results, or one raises."""
+    """Collects a reply from each peer after the block, during which they work.
+
+    The list then has their results appended, or the first peer's error is raised.
+    """
     results: list[Any] = []
     try:
         yield results
@@ -279,7 +279,9 @@ def awaiting_replies(wire: Wire, channel: Channel) -> Iterator[list[Any]]:
 
 def reply(wire: Wire, channel: Channel, work: Callable[[], Any]) -> None:
     """Sends the result or error of the work to rank 0, which handles an error like its own."""
-    group, error, result = wire.group, None, None
+    group = wire.group
+    error = None
+    result = None
     try:
         result = work()
     except Failure as failure:
@@ -289,54 +291,5 @@ def reply(wire: Wire, channel: Channel, work: Callable[[], Any]) -> None:
 
 @cache
 def _adapter(kind: str) -> TypeAdapter[Any]:
+    """Converts the request class of this name to and from plain values."""
     return TypeAdapter(globals()[kind])
-
-
-class RootHandles:
-    """Any thread may make one. Only one thread at a time may take each kind of released numbers."""
-
-    def __init__(self, fragments: int) -> None:
-        self._numbers = itertools.count(1)
-        self._released: deque[int] = deque()
-        self._released_copies: deque[int] = deque(maxlen=fragments)
-
-    def new(self, value: Any = None, is_copy: bool = False) -> Handle[Any]:
-        handle = Handle(value, next(self._numbers))
-        weakref.finalize(handle, self._released.append, handle.number)
-        if is_copy:
-            weakref.finalize(handle, self._released_copies.append, handle.number)
-        return handle
-
-    def take_released(self) -> list[int]:
-        """The numbers that the other ranks may forget at a step boundary."""
-        return _drain(self._released)
-
-    def take_released_copies(self) -> list[int]:
-        """The copies that the other ranks may free at once, to have room for a version."""
-        return _drain(self._released_copies)
-
-
-class PeerHandles:
-    """A peer's values by their numbers. Any thread may use it."""
-
-    def __init__(self, seconds_max: float) -> None:
-        self._seconds_max = seconds_max
-        self._values: dict[int, Future[Any]] = {}
-
-    def put(self, number: int, value: object) -> None:
-        self._values.setdefault(number, Future()).set_result(value)
-
-    def get(self, number: int) -> Any:
-        """Waits for the value: rank 0 may ask for a copy that this rank is still making."""
-        return self._values.setdefault(number, Future()).result(self._seconds_max)
-
-    def pop(self, number: int) -> Any:
-        return self._values.pop(number).result(self._seconds_max)
-
-    def release(self, numbers: Iterable[int]) -> None:
-        for number in numbers:
-            self._values.pop(number, None)
-
-
-def _drain(numbers: deque[int]) -> list[int]:
-    return [numbers.popleft() for _ in range(len(numbers))]

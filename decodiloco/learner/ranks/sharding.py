@@ -1,7 +1,8 @@
 """Which rank has which shard of each tensor, and how shards are gathered and spread.
 
-Ranks that hold the same part, as under DDP or HSDP, divide it by rows. So every element has one
-anchor in the whole learner, and is encoded and patched once.
+A rank *holds* the part of a tensor that it trains. *Replicas*, which hold the same part as under
+DDP or HSDP, divide it by rows, and each *owns* one shard. So every element has one anchor in the
+whole learner, and is encoded and patched once.
 """
 
 from __future__ import annotations
@@ -62,26 +63,31 @@ class Sharding:
         entries: Sequence[LayoutTensor] = (),
     ) -> None:
         self._wire = wire
-        self.rank, self.ranks = wire.group.rank, 1 + len(wire.peers)
+        self.rank = wire.group.rank
+        self.ranks = 1 + len(wire.peers)
         self.of_rank: list[dict[str, Share]] = [{} for _ in range(self.ranks)]
         self._replicated: dict[str, list[_Replicated]] = {}
-        self._load: Counter[int] = Counter()
+        self._load: Counter[int] = Counter()  # the elements that each rank owns so far
         self._groups = _process_groups(wire.group, parameters)
         held, self._grouped = _exchange_parts(wire, parameters, [*self._groups])
         for entry in sorted(entries, key=attrgetter("fragment")):  # so that each fragment is even
-            parts = [part_in_piece(each[entry.model_name], entry) for each in held]
+            parts = [part_in_piece(of_rank[entry.model_name], entry) for of_rank in held]
             self._assign(entry.name, entry.shape, parts, may_divide=True)
-        for name, tensor in () if entries else parameters.items():
-            self._assign(name, tuple(tensor.shape), [each[name] for each in held], may_divide=False)
+        if not entries:
+            for name, tensor in parameters.items():
+                parts = [of_rank[name] for of_rank in held]
+                self._assign(name, tuple(tensor.shape), parts, may_divide=False)
         self.own = self.of_rank[self.rank]
 
     def peers_with(self, name: str) -> dict[int, Share]:
+        """The shards of this tensor that ranks other than 0 own, by rank."""
         peers = self._wire.peers
         return {rank: self.of_rank[rank][name] for rank in peers if name in self.of_rank[rank]}
 
     def gather(self, name: str, read_own: Callable[[str], Floats]) -> Floats:
         """A whole tensor, from rank 0's shard and those that `peers_with` it send."""
-        if not (peers := self.peers_with(name)):
+        peers = self.peers_with(name)
+        if not peers:
             return read_own(name)
         whole = np.empty(next(iter(peers.values())).shape, np.float32)
         if name in self.own:
@@ -110,11 +116,16 @@ class Sharding:
                     tensor.copy_(buffer)
 
     def _gather_shards(self, tensor: torch.Tensor, part: _Replicated) -> None:
-        """In place: the equal shards in one call, and the last owner's further rows in another."""
-        group, rest = self._groups[part.holders], tensor
+        """Gathers a part's shards on its holders, through their process group.
+
+        In place: the equal shards in one call, and the last owner's further rows in another.
+        """
+        group = self._groups[part.holders]
+        rest = tensor
         if len(part.shards) > 1:
             rows = part.shards[part.holders[0]].shape[0]
-            equal, rest = tensor[: rows * len(part.shards)], tensor[rows * len(part.shards) :]
+            equal = tensor[: rows * len(part.shards)]
+            rest = tensor[rows * len(part.shards) :]
             # Newer releases of torch have the first name, and warn of the second.
             gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
             gather(equal, tensor[part.shards[self.rank].slices][:rows], group)
@@ -123,15 +134,18 @@ class Sharding:
 
     def _broadcast_shards(self, tensor: torch.Tensor, part: _Replicated) -> None:
         """Broadcasts to all ranks, if the holders form no process group, as along two mesh axes."""
-        group, is_holder = self._wire.group, self.rank in part.holders
+        group = self._wire.group
+        is_holder = self.rank in part.holders
         for owner, shard in part.shards.items():
             target = tensor[shard.slices] if is_holder else tensor.new_empty(shard.shape)
             dist.broadcast(target, group.global_ranks[owner], group.members)
 
     def _send_shards(self, tensor: torch.Tensor, part: _Replicated) -> None:
         """Exchanges CPU tensors over our own gloo connections, since NCCL does not take them."""
+        if self.rank not in part.holders:
+            return
         others = [rank for rank in part.holders if rank != self.rank]
-        for owner, shard in part.shards.items() if self.rank in part.holders else ():
+        for owner, shard in part.shards.items():
             if self.rank == owner:
                 self._wire.send_tensors(Channel.STEP, dict.fromkeys(others, tensor[shard.slices]))
             else:
@@ -140,23 +154,30 @@ class Sharding:
     def _assign(
         self, name: str, shape: tuple[int, ...], held: list[Part], may_divide: bool
     ) -> None:
+        """Gives every element of a tensor one owner, among the ranks that hold it.
+
+        `held` has each rank's part. With `may_divide`, replicas divide a large part, and the least
+        loaded owns a small one. Otherwise the first replica owns it.
+        """
         # No rank holds any element of an empty tensor, but deltas and versions must still list it.
         if not math.prod(shape):
             self.of_rank[0][name] = Share.whole(shape)
         for part, replicas in _holders(held).items():
-            pieces, owners = _divide(part, len(replicas)) if may_divide else [part], replicas
+            pieces = _divide(part, len(replicas)) if may_divide else [part]
+            owners = replicas
             if len(pieces) == 1:
                 owners = [min(replicas, key=self._load.__getitem__) if may_divide else replicas[0]]
             shards = {}
             for owner, piece in zip(owners, pieces, strict=True):
-                self.of_rank[owner][name], shards[owner] = Share(shape, piece), piece.within(part)
+                self.of_rank[owner][name] = Share(shape, piece)
+                shards[owner] = piece.within(part)
                 self._load[owner] += piece.elements
             if len(replicas) > 1:
                 self._replicated.setdefault(name, []).append(_Replicated(tuple(replicas), shards))
 
 
 def _divide(part: Part, count: int) -> list[Part]:
-    """Equal ranges of rows, which end with a block where that is near; the last takes the rest.
+    """Divides a part into `count` equal ranges of rows; the last also takes the rest.
 
     A part stays whole if it is small, or if that rest would be more than a range.
     """
@@ -176,11 +197,11 @@ def _divide(part: Part, count: int) -> list[Part]:
 
 def _holders(parts: Sequence[Part]) -> dict[Part, list[int]]:
     """The ranks of each distinct part that is not empty."""
-    found: dict[Part, list[int]] = {}
+    holders: dict[Part, list[int]] = {}
     for rank, part in enumerate(parts):
         if part.elements:
-            found.setdefault(part, []).append(rank)
-    return found
+            holders.setdefault(part, []).append(rank)
+    return holders
 
 
 def _process_groups(
@@ -190,19 +211,23 @@ def _process_groups(
 
     Creating a new group would need every rank of the job, including those of other learners.
     """
-    found = {tuple(range(len(learner.global_ranks))): learner.members}
-    for mesh in dict.fromkeys(each.device_mesh for each in parameters.values() if is_dtensor(each)):
+    groups = {tuple(range(len(learner.global_ranks))): learner.members}
+    meshes = (parameter.device_mesh for parameter in parameters.values() if is_dtensor(parameter))
+    for mesh in dict.fromkeys(meshes):
         for group in mesh.get_all_groups():
             ranks = map(learner.global_ranks.index, dist.get_process_group_ranks(group))
-            found[tuple(ranks)] = group
-    return found
+            groups[tuple(ranks)] = group
+    return groups
 
 
 def _exchange_parts(
     wire: Wire, parameters: Mapping[str, torch.Tensor], groups: list[tuple[int, ...]]
 ) -> tuple[list[dict[str, Part]], set[tuple[int, ...]]]:
     """What each rank holds, once rank 0 has checked it, and the process groups of all."""
-    own = [groups, *((name, x.start, x.shape) for name, x in _own_parts(parameters).items())]
+    own = [
+        groups,
+        *((name, part.start, part.shape) for name, part in _own_parts(parameters).items()),
+    ]
     if wire.group.rank:
         wire.send(Channel.STEP, [0], *own)
         [tables] = wire.receive(Channel.STEP, [0])
@@ -218,6 +243,7 @@ def _exchange_parts(
 def _check_parts(
     wire: Wire, parameters: Mapping[str, torch.Tensor], held: list[dict[str, Part]]
 ) -> None:
+    """Raises ModelUnfit unless all ranks have the same tensors, and their parts cover each once."""
     for rank, parts in enumerate(held):
         if different := parts.keys() ^ parameters.keys():
             raise ModelUnfit(
@@ -234,6 +260,7 @@ def _check_parts(
 
 
 def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:
+    """This rank's part of each parameter. Raises ModelUnfit if a local shape is not as placed."""
     parts = {name: part_of(parameter) for name, parameter in parameters.items()}
     for name, part in parts.items():
         shape = tuple(local_tensor(parameters[name]).shape)
@@ -246,7 +273,7 @@ def _own_parts(parameters: Mapping[str, torch.Tensor]) -> dict[str, Part]:
 
 
 def send_untrained(wire: Wire, model: torch.nn.Module, unchecked: Sequence[str]) -> None:
-    """A peer's side of `gather_untrained`."""
+    """Sends rank 0 the checksums of this peer's untrained tensors; see `gather_untrained`."""
     shards = untrained_shards(model, unchecked)
     wire.send(Channel.STEP, [0], [(start, *tensor) for start, tensor in shards])
 
@@ -267,9 +294,10 @@ def open_on_root(
     unchecked: Sequence[str],
     open_run: Callable[[TrainedTensors], None],
 ) -> None:
-    """Call it on all ranks. They return when rank 0 has run `open_run`, or raise its error.
+    """Runs `open_run` on rank 0, with tensors from all ranks. Call it on all of them.
 
-    Rank 0 reads a sharded model one whole tensor at a time.
+    They return when it is done, or raise its error. Rank 0 reads a sharded model one whole tensor
+    at a time.
     """
     with wire.collective("open_run", RANK_LOAD_SECONDS_MAX):
         sharding = Sharding(wire, trained.tensors)

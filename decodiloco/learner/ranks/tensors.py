@@ -25,16 +25,16 @@ from decodiloco.learner.disk import Disk
 from decodiloco.learner.machine.residuals import EncodedResidual
 from decodiloco.learner.ranks import requests
 from decodiloco.learner.ranks.deltas import PeerDeltas, RootDeltas
+from decodiloco.learner.ranks.disks import PeerDisk, SharedDisks
+from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
 from decodiloco.learner.ranks.requests import (
-    PeerHandles,
-    RootHandles,
     on_all_ranks,
     receive_request,
     reply,
     send_request,
 )
 from decodiloco.learner.ranks.sharding import Sharding
-from decodiloco.learner.ranks.versions import PeerDisk, PeerVersions, RootVersions, SharedDisks
+from decodiloco.learner.ranks.versions import PeerVersions, RootVersions
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX, Channel, Wire
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.masters import sample_of
@@ -52,7 +52,10 @@ REPLICA_CHECKS = (1, 16)
 
 
 class RootTensors(LearnerTensors):
-    """Constructed together with each `PeerTensors`."""
+    """The tensors of all ranks, on rank 0. It is constructed together with each `PeerTensors`.
+
+    `LearnerTensors` says what each method does.
+    """
 
     def __init__(self, opening: Opening, model: UserModel, wire: Wire) -> None:
         parameters = model.parameters_in(opening)
@@ -60,7 +63,8 @@ class RootTensors(LearnerTensors):
         wire.send(Channel.STEP, wire.peers, payload, manifest.model_dump())
         self._sharding = Sharding(wire, parameters, opening.layout.tensors)
         super().__init__(opening, model, self._sharding)
-        self._wire, self._handles = wire, RootHandles(opening.layout.fragments)
+        self._wire = wire
+        self._handles = RootHandles(opening.layout.fragments)
         self._deltas = RootDeltas(wire, self._sharding, self, self._handles)
         self._versions = RootVersions(wire, self._sharding, self, self._handles)
         self._copies = itertools.count(1)
@@ -73,7 +77,8 @@ class RootTensors(LearnerTensors):
     def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
         if next(self._copies) in REPLICA_CHECKS:
             self._check_replicas()
-        released, copy = self._handles.take_released(), self._handles.new(is_copy=True)
+        released = self._handles.take_released()
+        copy = self._handles.new(is_copy=True)
         self._request(requests.Copy(released, copy.number, fragment, learner_step))
         copy.value = super().copy(fragment, learner_step).value
         return copy
@@ -89,7 +94,9 @@ class RootTensors(LearnerTensors):
         super().adopt(fragment, version, merged_step, overwrite)
 
     def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
-        self._request(requests.ShowMerged([(at, each.number) for at, each in versions.items()]))
+        self._request(
+            requests.ShowMerged([(index, version.number) for index, version in versions.items()])
+        )
         super().show_merged(versions)
 
     def show_own(self) -> None:
@@ -113,6 +120,7 @@ class RootTensors(LearnerTensors):
         return captured
 
     def restore(self, loaded: Handle[LoadedState]) -> None:
+        """Installs a checkpoint on all ranks. If one refuses it, all get fresh optimizers."""
         try:
             with on_all_ranks(self._wire, requests.Restore(loaded.number)):
                 super().restore(loaded)
@@ -121,6 +129,7 @@ class RootTensors(LearnerTensors):
             raise
 
     def read(self, name: str) -> Floats:
+        """A copy of one whole entry of the layout, gathered from all ranks."""
         send_request(self._wire, self._sharding.peers_with(name), requests.Read(name))
         return self._sharding.gather(name, super().read)
 
@@ -157,6 +166,7 @@ class RootTensors(LearnerTensors):
         learner_step: int,
         arrays: NamedArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
+        """Has every rank save its blob; returns the manifests, and whether all are durable."""
         disk = place.name if isinstance(place, Disk) else None
         # Residuals have 4 bits an element. Gathered all at once, they would be in memory twice.
         captured.value.add(arrays, self.opening.layout.total_elements // 2)
@@ -169,7 +179,9 @@ class RootTensors(LearnerTensors):
     def read_checkpoint(
         self, place: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> Handle[LoadedState]:
-        loaded, source = self._handles.new(), _reader_of(self._wire, place, blobs)
+        """Has every rank read and check its part of a checkpoint."""
+        loaded = self._handles.new()
+        source = _reader_of(self._wire, place, blobs)
         disk = place.name if isinstance(place, Disk) else None
         request = requests.LoadCheckpoint(loaded.number, disk, list(blobs), is_own)
         with self._checkpoints_lock, on_all_ranks(self._wire, request), source as reader:
@@ -204,9 +216,10 @@ class RootTensors(LearnerTensors):
 
 
 class PeerTensors:
-    """Uses the store for its own part of checkpoints only; all else comes from rank 0.
+    """The tensors of a rank other than 0, with a thread for each channel of background requests.
 
-    `open_disk` opens the disk of a name, which rank 0 takes from the tape.
+    It uses the store for its own part of checkpoints only; all else comes from rank 0. `open_disk`
+    opens the disk of a name, which rank 0 takes from the tape.
     """
 
     def __init__(
@@ -219,11 +232,15 @@ class PeerTensors:
         [(payload, manifest)] = wire.receive(Channel.STEP, [0])
         opening = decode_opening(payload, Manifest.model_validate(manifest))
         sharding = Sharding(wire, model.parameters_in(opening), opening.layout.tensors)
-        self.local = local = LearnerTensors(opening, model, sharding)
+        local = LearnerTensors(opening, model, sharding)
+        self.local = local
         self.disk: Disk | None = None
-        self._wire, self._store = wire, store
-        self._open_disk, self._disk_lock = open_disk, Lock()
-        self._handles = handles = PeerHandles(opening.run.times.orphan_seconds_max)
+        self._wire = wire
+        self._store = store
+        self._open_disk = open_disk
+        self._disk_lock = Lock()
+        handles = PeerHandles(opening.run.times.orphan_seconds_max)
+        self._handles = handles
         servers: dict[Channel, Callable[[Any], None]] = {
             Channel.DELTAS: PeerDeltas(wire, sharding, local, handles).serve,
             Channel.VERSIONS: PeerVersions(wire, sharding, local, handles, self._disk).serve,
@@ -241,7 +258,10 @@ class PeerTensors:
                 return request.result
 
     def _serve_step(self, request: requests.StepRequest) -> None:
-        local, handles, wire = self.local, self._handles, self._wire
+        """Does to this rank's tensors what rank 0 does to its own between two steps."""
+        local = self.local
+        handles = self._handles
+        wire = self._wire
         match request:
             case requests.Resume(released):
                 handles.release(released)
@@ -253,7 +273,7 @@ class PeerTensors:
             case requests.Adopt(number, fragment, merged_step, overwrite):
                 local.adopt(fragment, Handle(handles.pop(number)), merged_step, overwrite)
             case requests.ShowMerged(numbers):
-                local.show_merged({index: Handle(handles.get(each)) for index, each in numbers})
+                local.show_merged({index: Handle(handles.get(number)) for index, number in numbers})
             case requests.ShowOwn():
                 local.show_own()
             case requests.WriteStatistics(values):
@@ -272,6 +292,7 @@ class PeerTensors:
                 assert_never(request)
 
     def _serve_checkpoints(self, request: requests.CheckpointRequest) -> None:
+        """Carries out a request about checkpoints, and replies with its result or error."""
         answer = partial(reply, self._wire, Channel.CHECKPOINTS)
         match request:
             case requests.SaveCheckpoint():
@@ -286,12 +307,13 @@ class PeerTensors:
                 assert_never(request)
 
     def _save_checkpoint(self, request: requests.SaveCheckpoint) -> tuple[dict[str, Any], bool]:
-        """The manifest, and whether the blob is durable."""
+        """Saves this rank's blob; returns its manifest, and whether it is durable."""
         what = self._handles.get(request.number), request.learner, request.learner_step
         [manifest], is_durable = self.local.save_checkpoint(self._place(request.disk), *what, ())
         return manifest.model_dump(), is_durable
 
     def _load_checkpoint(self, request: requests.LoadCheckpoint) -> Handle[Any]:
+        """Reads and checks this rank's part of a checkpoint."""
         with _reader_of(self._wire, self._place(request.disk), request.blobs) as reader:
             return self.local.read_checkpoint(reader, request.blobs, request.is_own)
 
@@ -299,6 +321,7 @@ class PeerTensors:
         return self._store if disk is None else self._disk(disk)
 
     def _disk(self, name: str) -> Disk:
+        """This rank's disk, which is opened when rank 0 first names it."""
         with self._disk_lock:
             self.disk = self.disk or self._open_disk(name, self.local.opening)
             return self.disk
@@ -307,6 +330,7 @@ class PeerTensors:
 def _reader_of(
     wire: Wire, place: RangeReader, blobs: Sequence[tuple[str, Manifest]]
 ) -> AbstractContextManager[RangeReader]:
+    """A reader of a checkpoint's blobs: the store itself, or the disks of all ranks."""
     keys = [key for key, _ in blobs]
     return SharedDisks(wire, place, keys) if isinstance(place, Disk) else nullcontext(place)
 

@@ -82,6 +82,8 @@ class Channel(IntEnum):
 
 @dataclass(slots=True)
 class _Wait:
+    """The training thread's present wait for another rank."""
+
     rank: int
     since_seconds: float
     is_logged: bool = False
@@ -99,7 +101,8 @@ class Wire:
         self._lock = threading.RLock()
         self._closed = threading.Event()
         self._cause: EncodedError | None = None
-        self._call, self._seconds_max = "", 0.0
+        self._call = ""
+        self._seconds_max = 0.0
         self._wait: _Wait | None = None
         self._threads: list[threading.Thread] = []
         self.start_thread(self._watch)
@@ -107,7 +110,8 @@ class Wire:
 
     def send(self, channel: Channel, ranks: Iterable[int], *message: Any) -> None:
         """Sends msgpack values, and returns when all of these ranks have taken them."""
-        payload, ranks = pack(message), list(ranks)
+        payload = pack(message)
+        ranks = list(ranks)
         framed = len(payload).to_bytes(LENGTH_BYTES, "little") + payload
         for chunk in (framed[:FRAME_BYTES].ljust(FRAME_BYTES), framed[FRAME_BYTES:]):
             if chunk:
@@ -134,22 +138,23 @@ class Wire:
         self._transfer(channel, "recv", tensors)
 
     def send_array(self, channel: Channel, rank: int, array: npt.NDArray[Any]) -> None:
-        """Copies an array that is read-only or not contiguous. It must not be empty."""
+        """Sends an array that is not empty. One that is read-only or not contiguous is copied."""
         flat = np.require(array, requirements=["C", "W"]).reshape(-1)
         self.send_tensors(channel, {rank: torch.from_numpy(flat.view(np.uint8))})
 
     def receive_array(
         self, channel: Channel, rank: int, elements: int, dtype: npt.DTypeLike = np.uint8
     ) -> npt.NDArray[Any]:
-        """A new, flat array."""
+        """Receives so many elements from a rank, into a new flat array."""
         payload = allocate_bytes(elements * np.dtype(dtype).itemsize)
         self.receive_tensors(channel, {rank: torch.from_numpy(payload)})
         return payload.view(dtype)
 
     @contextmanager
     def collective(self, call: str, seconds_max: float) -> Iterator[None]:
-        """A function that all ranks call together: limits each wait, and shares any error."""
-        self._call, self._seconds_max = call, seconds_max
+        """Wraps a function that all ranks call together: limits each wait, and shares any error."""
+        self._call = call
+        self._seconds_max = seconds_max
         try:
             yield
         except BaseException as error:
@@ -200,7 +205,10 @@ class Wire:
         self.close()
 
     def close(self) -> None:
-        """Idempotent. A thread that is still inside gloo when Python exits aborts the process."""
+        """Closes the connections without waiting for other ranks, and joins the threads.
+
+        A thread that is still inside gloo when Python exits would abort the process. Idempotent.
+        """
         self._expect_close()
         self._disconnect()
         atexit.unregister(self.close)
@@ -208,18 +216,23 @@ class Wire:
             thread.join(RANK_WATCH_SECONDS)
 
     def _expect_close(self) -> None:
+        """Sets a harmless cause, so that a closing connection is not taken for a failure."""
         with self._lock:
             self._cause = self._cause or (RankFailed.__name__, f"{self.group.label} has ended")
 
     def _receive_bytes(
         self, channel: Channel, ranks: Iterable[int], size: int
     ) -> dict[int, bytearray]:
+        """Receives `size` bytes from each of these ranks."""
         buffers = {rank: bytearray(size) for rank in ranks}
-        views = {rank: torch.frombuffer(each, dtype=torch.uint8) for rank, each in buffers.items()}
+        views = {
+            rank: torch.frombuffer(buffer, dtype=torch.uint8) for rank, buffer in buffers.items()
+        }
         self.receive_tensors(channel, views)
         return buffers
 
     def _transfer(self, channel: Channel, verb: str, tensors: dict[int, torch.Tensor]) -> None:
+        """Sends or receives (`verb`) one tensor per rank, and waits for all. Raises RankFailed."""
         is_step = channel is Channel.STEP
         start = getattr(self._steps if is_step else self._bulk, verb)
         works = {}
@@ -239,7 +252,8 @@ class Wire:
     def _watch(self) -> None:
         """Logs a long wait of the training thread, and ends it at its limit or a failure."""
         while not self._closed.wait(RANK_WATCH_SECONDS):
-            if (wait := self._wait) is None:
+            wait = self._wait
+            if wait is None:
                 continue
             seconds = self._host.monotonic() - wait.since_seconds
             text = (
@@ -247,7 +261,9 @@ class Wire:
                 f"{self.group.describe([wait.rank])}; check its log, and that every rank calls "
                 f"`{self._call}` equally often"
             )
-            if seconds > self._seconds_max or (seconds > RANK_WATCH_SECONDS and self._has_cause()):
+            is_too_long = seconds > self._seconds_max
+            may_miss_failure = seconds > RANK_WATCH_SECONDS  # of a rank whose connection stays open
+            if is_too_long or (may_miss_failure and self._has_cause()):
                 self.fail(RankFailed(text))
             elif seconds > RANK_WAIT_LOG_SECONDS and not wait.is_logged:
                 wait.is_logged = True
@@ -258,11 +274,13 @@ class Wire:
                     self.log.warning(text, seconds_max=self._seconds_max)
 
     def _has_cause(self) -> bool:
+        """Whether any rank has written the cause of a failure into the group's store."""
         with suppress(RuntimeError):  # the store may have died with its rank
             return bool(self.group.store.check(["cause"]))
         return False
 
     def _unreachable_ranks(self) -> list[int]:
+        """The other ranks to which a connection is closed."""
         return [
             rank
             for rank in self._others()
@@ -270,7 +288,10 @@ class Wire:
         ]
 
     def _disconnect(self) -> None:
-        """Gloo has no abort, but a wait that times out closes all connections of its group."""
+        """Closes all connections, which wakes every rank that waits for this one.
+
+        Gloo has no abort, but a wait that times out closes all connections of its group.
+        """
         self._closed.set()
         for backend in (self._steps, self._bulk):
             for rank in self._others():
@@ -283,7 +304,9 @@ class Wire:
 
 
 def _connect(group: RankGroup, name: str) -> Any:
-    store, limit = prefixed(name, group.store), timedelta(seconds=RANKS_JOIN_SECONDS_MAX)
+    """Creates a gloo group of this name with the other ranks. Raises RankFailed."""
+    store = prefixed(name, group.store)
+    limit = timedelta(seconds=RANKS_JOIN_SECONDS_MAX)
     try:
         return dist.ProcessGroupGloo(store, group.rank, len(group.global_ranks), limit)
     except RuntimeError as error:
@@ -340,37 +363,41 @@ def find_group(
         raise UsageError(f"{call}: `group` lacks {_describe(outside)}, where this model is too")
     if len(global_ranks) == 1:
         return None
-    found = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
-    found.store.set(f"arrived/{found.rank}", pack([label, kind, np.asarray(tokens).item()]))
-    log, began_seconds = host.logger("learner"), host.monotonic()
+    ranks = RankGroup(members.rank(), global_ranks, _store_of_call(call, members), label, members)
+    ranks.store.set(f"arrived/{ranks.rank}", pack([label, kind, np.asarray(tokens).item()]))
+    log = host.logger("learner")
+    began_seconds = host.monotonic()
     # An unwrapped model may be one of several independent learners in a job, or one whose script
     # averages gradients by itself. Only a second rank with the same label tells them apart.
     may_be_alone = group is None and len(training_ranks) < 2
     first_seconds = RANKS_JOIN_SECONDS_MAX if may_be_alone else RANK_WAIT_LOG_SECONDS
     first_seconds = min(first_seconds, RANKS_MEET_SECONDS_MAX)
-    arrivals = _await_arrivals(found, host, began_seconds + first_seconds)
-    if may_be_alone and len({label for label, *_ in arrivals.values()}) == len(arrivals):
-        if absence := _absence(found, arrivals, call, first_seconds):
+    arrivals = _await_arrivals(ranks, host, began_seconds + first_seconds)
+    has_distinct_labels = len({label for label, *_ in arrivals.values()}) == len(arrivals)
+    if may_be_alone and has_distinct_labels:
+        if absence := _absence(ranks, arrivals, call, first_seconds):
             log.warning(f"{label} is this process alone", reason=absence)
         return None
-    if absence := _absence(found, arrivals, call, first_seconds):
+    if absence := _absence(ranks, arrivals, call, first_seconds):
         log.warning(f"{label} waits", reason=absence, seconds_max=RANKS_MEET_SECONDS_MAX)
-        arrivals = _await_arrivals(found, host, began_seconds + RANKS_MEET_SECONDS_MAX)
-    if absence := _absence(found, arrivals, call, RANKS_MEET_SECONDS_MAX):
+        arrivals = _await_arrivals(ranks, host, began_seconds + RANKS_MEET_SECONDS_MAX)
+    if absence := _absence(ranks, arrivals, call, RANKS_MEET_SECONDS_MAX):
         raise UsageError(f"{label}: {absence}")
-    _check_arrivals(found, arrivals)
-    return replace(found, tokens=sum(each for *_, each in arrivals.values()))
+    _check_arrivals(ranks, arrivals)
+    return replace(ranks, tokens=sum(count for *_, count in arrivals.values()))
 
 
 def distribution_of(model: nn.Module) -> tuple[str, frozenset[int]]:
     """How a model is distributed, and the global ranks that visibly train it with this one."""
     reshard(model)
-    meshes = {each.device_mesh for each in model.parameters() if is_dtensor(each)}
+    meshes = {parameter.device_mesh for parameter in model.parameters() if is_dtensor(parameter)}
     ranks = {rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()}
     for module in model.modules():
         if isinstance(module, DistributedDataParallel):
             ranks.update(dist.get_process_group_ranks(module.process_group))
-    return SHARDED if meshes else DDP if ranks else PLAIN, frozenset(ranks)
+    if meshes:
+        return SHARDED, frozenset(ranks)
+    return DDP if ranks else PLAIN, frozenset(ranks)
 
 
 def prefixed(prefix: str, store: Any) -> Any:
@@ -388,6 +415,7 @@ def _store_of_call(call: str, members: dist.ProcessGroup) -> Any:
 def _await_arrivals(
     group: RankGroup, host: Host, deadline_seconds: float
 ) -> dict[int, tuple[str, str, float]]:
+    """Waits for all ranks until the deadline; returns label, kind and tokens of those that came."""
     keys = [f"arrived/{rank}" for rank in range(len(group.global_ranks))]
     while not group.store.check(keys) and host.monotonic() < deadline_seconds:
         host.wait(Future(), RANK_POLL_SECONDS)
@@ -410,7 +438,9 @@ def _absence(group: RankGroup, arrived: Container[int], call: str, seconds: floa
 
 
 def _check_arrivals(group: RankGroup, arrivals: dict[int, tuple[str, str, float]]) -> None:
-    root, (root_label, root_kind, _) = group.describe([0]), arrivals[0]
+    """Raises unless all ranks have rank 0's label and kind of model, and are not too many."""
+    root = group.describe([0])
+    (root_label, root_kind, _) = arrivals[0]
     for rank, (label, kind, _) in arrivals.items():
         if label != root_label:
             raise UsageError(
@@ -434,7 +464,7 @@ def _describe(global_ranks: list[int]) -> str:
 
 
 def encode_error(error: BaseException, rank: str) -> EncodedError:
-    """Class name and message. An error that is not ours becomes a RankFailed."""
+    """An error as class name and message. One that is not ours becomes a RankFailed."""
     message = str(error).strip()[:MESSAGE_LENGTH_MAX]
     if isinstance(error, Failure):
         return type(error).__name__, f"{message} (reported by {rank})"
@@ -459,7 +489,7 @@ def restart_advice() -> str:
 
 
 def restart_warning() -> str:
-    """Empty unless torchrun will restart the ranks with stale addresses (pytorch #135712)."""
+    """A warning if torchrun would restart ranks with stale addresses (pytorch #135712), or ""."""
     has_restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     if has_restarts and os.environ.get(_RESTART_VARIABLE) != "1":
         return f"torchrun cannot restart this learner unless {_RESTART_VARIABLE}=1 is set"

@@ -1,1 +1,1 @@
-"""The user's tensors: host copies, deltas, anchors and adoption."""
+"""The user's tensors: host copies, deltas, anchors, and applying merged weights."""

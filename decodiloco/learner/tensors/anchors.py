@@ -1,7 +1,11 @@
 """The tensors of a learner's anchors and submitted copies, independent of the protocol.
 
-Call `load` for every fragment on joining, then `copy` and `adopt` at each step boundary, all on the
-training thread. Arithmetic runs on the model's device, so nothing here waits for an accelerator.
+A fragment's *anchor* is the merged version last applied to it, and the base of its next delta.
+Under *carry*, applying a version keeps the local progress that it does not contain.
+
+Call `load` for every fragment on joining, then `copy` and `adopt` (which applies a version) at each
+step boundary, all on the training thread. Arithmetic runs on the model's device, so nothing here
+waits for an accelerator.
 """
 
 from __future__ import annotations
@@ -35,8 +39,8 @@ class HostCopy(Value):
     def flat(self, name: str) -> tuple[torch.Tensor, torch.Tensor]:
         """Anchor and live tensor, flattened; the delta is their difference (paper section D.2).
 
-        The anchor is the live tensor's value after the last adoption, so that a fragment
-        without training has a delta of exactly zero, whatever the tensor's dtype.
+        The anchor is rounded like the live tensor, so that a fragment without training has a delta
+        of exactly zero, whatever the tensor's dtype.
         """
         self.base.wait()
         self.live.wait()
@@ -86,10 +90,11 @@ class Anchors:
         self._copies.pop(fragment, None)
 
     def of(self, fragment: int) -> HostTensors:
+        """A fragment's anchor."""
         return self._anchors[fragment]
 
     def holding(self, fragment: int, version_key: str) -> HostTensors | None:
-        """The anchor, if it is that version. For any thread."""
+        """The fragment's anchor if it is the version with this key, else None. For any thread."""
         anchor = self._anchors.get(fragment)
         return anchor if anchor is not None and anchor.version_key == version_key else None
 
@@ -128,13 +133,23 @@ class Anchors:
     def _carry_over(
         self, live: Tensors, fragment: int, version: HostTensors, merged_step: int | None
     ) -> None:
-        link, copies = self._link, self._copies.pop(fragment, {})
+        """Applies a version and keeps local progress: live <- version + (live - since).
+
+        `since` is the copy of `merged_step`, or the anchor if none was merged. The version becomes
+        the anchor.
+        """
+        link = self._link
+        copies = self._copies.pop(fragment, {})
         base = self._anchors[fragment] if merged_step is None else copies[merged_step]
-        merged, since = link.to_device(version), link.to_device(base)
+        merged = link.to_device(version)
+        since = link.to_device(base)
         add_progress(live, merged, since)
         # After a merge of its own, the other copies overlap merged steps, so they are dropped.
-        for step, copy in copies.items() if merged_step is None else ():
-            if (rebased := link.to_device(copy)) is copy:  # an upload may be reading it
+        kept = copies if merged_step is None else {}
+        # Those that stay are moved to the new anchor, like the live tensors.
+        for step, copy in kept.items():
+            rebased = link.to_device(copy)
+            if rebased is copy:  # an upload may be reading it
                 rebased = {name: tensor.clone() for name, tensor in copy.items()}
             add_progress(rebased, merged, since)
             self._copies.setdefault(fragment, {})[step] = link.to_host(rebased)
@@ -146,7 +161,8 @@ def add_progress(live: Tensors, merged: Tensors, since: Tensors) -> None:
     for name in merged:
         for tile, new, old in _tiles(live[name], merged[name], since[name]):
             if old.device != tile.device or new.device != tile.device:
-                old, new = old.to(tile.device), new.to(tile.device)
+                old = old.to(tile.device)
+                new = new.to(tile.device)
             if tile.dtype == torch.float32:
                 tile.sub_(old).add_(new)
             else:
@@ -158,10 +174,12 @@ def _tiles(*tensors: torch.Tensor) -> Iterable[tuple[torch.Tensor, ...]]:
 
     Temporaries that fit the CPU's cache are several times faster, and a GPU has little room.
     """
-    first, has_host = tensors[0], any(each.device.type == "cpu" for each in tensors)
+    first = tensors[0]
+    has_host = any(tensor.device.type == "cpu" for tensor in tensors)
     elements = TILE_ELEMENTS if has_host and not first.is_mps else DEVICE_TILE_ELEMENTS
     if first.numel() <= elements:
         return [tensors]
-    if not (rows := elements * len(first) // first.numel()):  # one row exceeds a tile
+    rows = elements * len(first) // first.numel()
+    if not rows:  # one row exceeds a tile
         return (tile for row in zip(*tensors, strict=True) for tile in _tiles(*row))
     return zip(*(torch.split(tensor, rows) for tensor in tensors), strict=True)

@@ -4,6 +4,7 @@
     C(x)                              the payload, and the sum of squares of what it decodes to
     R(x - C(x))                       the new residual; R errs by about a tenth of it with 4 bits
 
+A *block* is a fixed number of elements, and a *tile* a run of blocks that fits the CPU's cache.
 Whole blocks are encoded independently, so neither threads nor ranks change a bit. `_encode_tile` is
 the definition; `rotated_kernels.code_differences` gives the same bits.
 
@@ -83,6 +84,7 @@ class Encoded:
 
     @classmethod
     def allocate(cls, elements: int, codec: str, residual: Bytes) -> Encoded:
+        """Room for the payload and squares of so many elements, with `residual` as given."""
         return cls(
             allocate_bytes(encoded_bytes(elements, codec)),
             np.empty(-(-elements // BLOCK_ELEMENTS)),
@@ -98,7 +100,7 @@ def encode_delta(
     with_activity: bool = False,
     threads: int = 1,
 ) -> tuple[PreparedBlob, EncodedResidual | None]:
-    """The delta in the run's codec; its header carries each tensor's sum of squares.
+    """Encodes a copy's delta as a blob, whose header carries each tensor's sum of squares.
 
     Unless `residuals` is None, adds them to the delta and also returns the new residual.
     `with_activity` adds the counts of active elements to the header.
@@ -114,45 +116,54 @@ def encode_delta(
     ]
     encoded = dict(zip(shapes, encode_differences(differences, threads), strict=True))
     blob = delta_blob(shapes, {name: [encoded[name]] for name in shapes}, codec, with_activity)
-    lost = {name: each.residual.data for name, each in encoded.items()}
-    return blob, None if residuals is None else lost
+    if residuals is None:
+        return blob, None
+    return blob, {name: result.residual.data for name, result in encoded.items()}
 
 
 def encode_differences(differences: Sequence[Difference], threads: int) -> list[Encoded]:
     """Encodes the differences tile by tile, on up to so many threads."""
-    sizes = [
-        encoded_bytes(len(each.live) * (each.residuals is not None), residual_codec(each.codec))
-        for each in differences
-    ]
+    sizes = [_residual_bytes(difference) for difference in differences]
     # Residuals live for a cycle. They get one allocation, since many small long-lived ones would
     # keep each thread's heap from shrinking.
-    residuals, places = allocate_bytes(sum(sizes)), pairwise(accumulate(sizes, initial=0))
+    residuals = allocate_bytes(sum(sizes))
+    places = pairwise(accumulate(sizes, initial=0))
     results = [
-        Encoded.allocate(len(each.live), each.codec, residuals[start:stop])
-        for each, (start, stop) in zip(differences, places, strict=True)
+        Encoded.allocate(len(difference.live), difference.codec, residuals[start:stop])
+        for difference, (start, stop) in zip(differences, places, strict=True)
     ]
     tiles = [
         (difference, result, tile)
         for difference, result in zip(differences, results, strict=True)
         for tile in split_range(range(len(difference.live)), TILE_ELEMENTS)
     ]
-    threads = min(threads, sum(len(each.live) for each in differences) // THREAD_ELEMENTS_MIN)
-    growths = run_tasks([partial(_encode, *each) for each in tiles], threads)
+    elements = sum(len(difference.live) for difference in differences)
+    threads = min(threads, elements // THREAD_ELEMENTS_MIN)
+    growths = run_tasks([partial(_encode, *arguments) for arguments in tiles], threads)
     for (_, result, _), growth in zip(tiles, growths, strict=True):
         result.growth = add_growth([result.growth, growth])
     return results
 
 
+def _residual_bytes(difference: Difference) -> int:
+    """The size of the new residual, which has no elements without error feedback."""
+    elements = 0 if difference.residuals is None else len(difference.live)
+    return encoded_bytes(elements, residual_codec(difference.codec))
+
+
 def delta_blob(
     shapes: Shapes, pieces: Mapping[str, Sequence[Encoded]], codec: str, with_activity: bool
 ) -> PreparedBlob:
-    """`pieces` has all elements of each tensor, in their order."""
-    encoded, sums, active = [], [], []
+    """Joins encoded pieces into a delta's blob. `pieces` has all of each tensor, in order."""
+    encoded = []
+    sums = []
+    active = []
     for name in sorted(shapes):
-        encoded.append((name, [each.payload.data for each in pieces[name]]))
+        encoded.append((name, [piece.payload.data for piece in pieces[name]]))
         with np.errstate(all="ignore"):
-            sums.append(tree_sum(np.concatenate([[], *(each.squares for each in pieces[name])])))
-        active.append(active_elements(shapes[name], add_growth(x.growth for x in pieces[name])))
+            sums.append(tree_sum(np.concatenate([[], *(piece.squares for piece in pieces[name])])))
+        growth = add_growth(piece.growth for piece in pieces[name])
+        active.append(active_elements(shapes[name], growth))
     return blob_of_encoded(shapes, encoded, codec, sums, active if with_activity else ())
 
 
@@ -165,9 +176,15 @@ def movement_of(delta: PreparedBlob) -> float:
 
 
 def _encode(difference: Difference, result: Encoded, tile: range) -> Growth:
-    codec, held_codec = difference.codec, residual_codec(difference.codec)
-    base, live = _floats(difference.base, tile), _floats(difference.live, tile)
-    held = [each[byte_range(tile, held_codec)] for each in difference.residuals or ()]
+    """Encodes one tile of a difference into its place in `result`, and returns its growth.
+
+    It takes the compiled kernel if that is loaded and fits the codec and the tile.
+    """
+    codec = difference.codec
+    held_codec = residual_codec(difference.codec)
+    base = _floats(difference.base, tile)
+    live = _floats(difference.live, tile)
+    held = [residual[byte_range(tile, held_codec)] for residual in difference.residuals or ()]
     out = Encoded(
         result.payload[byte_range(tile, codec)],
         result.squares[tile.start // BLOCK_ELEMENTS : -(-tile.stop // BLOCK_ELEMENTS)],
@@ -175,8 +192,9 @@ def _encode(difference: Difference, result: Encoded, tile: range) -> Growth:
         Growth(),
     )
     quantizer = QUANTIZERS.get(codec)
-    is_fused = isinstance(quantizer, RotatedQuantizer) and not len(tile) % BLOCK_ELEMENTS
-    if quantizer and is_fused and (kernels := kernel_loading.codec_kernels_for(len(tile))):
+    can_fuse = isinstance(quantizer, RotatedQuantizer) and not len(tile) % BLOCK_ELEMENTS
+    kernels = kernel_loading.codec_kernels_for(len(tile)) if can_fuse else None
+    if quantizer and kernels:
         tables = np.frombuffer(held[0] if len(held) == 1 else b"".join(held), np.uint8)
         growth = kernels.code_differences(
             base.reshape(-1, BLOCK),
@@ -195,16 +213,19 @@ def _encode(difference: Difference, result: Encoded, tile: range) -> Growth:
 
 
 def _floats(flat: torch.Tensor, tile: range) -> Floats:
+    """A tile of a flat host tensor, as a float32 array."""
     if flat.dtype == torch.float32:  # a call of torch costs ten times one of numpy
         return flat.numpy()[tile.start : tile.stop]
     return flat[tile.start : tile.stop].float().numpy()
 
 
 def _encode_tile(values: Floats, residuals: Sequence[Part], codec: str, out: Encoded) -> None:
+    """Adds the residuals to `values` in place, and writes payload, squares and new residual."""
     for residual in residuals:
         values += decode_residual(residual, codec, values.size)
     out.payload[:] = encoded_view(values, codec)
-    decoded, squares = decode(out.payload.data, codec, values.size), SquareSum()
+    decoded = decode(out.payload.data, codec, values.size)
+    squares = SquareSum()
     squares.add(decoded)
     out.squares[:] = squares.of_blocks()
     if out.residual.size:
@@ -222,9 +243,11 @@ class Growth(NamedTuple):
 def measure_growth(base: Floats, live: Floats) -> Growth:
     """The growth from `base` to `live`. Elements that are NaN count as unchanged."""
     with np.errstate(all="ignore"):
-        before, change = np.abs(base), np.abs(live)
+        before = np.abs(base)
+        change = np.abs(live)
         change -= np.multiply(before, ROUNDING, out=before)
-    gain, loss = (float(each.reduce(change, None, initial=0)) for each in (np.fmax, np.fmin))
+    gain = float(np.fmax.reduce(change, None, initial=0))
+    loss = float(np.fmin.reduce(change, None, initial=0))
     return Growth(int(np.count_nonzero(change > 0)), gain, abs(loss))
 
 
@@ -235,7 +258,10 @@ def add_growth(parts: Iterable[Growth]) -> Growth:
 
 
 def active_elements(shape: tuple[int, ...], growth: Growth) -> int:
-    """0 for an idle tensor. A vector is idle or active as a whole: most of it may well shrink."""
+    """Estimates how many elements of a tensor had a gradient; 0 for an idle tensor.
+
+    A vector is idle or active as a whole, since most of it may well shrink.
+    """
     if growth.gain <= GROWTH_FRACTION_MIN * growth.loss:
         return 0
     elements = math.prod(shape)

@@ -1,6 +1,9 @@
 """Master weights: an optimizer's own copies of the parameters, usually in float32.
 
 Each optimizer step overwrites a parameter with its master, so a version must be written into both.
+
+`RegisteredCopies` keeps other copies of the weights in step, and `HiddenMasterWatch` notices
+masters that the user has not declared. Both compare *samples* of tensors, which are cheap to read.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ SAMPLE_ELEMENTS = 4096  # enough to tell a copy from another tensor, and cheap t
 # Reaches masters in the state or groups of a wrapped optimizer, without walking all that it refers
 # to.
 SEARCH_DEPTH_MAX = 6
-WATCHED_STEPS_MAX = 8  # reading a sample waits for the device, so only the first adoptions do
+WATCHED_STEPS_MAX = 8  # reading a sample waits for the device, so only the first merges do
 
 
 def optimized_tensors(
@@ -32,15 +35,15 @@ def optimized_tensors(
 ) -> dict[str, torch.Tensor]:
     """Each parameter's master, or the parameter itself. Raises ModelUnfit for a wrong master."""
     names = {id(parameter): name for name, parameter in parameters.items()}
-    found: dict[str, torch.Tensor] = dict(parameters)
+    optimized: dict[str, torch.Tensor] = dict(parameters)
     for parameter, master in model.masters.items():
         name = names.get(id(parameter))
         if name is None or not isinstance(master, torch.Tensor):
             raise ModelUnfit("join: `masters` must map trained parameters of the model to tensors")
         if master.shape != parameter.shape or part_of(master) != part_of(parameter):
             raise ModelUnfit(f"the master of {name} must have its shape and its sharding")
-        found[name] = master
-    return found
+        optimized[name] = master
+    return optimized
 
 
 def optimizer_keys(
@@ -59,7 +62,7 @@ def optimizer_keys(
 def keeping_masters(model: UserModel) -> Iterator[None]:
     """Puts masters that live in `optimizer.state` back after the block has replaced that state.
 
-    They hold the run's newest version, and adoptions write into them; a checkpoint's are old.
+    They hold the run's newest version, and merged weights go into them; a checkpoint's are old.
     """
     masters = {id(master) for master in model.masters.values()}
     entries = [
@@ -86,68 +89,89 @@ class RegisteredCopies:
     """
 
     def __init__(self, model: UserModel) -> None:
-        self._state, copies = model.state, model.state.copies().values()
-        held = {address(each) for _, each in _tensors_in(model.optimizers)} if copies else set()
-        self._held = [pair for pairs in copies for pair in pairs if address(pair[0]) in held]
+        self._state = model.state
+        copies = model.state.copies().values()
+        in_optimizers: set[int] = set()
+        if copies:
+            in_optimizers = {address(tensor) for _, tensor in _tensors_in(model.optimizers)}
+        # Pairs of a copy that an optimizer holds, and the model's tensor.
+        self._held = [
+            pair for pairs in copies for pair in pairs if address(pair[0]) in in_optimizers
+        ]
         model.state.left_out |= {address(own) for own, _ in self._held}
-        initial = (x for x in model.state.copies().items() if all(starmap(_is_copy, x[1])))
-        self._initial = {name: sample_of(largest(pairs)[0]) for name, pairs in initial}
-        self._steps, self._was_replaced = 0, False  # the script's weights, by others of the run
+        # A sample of each entry that equals the script's initial weights.
+        self._initial = {
+            name: sample_of(largest(pairs)[0])
+            for name, pairs in model.state.copies().items()
+            if all(starmap(_is_copy, pairs))
+        }
+        self._steps = 0
+        self._was_replaced = False  # the script's weights, by others of the run
 
     def after_step(self) -> None:
+        """Sets a copy of the initial weights to the model's, once it is seen to have changed."""
         self._steps += 1
         # Sampling waits for the device, so it is done only after steps 1, 2, 4, 8 and so on.
-        if self._steps.bit_count() > 1 or self._state.is_restored or not self._was_replaced:
+        is_sampled_step = self._steps.bit_count() == 1
+        may_be_outdated = self._was_replaced and not self._state.is_restored
+        if not (is_sampled_step and may_be_outdated):
             return
         for name, pairs in self._state.copies().items():
-            if name in self._initial and not sample_of(largest(pairs)[0]).equal(
-                self._initial[name]
-            ):
+            if name not in self._initial:
+                continue
+            if not sample_of(largest(pairs)[0]).equal(self._initial[name]):
                 del self._initial[name]
                 for own, weights in pairs:
                     local_tensor(own).copy_(local_tensor(weights))
 
     @contextmanager
     def following(self, parameters: Iterable[torch.Tensor], overwrite: bool) -> Iterator[None]:
-        """Put it around an adoption into these parameters."""
-        written = {id(each): each for each in parameters}
+        """Moves the optimizers' copies along with what the block writes into these parameters.
+
+        Each copy keeps its offset from its parameter, unless the block is to `overwrite` it.
+        """
+        written = {id(parameter): parameter for parameter in parameters}
         local = [[*map(local_tensor, pair)] for pair in self._held if id(pair[1]) in written]
-        first = [(x, sample_of(x)) for x in written.values() if self._initial and not self._steps]
+        is_before_training = self._initial and not self._steps
+        before = [(tensor, sample_of(tensor)) for tensor in written.values() if is_before_training]
         offsets = [0 if overwrite else own - weights.to(own) for own, weights in local]
         yield
-        self._was_replaced |= any(not sample_of(each).equal(old) for each, old in first)
+        self._was_replaced |= any(not sample_of(tensor).equal(old) for tensor, old in before)
         for (own, weights), offset in zip(local, offsets, strict=True):
             own.copy_(weights.to(own) + offset)
 
 
 @dataclass(slots=True)
 class _Suspect:
-    """A tensor of an optimizer that equalled a parameter before an adoption."""
+    """A tensor of an optimizer that equalled a parameter before merged weights were applied."""
 
     name: str
     path: str
     tensor: torch.Tensor
     before: torch.Tensor
-    adopted: torch.Tensor | None = None
+    applied: torch.Tensor | None = None  # like `before`, a sample of the parameter
 
 
 class HiddenMasterWatch:
-    """Notices masters that were not passed to `join`, at the step that undoes an adoption.
+    """Notices masters that were not passed to `join`, at the step that undoes merged weights.
 
     A step back to the old values proves nothing, since training may go there too. So the optimizer
-    must also hold a tensor that equals the parameter before the adoption and after the next step.
+    must also hold a tensor that equals the parameter before the merged weights are applied, and
+    after the next step.
     """
 
     def __init__(self, model: UserModel, parameters: Mapping[str, nn.Parameter]) -> None:
         self._optimizers = model.optimizers
         self._parameters = parameters
-        self._known = {id(each) for each in (*model.module.parameters(), *model.masters.values())}
+        self._known = {
+            id(tensor) for tensor in (*model.module.parameters(), *model.masters.values())
+        }
         self._suspects: list[_Suspect] = []
         self._remaining_steps = WATCHED_STEPS_MAX
         self._has_searched = False
 
-    def before_adoption(self, names: tuple[str, ...]) -> None:
-        """Looks for a copy of the largest of these parameters, once per step."""
+    def before_applying(self, names: tuple[str, ...]) -> None:
+        """Looks in the optimizers for a copy of the largest of these parameters, once per step."""
         if not self._remaining_steps or self._has_searched:
             return
         self._remaining_steps -= 1
@@ -158,19 +182,21 @@ class HiddenMasterWatch:
             if id(tensor) not in self._known and _is_copy(tensor, parameter):
                 self._suspects.append(_Suspect(name, path, tensor, sample_of(parameter)))
 
-    def after_adoption(self) -> None:
+    def after_applying(self) -> None:
         """Clears the copies that have followed, by shared memory or through `on_adopt`."""
-        self._suspects = [each for each in self._suspects if not self._follows(each)]
+        self._suspects = [suspect for suspect in self._suspects if not self._follows(suspect)]
         for suspect in self._suspects:
-            suspect.adopted = sample_of(self._parameters[suspect.name])
+            suspect.applied = sample_of(self._parameters[suspect.name])
 
     def check(self) -> None:
-        """Call it after each optimizer step. Raises ModelUnfit."""
-        suspects, self._suspects, self._has_searched = self._suspects, [], False
+        """Raises ModelUnfit if a suspect has undone merged weights. Call it after each step."""
+        suspects = self._suspects
+        self._suspects = []
+        self._has_searched = False
         for suspect in filter(self._follows, suspects):
-            assert suspect.adopted is not None
+            assert suspect.applied is not None
             now = sample_of(self._parameters[suspect.name])
-            if now.dist(suspect.before) < now.dist(suspect.adopted):
+            if now.dist(suspect.before) < now.dist(suspect.applied):
                 raise ModelUnfit(
                     f"the optimizer overwrote the merged {suspect.name} with its own copy, "
                     f"{suspect.path}; pass its copies to `join` as "
@@ -178,6 +204,7 @@ class HiddenMasterWatch:
                 )
 
     def _follows(self, suspect: _Suspect) -> bool:
+        """Whether the suspect equals its parameter now."""
         return _is_copy(suspect.tensor, self._parameters[suspect.name])
 
 
@@ -190,6 +217,7 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _is_copy(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
+    """Whether the tensor equals the parameter in a sample, once rounded to its dtype."""
     return (
         tensor.shape == parameter.shape
         and tensor.layout is torch.strided
@@ -199,7 +227,9 @@ def _is_copy(tensor: torch.Tensor, parameter: torch.Tensor) -> bool:
 
 def _tensors_in(optimizers: tuple[Optimizer, ...]) -> Iterator[tuple[str, torch.Tensor]]:
     """Tensors in the optimizers' attributes, each with the expression that reaches it."""
-    queue = deque[tuple[str, object, int]]((type(each).__name__, each, 0) for each in optimizers)
+    queue = deque[tuple[str, object, int]](
+        (type(optimizer).__name__, optimizer, 0) for optimizer in optimizers
+    )
     seen: set[int] = set()
     while queue:
         path, value, depth = queue.popleft()
@@ -213,10 +243,14 @@ def _tensors_in(optimizers: tuple[Optimizer, ...]) -> Iterator[tuple[str, torch.
 
 
 def _members(value: object) -> list[tuple[str, object]]:
+    """The members of a container or an optimizer, each with the expression that selects it."""
     if isinstance(value, list | tuple):
         return [(f"[{index}]", member) for index, member in enumerate(value)]
     if isinstance(value, dict):
-        return [(f"[{k!r}]" if isinstance(k, str) else "[...]", v) for k, v in value.items()]
+        return [
+            (f"[{key!r}]" if isinstance(key, str) else "[...]", member)
+            for key, member in value.items()
+        ]
     if not hasattr(value, "param_groups"):
         return []
     if type(value).__module__.startswith("torch.optim."):  # their state has no masters

@@ -1,6 +1,12 @@
 """Everything that a learner does to the tensors of one process. Knows nothing of the tape.
 
-Under several ranks each has one of these for its shards, and `ranks.tensors` drives them all.
+`copy` takes a fragment to host memory, and `encode_delta` encodes its *anchor*, the version last
+applied, minus that copy. `patch` or `download` *stages* a merged version in host memory, and
+`adopt` applies it to the live tensors.
+
+Under several ranks each has a `LearnerTensors` for its shards, and `ranks.tensors` drives them all.
+A rank *holds* the part of a tensor that it trains, and *owns* the shard of it for which it computes
+deltas. *Masters* are an optimizer's own copies of the parameters; see `masters`.
 """
 
 from __future__ import annotations
@@ -71,7 +77,8 @@ class LearnerTensors:
 
     def __init__(self, opening: Opening, model: UserModel, shards: Shards | None = None) -> None:
         self.opening = opening
-        rank, self.ranks = (0, 1) if shards is None else (shards.rank, shards.ranks)
+        rank = 0 if shards is None else shards.rank
+        self.ranks = 1 if shards is None else shards.ranks
         self.threads = encoding_threads(usable_cores(), self.ranks)
         self.parameters = model.parameters_in(opening)
         self.shapes = [
@@ -94,15 +101,18 @@ class LearnerTensors:
         devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
         # With only some masters on the host, every copy blocks.
         self._link = DeviceLink(devices.pop() if len(devices) == 1 else torch.device("cpu"))
-        self._others, unchecked = RegisteredCopies(model), opening.run.unchecked_tensors
-        self.model_state = state = ModelState(model.module, unchecked, model.state)
-        self._inner_state = InnerState(model.optimizers, keys, rank, self.ranks, self._link, state)
+        self._others = RegisteredCopies(model)
+        unchecked = opening.run.unchecked_tensors
+        self.model_state = ModelState(model.module, unchecked, model.state)
+        self._inner_state = InnerState(
+            model.optimizers, keys, rank, self.ranks, self._link, self.model_state
+        )
         self._anchors = Anchors(opening.run.adoption, self._link)
         self._sharded_root = sharded_modules(model.module)[:1]
         self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
         self._link.reserve(self._formats)
         # 16-bit weights are patched in a float32 copy, so large fragments take turns.
-        is_wide = all(each.dtype == torch.float32 for each in self._optimized.values())
+        is_wide = all(tensor.dtype == torch.float32 for tensor in self._optimized.values())
         self._patching = nullcontext() if is_wide else Lock()
         self._guard = ParameterGuard(model.module, self.parameters, model.optimizers, unchecked)
         self._watch = HiddenMasterWatch(model, self.parameters)
@@ -111,9 +121,10 @@ class LearnerTensors:
     # On the training thread, between two steps.
 
     def check(self) -> None:
-        """Call it after each optimizer step.
+        """Checks that the model and its device are still sound. Call it after each optimizer step.
 
-        Raises ModelUnfit if parameters were replaced or an adoption was undone, and DeviceFailed.
+        Raises ModelUnfit if parameters were replaced or merged weights were undone, and
+        DeviceFailed.
         """
         if self._link.failure is not None:
             raise self._link.failure
@@ -134,11 +145,16 @@ class LearnerTensors:
     def adopt(
         self, fragment: int, version: Handle[HostTensors], merged_step: int | None, overwrite: bool
     ) -> None:
-        """Writes a version into masters and parameters; see `Anchors.adopt` and `Anchors.load`."""
-        pieces, held = self.opening.layout.tensors_of(fragment), self._held(fragment)
+        """Applies a merged version of a fragment to the masters and the parameters.
+
+        With `overwrite` it replaces them whatever `run.adoption` says. See `Anchors.adopt` for
+        `merged_step`.
+        """
+        pieces = self.opening.layout.tensors_of(fragment)
+        held = self._held(fragment)
         live = self._own_of(held)
         names = tuple(piece.model_name for piece in pieces)
-        self._watch.before_adoption(names)
+        self._watch.before_applying(names)
         with self._others.following((self.parameters[name] for name in names), overwrite):
             if overwrite:
                 self._anchors.load(live, fragment, version.value)
@@ -149,20 +165,23 @@ class LearnerTensors:
                 if self._optimized[name] is not self.parameters[name]:
                     local_piece(self.parameters[name], piece).copy_(held[piece.name])
         self._call_on_adopt(fragment)
-        self._watch.after_adoption()
+        self._watch.after_applying()
         for module in self._sharded_root:  # its all-gather would wait only for the user's event
             module.set_post_optim_event(None)
 
     def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
-        """Until `show_own`, the parameters hold these versions and the other fragments' anchors."""
+        """Puts these versions, and the other fragments' anchors, into the parameters.
+
+        The learner's own values wait in host memory until `show_own`.
+        """
         reshard(self.model.module)
         for index in range(len(self.shapes)):
             self._own.append(self._link.to_host(self._own_of(self._shown(index))))
-            self._show(
-                index, versions[index].value if index in versions else self._anchors.of(index)
-            )
+            merged = versions[index].value if index in versions else self._anchors.of(index)
+            self._show(index, merged)
 
     def show_own(self) -> None:
+        """Gives the parameters back the values that they had before `show_merged`."""
         reshard(self.model.module)
         while self._own:
             self._show(len(self._own) - 1, self._own.pop())
@@ -175,8 +194,9 @@ class LearnerTensors:
     def write_statistics(self, values: Mapping[str, bytes]) -> None:
         """Sets running statistics and averages from their float32 bytes."""
         live = self.statistics(with_averages=True)
-        for name, each in values.items():
-            live[name].copy_(torch.tensor(np.frombuffer(each, np.float32)).view(live[name].shape))
+        for name, payload in values.items():
+            flat = torch.tensor(np.frombuffer(payload, np.float32))
+            live[name].copy_(flat.view(live[name].shape))
 
     def reset_optimizers(self) -> None:
         """Gives the optimizers fresh state."""
@@ -184,7 +204,7 @@ class LearnerTensors:
             self._inner_state.reset()
 
     def capture(self, is_last: bool = False) -> Handle[CapturedState]:
-        """See `InnerState.capture`."""
+        """Captures the optimizers' state for a checkpoint; see `InnerState.capture`."""
         return Handle(self._inner_state.capture(is_last))
 
     def restore(self, loaded: Handle[LoadedState]) -> None:
@@ -210,40 +230,46 @@ class LearnerTensors:
         residuals: Sequence[EncodedResidual] | None,
         with_activity: bool = False,
     ) -> tuple[PreparedBlob, EncodedResidual | None]:
-        """A copy's delta in this codec, and its residual."""
+        """Encodes a copy's delta in this codec; returns its blob and its new residual."""
         return encode_delta(copy.value, codec, residuals, with_activity, self.threads)
 
     def ages_on_disks(
         self, disk: Disk, fragment: int, by_age: Sequence[Version]
     ) -> list[int] | None:
-        """For each rank, the first of these versions on its disk; None if one has none."""
+        """For each rank, the index of the first of these versions on its disk.
+
+        None if a rank has none of them.
+        """
         age = self.parts[fragment].age_on(disk, by_age)
         return None if age is None else [age]
 
     def patch(
         self, disk: Disk, fragment: int, bases: Bases, version: Version
     ) -> Handle[HostTensors] | None:
-        """The version, ready to be applied; None if a base or a patch is bad."""
+        """Stages a version by patching each rank's base; None if a base or a patch is bad."""
         [(base, patches)] = bases
-        staged = self.patch_own(disk, fragment, base, [x.read_elements for x in patches], version)
+        staged = self.patch_own(
+            disk, fragment, base, [patch.read_elements for patch in patches], version
+        )
         return None if staged is None else Handle(staged)
 
     def patch_own(
         self, disk: Disk, fragment: int, base: Version, patches: Sequence[Patch], version: Version
     ) -> HostTensors | None:
-        """See `VersionPart.patch`."""
+        """Stages this rank's shards of a version from `base`; None if that or a patch is bad."""
         if not self.parts[fragment].shards:
             return HostTensors()
         anchor = self._anchors.holding(fragment, base.key)
         if anchor is not None and not patches:  # a healing and the run's end ask for all again
             return anchor
-        with self._patching if self.parts[fragment].elements > SLAB_ELEMENTS else nullcontext():
+        is_large = self.parts[fragment].elements > SLAB_ELEMENTS
+        with self._patching if is_large else nullcontext():
             return self.begin_version(fragment, version).patch(disk, base, anchor, patches)
 
     def download(
         self, store: RangeReader, fragment: int, version: Version, disk: Disk | None
     ) -> Handle[HostTensors]:
-        """A whole version. On the `disk` it replaces all that there is of its fragment."""
+        """Downloads and stages a whole version. On the `disk` it replaces its fragment's others."""
         part = self.begin_version(fragment, version, disk)
         for slab in read_slabs(store, version, self.shapes[fragment], SLAB_ELEMENTS):
             part.put(*slab)
@@ -252,6 +278,7 @@ class LearnerTensors:
     def begin_version(
         self, fragment: int, version: Version, cleared: Disk | None = None
     ) -> VersionPart:
+        """Allocates room for a version. The disk `cleared` loses its versions of the fragment."""
         if cleared is not None:
             cleared.keep_only(folder_of(version.key), ())
         staged = self._anchors.allocate(self._formats[fragment])
@@ -266,9 +293,10 @@ class LearnerTensors:
         learner_step: int,
         arrays: NamedArrays,
     ) -> tuple[tuple[Manifest, ...], bool]:
-        """One blob per rank, to the store or to each rank's disk; also whether all are durable.
+        """Saves one blob per rank, to the store or to each rank's disk.
 
-        The first also holds these `arrays`.
+        Returns their manifests, and whether all are durable. The first blob also holds these
+        `arrays`.
         """
         extra = dict(arrays)
         key_of = partial(checkpoint_key, self.opening.run.name, learner, learner_step)
@@ -284,7 +312,7 @@ class LearnerTensors:
     def read_checkpoint(
         self, place: RangeReader, blobs: Sequence[tuple[str, Manifest]], is_own: bool
     ) -> Handle[LoadedState]:
-        """Reads and checks one, from the store or the disks. Raises BlobCorrupt if unusable."""
+        """Reads and checks a checkpoint, from the store or the disks. Raises BlobCorrupt."""
         return Handle(self._inner_state.read(place, blobs, is_own))
 
     def disk_of(self, disk: Disk, rank: int) -> RangeReader:
@@ -296,12 +324,14 @@ class LearnerTensors:
         disk.keep_only(prefixes_of(self.opening.run.name)["checkpoint"], keys)
 
     def _call_on_adopt(self, fragment: int) -> None:
+        """Calls the user's `on_adopt` hook, if there is one, with a fragment's parameters."""
         if self.model.on_adopt is not None:
             with torch.no_grad():
                 pieces = self.opening.layout.tensors_of(fragment)
                 self.model.on_adopt(AdoptedParameters(self.parameters, pieces))
 
     def _show(self, fragment: int, values: HostTensors) -> None:
+        """Writes these values of this rank's shards into the parameters of all replicas."""
         shown = self._shown(fragment)
         own = self._own_of(shown)
         for name, tensor in self._link.to_device(values).items():
@@ -309,6 +339,7 @@ class LearnerTensors:
         self._spread(shown)
 
     def _spread(self, held: Tensors) -> None:
+        """Gives ranks that hold the same tensors each other's shards of them."""
         if self._shards is not None:
             self._shards.spread(held)
 
@@ -319,17 +350,24 @@ class LearnerTensors:
         return () if shard.part == held else shard.part.within(held).slices
 
     def _own_of(self, held: Tensors) -> Tensors:
+        """Views of the shards that this rank owns, within the tensors that it holds."""
         indices = ((name, self._indices[name]) for name in held if name in self._indices)
         return {name: held[name][index] if index else held[name] for name, index in indices}
 
     def _shown(self, fragment: int) -> dict[str, torch.Tensor]:
-        """What a forward pass reads. `_held` has the optimizer's masters instead."""
+        """This rank's part of a fragment's parameters, which a forward pass reads."""
         pieces = self.opening.layout.tensors_of(fragment)
-        return {each.name: local_piece(self.parameters[each.model_name], each) for each in pieces}
+        return {
+            piece.name: local_piece(self.parameters[piece.model_name], piece) for piece in pieces
+        }
 
     def _live(self, fragment: int) -> Tensors:
+        """The shards of a fragment that this rank owns, in the tensors that are optimized."""
         return self._own_of(self._held(fragment))
 
     def _held(self, fragment: int) -> dict[str, torch.Tensor]:
+        """This rank's part of a fragment in the tensors that are optimized: masters, if any."""
         pieces = self.opening.layout.tensors_of(fragment)
-        return {each.name: local_piece(self._optimized[each.model_name], each) for each in pieces}
+        return {
+            piece.name: local_piece(self._optimized[piece.model_name], piece) for piece in pieces
+        }

@@ -1,7 +1,8 @@
-"""The elements of a tensor for which one rank keeps anchors, computes deltas and applies patches.
+"""A shard: the elements of a tensor for which one rank keeps anchors, deltas and patches.
 
 A *position* counts within the flattened tensor, an *index* within the flattened shard. Both rise
-together, so the shard's elements of any range of positions are a range of indices.
+together, so the shard's elements of any range of positions are a range of indices. A *run* is a
+stretch of the shard's elements at consecutive positions.
 """
 
 from __future__ import annotations
@@ -26,13 +27,14 @@ SLAB_ELEMENTS = 2**20
 
 @dataclass(frozen=True)
 class Share:
-    """A part of a tensor of `shape`."""
+    """One rank's shard: a rectangular `part` of a tensor of `shape`."""
 
     shape: tuple[int, ...]
     part: Part
 
     @classmethod
     def whole(cls, shape: tuple[int, ...]) -> Share:
+        """The shard that is the whole tensor."""
         return cls(shape, Part((0,) * len(shape), shape))
 
     @cached_property
@@ -52,17 +54,20 @@ class Share:
 
     def position_of(self, index: Any) -> Any:
         """The position of one index, or the positions of an array of them."""
-        position, stride = 0 * index, 1
+        position = 0 * index
+        stride = 1
         for size, start, held in reversed(self._axes):
             index, offset = divmod(index, held)
-            position, stride = position + (start + offset) * stride, stride * size
+            position = position + (start + offset) * stride
+            stride *= size
         return position
 
     def indices(self, positions: range) -> range:
+        """The indices of the shard's elements that lie at these positions."""
         return range(self._count_before(positions.start), self._count_before(positions.stop))
 
     def positions(self, indices: range) -> range:
-        """The shortest range that contains these elements, of which there must be some."""
+        """The shortest range of positions that contains these indices, which must not be empty."""
         return range(self.position_of(indices.start), self.position_of(indices.stop - 1) + 1)
 
     def take(self, values: Floats, first: int) -> Floats:
@@ -71,7 +76,7 @@ class Share:
         return runs[0] if len(runs) == 1 else np.concatenate([values[:0], *runs])
 
     def put(self, values: Floats, first: int, taken: Floats) -> None:
-        """The inverse of `take`."""
+        """Writes the shard's elements `taken` into the tensor's `values`; the inverse of `take`."""
         done = 0
         for run in self._runs(first, len(values)):
             values[run] = taken[done : done + run.stop - run.start]
@@ -79,6 +84,7 @@ class Share:
 
     @cached_property
     def _axes(self) -> list[tuple[int, int, int]]:
+        """For each axis: the tensor's size, the shard's start and the shard's size."""
         return list(zip(self.shape, self.part.start, self.part.shape, strict=True))
 
     @cached_property
@@ -88,7 +94,9 @@ class Share:
         return math.prod(self.part.shape[max(cut, default=0) :])
 
     def _runs(self, first: int, elements: int) -> list[slice]:
-        indices, length = self.indices(range(first, first + elements)), self._run_elements
+        """The shard's runs among so many elements from position `first` on, as slices of those."""
+        indices = self.indices(range(first, first + elements))
+        length = self._run_elements
         if not indices:
             return []
         starts = np.arange(indices.start - indices.start % length, indices.stop, length)
@@ -98,11 +106,15 @@ class Share:
         ]
 
     def _count_before(self, position: int) -> int:
-        count, stride, inner = 0, math.prod(self.shape), self.part.elements
+        """How many of the shard's elements lie before this position."""
+        count = 0
+        stride = math.prod(self.shape)  # the tensor's elements per step along the current axis
+        inner = self.part.elements  # the same for the shard
         if position >= stride or not inner:
             return inner
         for size, start, held in self._axes:
-            stride, inner = stride // size, inner // held
+            stride = stride // size
+            inner = inner // held
             offset, position = divmod(position, stride)
             count += min(max(offset - start, 0), held) * inner
             if not start <= offset < start + held:
@@ -121,7 +133,7 @@ class Shards(Protocol):
 
 
 def encoding_threads(cores: int, ranks: int) -> int:
-    """The threads of each rank.
+    """How many threads each rank uses to encode a delta or to patch a version.
 
     Ranks on several hosts count as if they were on one, since their shards are small.
     """

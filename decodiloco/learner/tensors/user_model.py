@@ -1,4 +1,9 @@
-"""The model and optimizers that a user passed to `join`, checked against the run."""
+"""The model and optimizers that a user passed to `join`, checked against the run.
+
+The `Opening` is what the run was created with, and its *layout* lists the trained tensors. Only
+those are merged, so all learners must have equal frozen ones. `ParameterGuard` checks after each
+step that the model still trains the parameters that it joined with.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +52,13 @@ class AdoptedParameters(dict[str, nn.Parameter]):
     def __init__(
         self, parameters: Mapping[str, nn.Parameter], pieces: Sequence[LayoutTensor]
     ) -> None:
-        super().__init__({each.model_name: parameters[each.model_name] for each in pieces})
-        self.rows = {each.model_name: each.rows for each in pieces}
+        super().__init__({piece.model_name: parameters[piece.model_name] for piece in pieces})
+        self.rows = {piece.model_name: piece.rows for piece in pieces}
 
 
 @dataclass(frozen=True)
 class UserModel:
-    """See `decodiloco.join`."""
+    """The arguments of `decodiloco.join` that describe the model; `registered` is its `state`."""
 
     module: nn.Module
     optimizers: tuple[Optimizer, ...]
@@ -64,12 +69,16 @@ class UserModel:
 
     @cached_property
     def state(self) -> RegisteredState:
+        """The objects that the script has registered to be kept in checkpoints."""
         return RegisteredState(self.module, self.registered, self.averages)
 
     def warn_of_split_rows(self, layout: Layout) -> None:
-        """A hook that copies whole parameters to masters would round these at nearly every step."""
+        """Warns if there is an `on_adopt` hook, and the run splits a 16-bit parameter by rows.
+
+        A hook that copies whole parameters to masters would round these at nearly every step.
+        """
         rounded = [
-            each.rows_of for each in layout.tensors if each.rows_of and each.dtype != "float32"
+            entry.rows_of for entry in layout.tensors if entry.rows_of and entry.dtype != "float32"
         ]
         if self.on_adopt is not None and rounded:
             warn(
@@ -97,42 +106,48 @@ class UserModel:
         raise LayoutDiffers(f"{other_model}: {difference}")
 
     def check_untrained(self, opening: Opening, read: ReadUntrained) -> None:
-        """Raises LayoutDiffers for another frozen parameter, or other settings of the adapter.
+        """Compares frozen parameters, buffers and adapter settings with those of the run.
+
+        Raises LayoutDiffers for another frozen parameter, or other settings of the adapter.
 
         Warns of what may be state: a buffer, or a frozen copy of what is trained, such as an EMA.
         """
-        if opening.untrained is None:
+        if opening.untrained is None:  # the run was created without a record of them
             return
-        run, ours = opening.run.name, read(self.module, opening.run.unchecked_tensors)
+        run = opening.run.name
+        ours = read(self.module, opening.run.unchecked_tensors)
         setting = setting_difference(adapter_config(self.module), opening.adapter)
-        if setting := setting or setting_difference(adapter_configs(self.module), opening.adapters):
+        setting = setting or setting_difference(adapter_configs(self.module), opening.adapters)
+        if setting:
             raise LayoutDiffers(
                 f"run {run}: the adapter's {setting}, so the same tensors would be another model; "
                 "use the run's value, or create a new run"
             )
         way_out = "create a new run with its name in run.unchecked_tensors"
         frozen = differences(opening.untrained, ours)
-        shared = {each.name for each in opening.untrained} & frozen.keys()
+        shared = {tensor.name for tensor in opening.untrained} & frozen.keys()
         copies = [frozen.pop(name) for name in self._copies_of_trained(shared)]
-        if found := [*frozen.values()]:
+        if different := [*frozen.values()]:
             raise LayoutDiffers(
-                f"run {run}: frozen parameter {found[0]} ({len(found)} in all); load the same "
-                "revision in the same dtype, or in float32 where the run has bfloat16; what is "
-                "drawn or computed at the start, save once and load everywhere. If it may differ, "
-                f"{way_out}"
+                f"run {run}: frozen parameter {different[0]} ({len(different)} in all); load the "
+                "same revision in the same dtype, or in float32 where the run has bfloat16; what "
+                "is drawn or computed at the start, save once and load everywhere. If it may "
+                f"differ, {way_out}"
             )
         if copies:
             warn(
                 f"run {run}: frozen parameter {copies[0]} ({len(copies)} in all). It is a copy of "
                 "this process's initial weights; if it is a reference, use one seed or file for all"
             )
-        if found := [*differences(opening.untrained, ours, of_buffers=True).values()]:
+        if buffers := [*differences(opening.untrained, ours, of_buffers=True).values()]:
             warn(
-                f"run {run}: buffer {found[0]} ({len(found)} in all), and buffers are not merged. "
-                f"If it is a constant, use one seed or file for all learners; otherwise {way_out}"
+                f"run {run}: buffer {buffers[0]} ({len(buffers)} in all), and buffers are not "
+                "merged. If it is a constant, use one seed or file for all learners; otherwise "
+                f"{way_out}"
             )
         config = opening.model_config
-        if config and (setting := setting_difference(transformers_config(self.module), config)):
+        setting = config and setting_difference(transformers_config(self.module), config)
+        if setting:
             warn(f"run {run}: the model's {setting}; use the run's value, as exports do")
 
     def _copies_of_trained(self, names: Collection[str]) -> list[str]:
@@ -141,12 +156,16 @@ class UserModel:
         A constant tensor, such as a new bias of zeros, is equal by chance and does not count.
         """
         named = dict(unwrapped_parameters(self.module))
-        trained = [local_tensor(each) for each in named.values() if each.requires_grad]
+        trained = [
+            local_tensor(parameter) for parameter in named.values() if parameter.requires_grad
+        ]
         frozen = {name: local_tensor(named[name]) for name in sorted(names) if name in named}
         return [
             name
             for name, values in frozen.items()
-            if any(x.shape == values.shape and x.to(values).equal(values) for x in trained)
+            if any(
+                other.shape == values.shape and other.to(values).equal(values) for other in trained
+            )
             and values.ne(values.flatten()[:1]).any()
         ]
 
@@ -154,8 +173,8 @@ class UserModel:
 def as_optimizers(given: Optimizer | Iterable[Optimizer]) -> tuple[Optimizer, ...]:
     """One optimizer or several, as a tuple. Raises UsageError for anything else."""
     optimizers = tuple(given) if isinstance(given, Iterable) else (given,)
-    if not optimizers or not all(hasattr(each, "param_groups") for each in optimizers):
-        kinds = ", ".join(type(each).__name__ for each in optimizers) or "none"
+    if not optimizers or not all(hasattr(optimizer, "param_groups") for optimizer in optimizers):
+        kinds = ", ".join(type(optimizer).__name__ for optimizer in optimizers) or "none"
         raise UsageError(f"join: pass a torch optimizer or a list of them, got {kinds}")
     return optimizers
 
@@ -170,15 +189,24 @@ class ParameterGuard:
         optimizers: Sequence[Optimizer] = (),
         unchecked: Sequence[str] = (),
     ) -> None:
-        self._module, self._optimizers, self._unchecked = module, optimizers, unchecked
-        self._joined = [(name, each, _form_of(each)) for name, each in parameters.items()]
+        self._module = module
+        self._optimizers = optimizers
+        self._unchecked = unchecked
+        self._joined = [
+            (name, parameter, _form_of(parameter)) for name, parameter in parameters.items()
+        ]
         self._uses = self._count_uses()
-        self._trained = {id(each) for each in module.parameters() if each.requires_grad}
+        self._trained = {
+            id(parameter) for parameter in module.parameters() if parameter.requires_grad
+        }
         self._frozen_steps: Counter[str] = Counter()
         self._take_stock()
 
     def check(self) -> None:
-        """Raises ModelUnfit. Walks the model only if one of its attributes has changed."""
+        """Checks that no parameter was replaced, converted or unfrozen since the join.
+
+        Raises ModelUnfit. Walks the model only if one of its attributes has changed.
+        """
         if not self._is_unchanged():
             reshard(self._module)
             self._check_uses()
@@ -193,10 +221,11 @@ class ParameterGuard:
 
         `requires_grad` alone proves nothing, since a copy of the model, such as an EMA, has it too.
         """
-        if not (unfrozen := [(name, each) for name, each in self._others if each.requires_grad]):
+        unfrozen = [(name, other) for name, other in self._others if other.requires_grad]
+        if not unfrozen:
             return
-        groups = (group for each in self._optimizers for group in each.param_groups)
-        optimized = {id(each) for group in groups for each in group["params"]}
+        groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
+        optimized = {id(tensor) for group in groups for tensor in group["params"]}
         for name, parameter in unfrozen:
             if parameter.grad is not None or id(parameter) in optimized:
                 raise ModelUnfit(
@@ -205,7 +234,8 @@ class ParameterGuard:
                 )
 
     def _warn_of_frozen(self) -> None:
-        frozen = [name for name, each, _ in self._joined if not each.requires_grad]
+        """Warns when a merged parameter has been frozen for `FROZEN_STEPS_MIN` steps in a row."""
+        frozen = [name for name, parameter, _ in self._joined if not parameter.requires_grad]
         self._frozen_steps = Counter({name: self._frozen_steps[name] + 1 for name in frozen})
         if late := [name for name in frozen if self._frozen_steps[name] == FROZEN_STEPS_MIN]:
             warn(
@@ -214,11 +244,15 @@ class ParameterGuard:
             )
 
     def _is_unchanged(self) -> bool:
+        """Whether every module has the same parameters and children as at `_take_stock`."""
         is_same = all(members.get(key) is value for members, key, value in self._links)
         return is_same and all(len(members) == size for members, size in self._sizes)
 
     def _check_uses(self) -> None:
-        """A new wrapper is harmless; a parameter that is replaced, or untied, is not."""
+        """Raises ModelUnfit if the model uses a parameter in fewer places than at the join.
+
+        A new wrapper is harmless; a parameter that is replaced, or untied, is not.
+        """
         uses = self._count_uses()
         for name, parameter, _ in self._joined:
             if uses[id(parameter)] < self._uses[id(parameter)]:
@@ -226,18 +260,22 @@ class ParameterGuard:
         self._take_stock()
 
     def _count_uses(self) -> Counter[int]:
-        return Counter(id(each) for _, each in unwrapped_parameters(self._module))
+        """In how many places the model uses each parameter, by its `id`."""
+        return Counter(id(parameter) for _, parameter in unwrapped_parameters(self._module))
 
     def _take_stock(self) -> None:
-        tables = [t for each in self._module.modules() for t in (each._parameters, each._modules)]
-        tables = [each for each in tables if isinstance(each, dict)]  # a scripted module has views
+        """Records the model's structure for `_is_unchanged`, and its untrained parameters."""
+        modules = self._module.modules()
+        tables = [table for module in modules for table in (module._parameters, module._modules)]
+        # A scripted module has views instead.
+        tables = [table for table in tables if isinstance(table, dict)]
         self._links = [(members, *item) for members in tables for item in members.items()]
         self._sizes = [(members, len(members)) for members in tables]
         named = unwrapped_parameters(self._module)
         self._others = [
-            (name, each)
-            for name, each in named
-            if id(each) not in self._trained and not is_unchecked(name, self._unchecked)
+            (name, parameter)
+            for name, parameter in named
+            if id(parameter) not in self._trained and not is_unchecked(name, self._unchecked)
         ]
 
 
@@ -246,6 +284,7 @@ def _form_of(tensor: torch.Tensor) -> tuple[torch.dtype, tuple[int, ...], torch.
 
 
 def _changed(name: str, how: str) -> ModelUnfit:
+    """The error for a parameter that has changed since the join."""
     return ModelUnfit(
         f"parameter {name} {how} after the join, so the run no longer trains this model; load, "
         "convert, move, resize and shard the model before `join`, and then change it only in place"

@@ -1,10 +1,12 @@
-"""One rank's part of a merged version: staged for adoption, and kept on the learner's disk.
+"""One rank's part of a merged version: staged in host memory to be applied, and kept on the disk.
 
 On the disk it is a float32 blob of the rank's shards. If these are the whole fragment, it is the
 version's own blob under its own key, and is checked against the tape. Otherwise the ranks add up
 their checksums. Patches are added as the merge has done, in one pass:
 
     ((base + patch 1) + patch 2) ...     in float32
+
+A blob is read and hashed in *chunks*. A chunk consists of *tiles*, each a range of one shard.
 """
 
 from __future__ import annotations
@@ -53,8 +55,8 @@ class PartLayout:
 
     def __init__(self, shards: Mapping[str, Share], shapes: Mapping[str, tuple[int, ...]]) -> None:
         self.shards = dict(sorted(shards.items()))
-        self.is_whole = self.shards == {name: Share.whole(each) for name, each in shapes.items()}
-        self.chunks: list[list[tuple[str, range]]] = []
+        self.is_whole = self.shards == {name: Share.whole(shape) for name, shape in shapes.items()}
+        self.chunks: list[list[tuple[str, range]]] = []  # the tiles of each: a name, and indices
         done = 0
         for name, shard in self.shards.items():
             rest = range(shard.part.elements)
@@ -63,27 +65,33 @@ class PartLayout:
                     self.chunks.append([])
                 size = min(len(rest), TILE_ELEMENTS, CHUNK_ELEMENTS - done % CHUNK_ELEMENTS)
                 self.chunks[-1].append((name, rest[:size]))
-                rest, done = rest[size:], done + size
+                rest = rest[size:]
+                done = done + size
         self.elements = done
         self.header_bytes = len(self.header([bytes(DIGEST_BYTES)] * len(self.chunks))[0])
-        places = [(name, each.part.start, each.part.shape) for name, each in self.shards.items()]
+        places = [(name, shard.part.start, shard.part.shape) for name, shard in self.shards.items()]
         # The folder depends on the sharding, so that a restart with another one reads no wrong
         # rows.
-        self._folder = (
-            "" if self.is_whole else f"part-{blake3(repr(places).encode()).hexdigest(8)}/"
-        )
+        self._folder = ""
+        if not self.is_whole:
+            self._folder = f"part-{blake3(repr(places).encode()).hexdigest(8)}/"
 
     def key_of(self, version: Version) -> str:
+        """The key of this rank's part of a version on the disk."""
         return folder_of(version.key) + self._folder + version.key.rpartition("/")[2]
 
     def header(self, digests: Sequence[bytes]) -> tuple[bytes, Manifest]:
+        """The blob's header and manifest, given the digests of its chunks."""
         specs = [(name, "F32", shard.part.shape) for name, shard in self.shards.items()]
         return build_header(specs, tuple(digests), LOSSLESS)
 
     def age_on(self, disk: Disk, versions: Sequence[Version]) -> int | None:
         """The index of the first of these versions that the disk has."""
-        found = (not self.shards or disk.has(self.key_of(each)) for each in versions)
-        return next((age for age, is_there in enumerate(found) if is_there), None)
+        for age, version in enumerate(versions):
+            # A rank without shards of this fragment needs nothing from its disk.
+            if not self.shards or disk.has(self.key_of(version)):
+                return age
+        return None
 
     def open(self, disk: Disk, version: Version) -> TensorBlob:
         """Opens this rank's part of a version on the disk.
@@ -91,7 +99,8 @@ class PartLayout:
         The tape has no digest for a part, so its header is trusted. Any damage to the header still
         shows, as a wrong chunk digest or shape.
         """
-        key, manifest = self.key_of(version), version.manifest
+        key = self.key_of(version)
+        manifest = version.manifest
         if not self.is_whole:
             digest = blake3(disk.read(key, 0, self.header_bytes)).digest()
             size_bytes = self.header_bytes + 4 * self.elements
@@ -101,14 +110,18 @@ class PartLayout:
         return blob
 
     def read_unchecked(self, disk: Disk, version: Version, index: int) -> Part:
-        first, stop = index * CHUNK_BYTES, min((index + 1) * CHUNK_BYTES, 4 * self.elements)
+        """The bytes of one chunk on the disk, without checking its digest."""
+        first = index * CHUNK_BYTES
+        stop = min((index + 1) * CHUNK_BYTES, 4 * self.elements)
         return disk.read(self.key_of(version), self.header_bytes + first, self.header_bytes + stop)
 
     def split(self, read_chunk: Callable[[int], Part], index: int) -> list[Floats]:
+        """Reads one chunk, and returns its tiles."""
         borders = np.cumsum([len(tile) for _, tile in self.chunks[index][:-1]], dtype=int)
         return np.split(np.frombuffer(read_chunk(index), np.float32), borders)
 
     def tiles_in(self, flat: Mapping[str, Floats], index: int) -> list[Floats]:
+        """Views of one chunk's tiles in flat arrays of the shards."""
         return [flat[name][tile.start : tile.stop] for name, tile in self.chunks[index]]
 
 
@@ -127,42 +140,56 @@ class VersionPart:
         becomes_anchor: bool = True,
     ) -> None:
         self.shards = layout.shards
-        self._layout, self._version, self._staged = layout, version, staged
+        self._layout = layout
+        self._version = version
+        self._staged = staged
         self._threads = min(threads, layout.elements // THREAD_ELEMENTS_MIN)
-        self._can_hold = becomes_anchor and all(x.dtype == torch.float32 for x in staged.values())
+        self._can_hold = becomes_anchor and _is_float32(staged)
         self._checksums: list[int] = []
-        self._arrays = {
-            name: each.view(-1).numpy()
-            if each.dtype == torch.float32
-            else allocate_floats((each.numel(),))
-            for name, each in staged.items()
-        }
+        self._arrays: dict[str, Floats] = {}  # in float32; views of `staged` where that is too
+        for name, tensor in staged.items():
+            if tensor.dtype == torch.float32:
+                self._arrays[name] = tensor.view(-1).numpy()
+            else:
+                self._arrays[name] = allocate_floats((tensor.numel(),))
 
     def put(self, name: str, positions: range, values: Floats) -> None:
-        """`values` are the elements of this rank among these."""
+        """Fills in `values`, this rank's elements among these positions of the whole tensor."""
         indices = self.shards[name].indices(positions)
         self._arrays[name][indices.start : indices.stop] = values
 
     def patch(
         self, disk: Disk, base: Version, anchor: HostTensors | None, patches: Sequence[Patch]
     ) -> HostTensors | None:
-        """Returns None, with a warning, if the disk's `base` or a patch is bad.
+        """Stages `base` plus the patches; None, with a warning, if the base or a patch is bad.
 
         An `anchor` that holds `base` is used instead of the disk, unless it is rounded.
         """
+        if anchor is not None and _is_float32(anchor):
+            return self._patch_anchor(disk, base, anchor, patches)
+        return self._patch_from_disk(disk, base, patches)
+
+    def _patch_anchor(
+        self, disk: Disk, base: Version, anchor: HostTensors, patches: Sequence[Patch]
+    ) -> HostTensors | None:
+        """Does `patch` from the float32 anchor in memory, which holds `base`."""
         layout = self._layout
-        if anchor is not None and all(each.dtype == torch.float32 for each in anchor.values()):
-            flat = {name: tensor.view(-1).numpy() for name, tensor in anchor.items()}
-            # A kill while the file is overwritten costs a whole download, so small ones are not.
-            spent = layout.key_of(base) if len(layout.chunks) > 1 else ""
-            try:
-                self._write(
-                    disk, partial(self._add, partial(layout.tiles_in, flat), patches), spent
-                )
-            except Corrupt as error:
-                disk.report_bad_patch(error)
-                return None
-            return self.finish()
+        flat = {name: tensor.view(-1).numpy() for name, tensor in anchor.items()}
+        source = partial(layout.tiles_in, flat)
+        # A kill while the file is overwritten costs a whole download, so small ones are not.
+        spent = layout.key_of(base) if len(layout.chunks) > 1 else ""
+        try:
+            self._write(disk, partial(self._add, source, patches), spent)
+        except Corrupt as error:
+            disk.report_bad_patch(error)
+            return None
+        return self.finish()
+
+    def _patch_from_disk(
+        self, disk: Disk, base: Version, patches: Sequence[Patch]
+    ) -> HostTensors | None:
+        """Does `patch` from the disk's copy of `base`."""
+        layout = self._layout
         try:
             if layout.is_whole and patches:  # the digest of the result also proves its base
                 source = partial(layout.split, partial(layout.read_unchecked, disk, base))
@@ -187,7 +214,7 @@ class VersionPart:
             return None
 
     def finish(self, disk: Disk | None = None) -> HostTensors:
-        """Keeps the part on this disk, and rounds it to the staged dtypes."""
+        """Returns the staged tensors, rounded to their dtypes. A `disk` also gets the part."""
         if disk is not None and self.shards:
             self._write(disk, self._hash)
         tasks = [
@@ -201,8 +228,14 @@ class VersionPart:
         return self._staged
 
     def _write(self, disk: Disk, make_chunk: Callable[[int], bytes], spent: str = "") -> None:
-        """The disk takes each chunk as soon as it is made, and the header last."""
-        layout, key = self._layout, self._layout.key_of(self._version)
+        """Computes all chunks in threads, and keeps the part on the disk or else in memory.
+
+        `make_chunk` fills one chunk and returns its digest. The disk takes each chunk as soon as it
+        is made, and the header last. The file of the key `spent` may be reused. Raises BlobCorrupt
+        if a whole version has another digest than the tape's.
+        """
+        layout = self._layout
+        key = self._layout.key_of(self._version)
         tasks = [partial(make_chunk, index) for index in range(len(layout.chunks))]
         work = SharedWork(tasks, self._threads)
 
@@ -221,7 +254,8 @@ class VersionPart:
             for index, chunk in enumerate(layout.chunks)
             for name, tile in chunk
         ]
-        parts, folder = LazyParts([(layout.header_bytes, header), *tiles]), folder_of(key)
+        parts = LazyParts([(layout.header_bytes, header), *tiles])
+        folder = folder_of(key)
         if self._can_hold:
             is_written = disk.wants_version(folder) and disk.put(key, parts, spent)
         else:
@@ -236,11 +270,14 @@ class VersionPart:
             header()
 
     def _copy(self, source: Source, index: int) -> None:
+        """Fills one chunk with the source's values."""
         for stored, out in zip(source(index), self._results(index), strict=True):
             out[:] = stored
 
     def _add(self, source: Source, patches: Sequence[Patch], index: int) -> bytes:
-        tiles, hasher = self._layout.chunks[index], blake3()
+        """Fills one chunk with the source's values plus all patches, and returns its digest."""
+        tiles = self._layout.chunks[index]
+        hasher = blake3()
         for (name, tile), total, out in zip(
             tiles, source(index), self._results(index), strict=True
         ):
@@ -257,13 +294,19 @@ class VersionPart:
         return hasher.digest()
 
     def _hash(self, index: int) -> bytes:
+        """The digest of one chunk that is already filled."""
         hasher = blake3()
         for tile in self._results(index):
             hasher.update(tile.data.cast("B"))
         return hasher.digest()
 
     def _results(self, index: int) -> list[Floats]:
+        """The tiles of one chunk, as views of the arrays being filled."""
         return self._layout.tiles_in(self._arrays, index)
+
+
+def _is_float32(tensors: HostTensors) -> bool:
+    return all(tensor.dtype == torch.float32 for tensor in tensors.values())
 
 
 def folder_of(key: str) -> str:
@@ -272,14 +315,16 @@ def folder_of(key: str) -> str:
 
 def whole_blocks(shard: Share, indices: range) -> range:
     """The positions that a patch must be decoded at, for these elements of a shard."""
-    first, stop = (positions := shard.positions(indices)).start, positions.stop
-    return range(first - first % BLOCK, min(stop + -stop % BLOCK, math.prod(shard.shape)))
+    positions = shard.positions(indices)
+    first = positions.start - positions.start % BLOCK
+    stop = positions.stop + -positions.stop % BLOCK
+    return range(first, min(stop, math.prod(shard.shape)))
 
 
 def read_slabs(
     store: RangeReader, version: Version, shapes: Mapping[str, tuple[int, ...]], elements: int
 ) -> Iterator[tuple[str, range, Floats]]:
-    """Downloads a whole version, so many elements at a time."""
+    """Downloads a whole version, and yields name, positions and values, `elements` at a time."""
     blob = open_tensors(store, *version, will_read_all=True)
     if blob.codec != LOSSLESS:
         raise BlobCorrupt(f"blob {blob.key}: a merged version in {blob.codec}")
@@ -290,6 +335,7 @@ def read_slabs(
 
 
 def check_shapes(blob: TensorBlob, shapes: Mapping[str, tuple[int, ...]]) -> None:
+    """Raises BlobCorrupt unless the blob has exactly these tensors, in these shapes."""
     if different := {(name, blob.shape(name)) for name in blob.names} ^ set(shapes.items()):
         name, shape = min(different)
         raise BlobCorrupt(f"only one of blob {blob.key} and the model has {name} of {shape}")

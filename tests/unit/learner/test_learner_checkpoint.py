@@ -55,12 +55,12 @@ def test_one_adamw_has_the_bytes_that_releases_wrote(dtype, digest):
 
 @pytest.fixture
 def short_of_memory(monkeypatch):
-    monkeypatch.setattr("decodiloco.learner.checkpoint.capture.free_memory_bytes", lambda _: 10**8)
+    monkeypatch.setattr("decodiloco.learner.checkpoint.spool.free_memory_bytes", lambda _: 10**8)
 
 
 @pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_a_checkpoint_needs_no_temporary_file_where_memory_is_plentiful(monkeypatch, tmp_path):
-    monkeypatch.setattr("decodiloco.learner.checkpoint.capture.free_memory_bytes", lambda _: 10**9)
+    monkeypatch.setattr("decodiloco.learner.checkpoint.spool.free_memory_bytes", lambda _: 10**9)
     state = with_moments(1100, 2000)[0]
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
 

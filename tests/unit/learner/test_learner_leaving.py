@@ -4,8 +4,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from decodiloco.errors import Orphaned
-from decodiloco.learner import membership as leaving
-from decodiloco.learner import transport
+from decodiloco.learner import leaving, transport
 from streams.events import CheckpointStored, LearnerJoined, LearnerLeft
 from tests.support.builders import round_opened
 from tests.support.learner_cluster import NO_CHECKPOINTS, ORPHAN_SOON, MemoryCluster
