@@ -9,12 +9,8 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
-from decodiloco.config.times import (
-    LEAVE_RECORDED_SECONDS_MAX,
-)
-from decodiloco.errors import (
-    DeviceFailed,
-)
+from decodiloco.config.times import LEAVE_RECORDED_SECONDS_MAX
+from decodiloco.errors import DeviceFailed
 from decodiloco.learner.machine import checkpoints
 from decodiloco.learner.machine.state import LearnerState, LeaveReason
 from decodiloco.learner.runtime import LearnerRuntime

@@ -17,10 +17,7 @@ from typing import Literal, NamedTuple, Protocol
 from decodiloco.config import RunConfig
 from decodiloco.config.changes import Values
 from decodiloco.config.rate_schedule import progress
-from decodiloco.config.times import (
-    LEAVE_SECONDS_MAX,
-    REPORT_SECONDS_MAX,
-)
+from decodiloco.config.times import LEAVE_SECONDS_MAX, REPORT_SECONDS_MAX
 from decodiloco.connect.close import may_steer
 from decodiloco.errors import (
     DeviceFailed,

@@ -18,19 +18,14 @@ import numpy.typing as npt
 import torch
 
 from decodiloco.errors import warn
-from decodiloco.learner.checkpoint.format import (
-    NamedArrays,
-    RawArrays,
-)
+from decodiloco.learner.checkpoint.format import NamedArrays, RawArrays
 from decodiloco.learner.checkpoint.spool import Spool
 from decodiloco.learner.device_link import DeviceLink, HostTensors, Tensors, formats_of
 from decodiloco.learner.pinned import PinnedPool
 from decodiloco.process.launch import Launch
 from decodiloco.process.resources import free_memory_bytes
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.formats.tensors import (
-    PreparedBlob,
-)
+from decodiloco.store.formats.tensors import PreparedBlob
 from streams.manifest import Manifest
 
 # Host tensors up to this size are step counters. Cloning them at once is cheaper than making the

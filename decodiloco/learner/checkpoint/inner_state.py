@@ -250,6 +250,7 @@ class InnerState:
         raise BlobCorrupt("moments of another kind of optimizer")
 
     def _read_random(self, blob: TensorBlob) -> RandomStates:
+        """The random states in one rank's blob."""
         names = [name for name in blob.names if name.startswith(RANDOM_PREFIX)]
         arrays = {name: blob.read_raw(name) for name in names}
         return read_random(arrays, _read_notes(blob)["random"], self._device)

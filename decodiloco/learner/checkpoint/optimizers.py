@@ -248,6 +248,7 @@ class InnerOptimizer:
         return is_gpu(parameter.device) and (is_dense or self._may_page(key))
 
     def _may_page(self, key: str) -> bool:
+        """Whether this optimizer may keep the state of this key in managed memory."""
         return is_paged(self._optimizer) and key in _PAGED_STATE
 
     def check(self, loaded: OptimizerState) -> None:

@@ -13,9 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from decodiloco.learner.checkpoint.format import (
-    RawArrays,
-)
+from decodiloco.learner.checkpoint.format import RawArrays
 
 RANDOM_PREFIX = "random/"
 

@@ -201,6 +201,7 @@ def _shape(value: Any) -> torch.Size | None:
 
 
 def _is_object(stored: Any) -> bool:
+    """Whether this stored value was an object, rather than a plain dict."""
     return isinstance(stored, dict) and KIND in stored
 
 

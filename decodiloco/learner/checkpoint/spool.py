@@ -120,6 +120,7 @@ def _load(file: FileBuffer, start: int, stop: int) -> memoryview:
 
 
 def _held(payload: bytes | memoryview) -> LazyPart:
+    """A lazy part whose bytes are already in memory."""
     return len(payload), lambda: payload
 
 

@@ -142,6 +142,7 @@ class StateWriter:
         return ["tensor", name, dtype, tuple(tensor.shape)]
 
     def _unfit(self, path: str, problem: str) -> ModelUnfit:
+        """The error for state at `path` that a checkpoint cannot hold."""
         return ModelUnfit(f"optimizer {self._kind} cannot be checkpointed: its {path} {problem}")
 
 

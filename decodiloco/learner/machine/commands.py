@@ -207,6 +207,7 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
 
 
 def _all_fetched(state: LearnerState) -> tuple[tuple[int, int], ...]:
+    """Every fragment, paired with its version that waits in host memory."""
     return tuple((index, fragment.fetched) for index, fragment in enumerate(state.fragments))
 
 
@@ -219,7 +220,7 @@ def _fetches(state: LearnerState) -> Iterator[FetchVersion]:
         return
     fetches = list(_missing_versions(state))
     if fetches and _is_memory_limited(state):
-        # At least one version may wait: its adoption is what frees a copy.
+        # At least one version may wait: applying it is what frees a copy.
         room = max(1, _fragments_held_max(state) - state.copies_held) - _versions_held(state)
         # Replacing a version that waits takes no more room. The oldest merges come first.
         new = [fetch for fetch in fetches if state.fragments[fetch.fragment].fetched < 0]
@@ -272,7 +273,7 @@ def _missing_versions(state: LearnerState) -> Iterator[FetchVersion]:
 def _deltas_to_submit(state: LearnerState) -> Iterator[OfferDelta]:
     """Yields the uploads to start now: mergeable copies that are due, the most urgent first.
 
-    One upload per fragment at a time, so that its offers are sent in order.
+    One upload per fragment at a time, so that its deltas are sent in order.
     """
     if state.refresh or state.closed:
         return

@@ -17,9 +17,7 @@ from decodiloco.learner.machine.commands import (
     unanswered_round,
     versions_to_apply,
 )
-from decodiloco.learner.machine.state import (
-    LearnerState,
-)
+from decodiloco.learner.machine.state import LearnerState
 
 Awaited = Literal["", "other learners", "last merges"]
 HoldAction = Literal["wait", "copy", "finish", "train"]

@@ -13,10 +13,7 @@ from typing import Any
 
 from decodiloco.errors import BlobMissing
 from decodiloco.learner.disk import Disk
-from decodiloco.learner.ranks.requests import (
-    ReadDisk,
-    send_request,
-)
+from decodiloco.learner.ranks.requests import ReadDisk, send_request
 from decodiloco.learner.ranks.wire import Channel, Wire, decode_error
 from decodiloco.store.blobs import Part
 from streams.errors import Corrupt

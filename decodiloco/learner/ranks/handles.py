@@ -63,6 +63,7 @@ class PeerHandles:
         return self._values.pop(number).result(self._seconds_max)
 
     def release(self, numbers: Iterable[int]) -> None:
+        """Drops these values, if this rank has them."""
         for number in numbers:
             self._values.pop(number, None)
 

@@ -27,12 +27,7 @@ from decodiloco.learner.ranks import requests
 from decodiloco.learner.ranks.deltas import PeerDeltas, RootDeltas
 from decodiloco.learner.ranks.disks import PeerDisk, SharedDisks
 from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
-from decodiloco.learner.ranks.requests import (
-    on_all_ranks,
-    receive_request,
-    reply,
-    send_request,
-)
+from decodiloco.learner.ranks.requests import on_all_ranks, receive_request, reply, send_request
 from decodiloco.learner.ranks.sharding import Sharding
 from decodiloco.learner.ranks.versions import PeerVersions, RootVersions
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX, Channel, Wire
@@ -197,6 +192,7 @@ class RootTensors(LearnerTensors):
             super().prune_disks(disk, keys)
 
     def _request(self, request: requests.StepRequest) -> None:
+        """Sends all peers a request for their training threads."""
         send_request(self._wire, self._wire.peers, request)
 
     def _check_replicas(self) -> None:
@@ -318,6 +314,7 @@ class PeerTensors:
             return self.local.read_checkpoint(reader, request.blobs, request.is_own)
 
     def _place(self, disk: str | None) -> BlobStore | Disk:
+        """This rank's disk of that name, or the store if none is named."""
         return self._store if disk is None else self._disk(disk)
 
     def _disk(self, name: str) -> Disk:
@@ -336,5 +333,6 @@ def _reader_of(
 
 
 def _serve_until_closed(wire: Wire, channel: Channel, serve: Callable[[Any], None]) -> None:
+    """Serves rank 0's requests on one channel, until receiving raises RankFailed."""
     while True:
         serve(receive_request(wire, channel))

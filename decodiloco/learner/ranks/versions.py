@@ -21,11 +21,7 @@ from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.ranks import requests
 from decodiloco.learner.ranks.handles import PeerHandles, RootHandles
-from decodiloco.learner.ranks.requests import (
-    on_all_ranks,
-    reply,
-    send_request,
-)
+from decodiloco.learner.ranks.requests import on_all_ranks, reply, send_request
 from decodiloco.learner.ranks.sharding import Sharding
 from decodiloco.learner.ranks.wire import Channel, Wire
 from decodiloco.learner.tensors import share
