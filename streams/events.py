@@ -40,6 +40,7 @@ Fact = EventBase  # old public name
 # How the reason begins if a delta was under way when the run closed, or when a window closed with
 # an older delta of its learner.
 HARMLESS_REFUSALS = ("the run is closed", "overlaps: begins at step")
+STALE_REFUSAL = "too old"  # how the reason begins if the delta's base is too many versions behind
 
 
 class LearnerJoined(EventBase):

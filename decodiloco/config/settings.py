@@ -344,6 +344,7 @@ class ScriptConfig(ConfigTable):
     passes: float = Field(0.0, allow_inf_nan=False, description="Its epochs.")
     data: tuple[float, ...] = Field((), description="The fingerprint of its data.")
     has_average: bool = Field(False, description="Whether its `state` has a weight average.")
+    counts_samples: bool = Field(False, description="Whether its tokens are samples, as images.")
     schedules: tuple[int, ...] = Field((), description="The steps that its schedulers had made.")
     files: tuple[str, ...] = Field((), description="The digests of its command's files.")
     optimizers: tuple[str, ...] = Field((), description="Its optimizers' classes and settings.")
@@ -473,6 +474,11 @@ class RunConfig(ConfigTable):
     def is_scripted(self) -> bool:
         """Whether a user's script opened it, so that the built-in trainer cannot train it."""
         return self.training.script_lr is not None
+
+    @property
+    def work_unit(self) -> str:
+        """What messages call the run's tokens."""
+        return "samples" if self.script.counts_samples else "tokens"
 
     @property
     def divides_batch(self) -> bool:

@@ -26,13 +26,17 @@ OFFERS_KEPT_MAX = 16_384
 class Presence:
     """A learner id: live, left, lost or quarantined, and when the tape last had a sign of it.
 
-    `replaced_seconds` are the times at which a join ended an incarnation that was still live.
+    `replaced_seconds` are the times at which a join ended an incarnation that was still live,
+    unless that `may_have_died` of a known cause. `stale_fragments` are those whose last delta was
+    refused as too old.
     """
 
     status: str
     seen_seconds: float | None = None
     why: str = ""
     replaced_seconds: tuple[float, ...] = ()
+    may_have_died: bool = False
+    stale_fragments: frozenset[int] = frozenset()
 
 
 @dataclass(slots=True)
@@ -107,6 +111,11 @@ class RunActivity:
             case events.MessageRefused():
                 sender = "".join(event.source.split(".")[3:4]) or event.source
                 self._refuse(sender, event.reason, event.count)
+            case events.HardshipInjected(hardship="kill") if event.target in self.learners:
+                self.learners[event.target].may_have_died = True
+            case events.SyncerTookOver():  # as when the host of all of them was restarted
+                for learner in self.learners.values():
+                    learner.may_have_died = True
             case events.RunOpened():
                 self.step = self.step or 0  # a fork's is known only from its opening
             case events.RunClosing():
@@ -130,6 +139,12 @@ class RunActivity:
         is_own = not event.reason.startswith(("old incarnation", "unknown incarnation"))
         if known is not None and known.status == "lost" and is_own:
             self._see(event.learner, "live")
+        if known is not None and event.reason.startswith(events.STALE_REFUSAL):
+            # After a pause, such as an evaluation, each fragment may be too old once.
+            is_repeated = event.fragment in known.stale_fragments
+            known.stale_fragments |= {event.fragment}
+            if not is_repeated:
+                return
         if not event.reason.startswith(events.HARMLESS_REFUSALS):
             self._refuse(event.learner, event.reason)
 
@@ -146,14 +161,16 @@ class RunActivity:
         self.refusals.append(refusal)
 
     def _on_join(self, name: str) -> None:
-        was_live = name in self.learners and self.learners[name].status == "live"
+        known = self.learners.get(name)
+        was_live = known is not None and known.status == "live" and not known.may_have_died
         learner = self._see(name, "live")
+        learner.may_have_died = False
         if was_live:
             times = (*learner.replaced_seconds, self.time_seconds)
             learner.replaced_seconds = times[-REPLACEMENTS_KEPT_MAX:]
 
     def _on_offer(self, offer: events.DeltaOffered) -> None:
-        self._see(offer.learner, "live")
+        self._see(offer.learner, "live").stale_fragments -= {offer.fragment}
         if offer.round in self.rounds:
             self.rounds[offer.round].answered.add(offer.learner)
         self._offered_by[self.position] = offer.learner

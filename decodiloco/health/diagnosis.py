@@ -10,7 +10,13 @@ from typing import Any
 from decodiloco.config.times import DIAGNOSIS_SECONDS, PROBLEM_RECENT_SECONDS, ROUND_STALLED_SECONDS
 from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.problems import Problem, format_age, format_some, worst_first
-from decodiloco.health.relay import disk_error_in, is_leading, problems_in, wait_in
+from decodiloco.health.relay import (
+    disk_error_in,
+    is_leading,
+    problems_in,
+    seconds_since_evaluation,
+    wait_in,
+)
 from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat
 
@@ -68,7 +74,7 @@ def diagnose(
     if quorum is not None:
         found += _quorum(activity, quorum, heartbeats, now_seconds)
     if all(each.kind in _STALL_NO_ROUND for each in found):
-        found += _stalled_round(activity, now_seconds)
+        found += _stalled_round(activity, heartbeats, now_seconds)
     found += _duplicate_ids(activity, now_seconds)
     found += _quarantines(activity)
     found += _refusals(activity, now_seconds)
@@ -191,8 +197,16 @@ def _absence(learner: Presence, now_seconds: float) -> str:
     return f"{status}, last seen {format_age(now_seconds - learner.seen_seconds)} ago"
 
 
-def _stalled_round(activity: RunActivity, now_seconds: float) -> Iterator[Problem]:
+def _stalled_round(
+    activity: RunActivity, heartbeats: Mapping[str, Heartbeat], now_seconds: float
+) -> Iterator[Problem]:
+    """Rounds that are open for too long. A learner owes no delta for the time of an evaluation."""
     limit = max(ROUND_STALLED_SECONDS, 10 * activity.pace_seconds, 2 * activity.round_seconds)
+    excused = {
+        heartbeat.sender
+        for heartbeat in heartbeats.values()
+        if heartbeat.role == "learner" and seconds_since_evaluation(heartbeat) <= limit
+    }
     for number, round_ in sorted(activity.rounds.items()):
         if now_seconds - round_.opened_seconds <= limit:
             continue
@@ -201,9 +215,12 @@ def _stalled_round(activity: RunActivity, now_seconds: float) -> Iterator[Proble
             for name, learner in sorted(activity.learners.items())
             if learner.status == "live" and name not in round_.answered
         ]
-        awaited = f"a usable delta of {format_some(missing)}"
         if round_.is_merging or not missing:
             awaited = f"its merge by {activity.leader}, which needs the store"
+        elif late := [name for name in missing if name not in excused]:
+            awaited = f"a usable delta of {format_some(late)}"
+        else:
+            continue
         age = format_age(now_seconds - round_.opened_seconds)
         detail = f"round {number} opened {age} ago and waits for {awaited}"
         yield Problem("round_stalled", detail, round_.opened_seconds)

@@ -17,6 +17,7 @@ _EXPLAINED = {
     "no offer admitted": "no delta accepted",
     "late offers": "late deltas",
     "coding": "compression",
+    "restarts": "stops or failures",
     "q4": "q4 (4-bit)",
     "q2": "q2 (2-bit)",
 }

@@ -6,6 +6,7 @@ read neither the events nor the heartbeats of other learners. Older releases ign
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 
 from decodiloco.health.problems import KINDS, Problem, kind_of_wait
@@ -28,6 +29,17 @@ def wait_in(heartbeat: Heartbeat) -> tuple[str, str]:
         is_append = (heartbeat.role, what) == ("syncer", "tape")
         kind = "log_stalled" if is_append else kind_of_wait(what, "")
     return kind, heartbeat.text("waiting_why", TEXT_BYTES_MAX)
+
+
+def evaluation_values(seconds_since: float) -> dict[str, HeartbeatValue]:
+    """The heartbeat values of a learner whose last evaluation ended so long ago; 0 during one."""
+    return {"since_evaluation": seconds_since} if math.isfinite(seconds_since) else {}
+
+
+def seconds_since_evaluation(heartbeat: Heartbeat) -> float:
+    """0 while the sender evaluates, and infinite if it has not evaluated."""
+    seconds = heartbeat.number("since_evaluation")
+    return seconds if seconds is not None and seconds >= 0 else math.inf
 
 
 def disk_values(write_error: str) -> dict[str, HeartbeatValue]:

@@ -23,9 +23,10 @@ from decodiloco.launch.narration import event_text, status_line
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.process.logs import get_logger
-from streams.events import Event, LearnerJoined
+from streams.events import EvaluationReported, Event, LearnerJoined
 
 PROGRESS_LOG_SECONDS = 4.0  # for the next progress line without a terminal; then: a line
+PROBLEM_REPEAT_SECONDS = 60.0  # for a problem to end; then: its warning is printed again
 LEARNER_COLOURS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 STATE_STYLES = {"training": "green", "finished": "green", "waiting": "yellow", "silent": "red"}
 STATE_STYLES |= {"starting": "yellow", "stopped": "yellow"}
@@ -54,8 +55,8 @@ def progress_line(report: StatusReport) -> str:
         parts.insert(2, f"loss {_loss_text(report)}")
     if not report["leader"]:
         parts.append(_leader_text(report))
-    if problem := _problem_text(report):
-        parts.append(problem)
+    if awaited := _awaited_text(report):
+        parts.append(awaited)
     return " | ".join(parts)
 
 
@@ -117,6 +118,7 @@ class Display:
         self._events: deque[str] = deque(maxlen=EVENTS_SHOWN_MAX)
         self._live: Live | None = None
         self._printed_seconds = self._began_seconds
+        self._warned_seconds: dict[str, float] = {}  # by the kind of each current problem
 
     def note(self, text: str) -> None:
         """Show an event, with the seconds since the start."""
@@ -134,7 +136,10 @@ class Display:
 
     def event(self, event: Event, text: str, progress: RunProgress) -> None:
         """Show an event of the tape that is worth a line."""
-        self.detail(text, event_text(event, bool(progress.state.config.evaluates_reward)))
+        # A script prints its validations itself, and the progress line has the newest one.
+        is_own_validation = isinstance(event, EvaluationReported) and event.speaker in progress.own
+        is_reward = progress.state.config.evaluates_reward
+        self.detail(text, "" if is_own_validation else event_text(event, is_reward))
         if isinstance(event, LearnerJoined) and not event.learner_step:
             state = progress.state
             budget = StoreBudget.of(state.config, state.layout, len(state.learners), state.rules)
@@ -170,14 +175,25 @@ class Display:
             with suppress(OSError):
                 self._live.update(render_screen(report, events, self.page_url), refresh=True)
         elif now - self._printed_seconds >= self._line_seconds and not self.is_prompting:
-            self._printed_seconds, report = now, progress.report(now)
+            self._printed_seconds = now
+            report = progress.report(now)
             if self._is_for_script:
-                is_reward = bool(progress.state.config.evaluates_reward)
-                # If one learner is enough, the line already says why none is there.
-                problem = _first_problem(report, "no_quorum" if report["quorum"] == 1 else "")
-                self.note(status_line(report, problem, is_reward))
+                self.note(status_line(report, progress.state.config.evaluates_reward))
             else:
                 self.note(progress_line(report))
+            self._warn_of_problems(report, now)
+
+    def _warn_of_problems(self, report: StatusReport, now: float) -> None:
+        """Gives each problem a line when it appears, and now and then while it lasts."""
+        warned, self._warned_seconds = self._warned_seconds, {}
+        for problem in _unshown_problems(report):
+            kind = problem["kind"]
+            if self._is_for_script and kind == "no_quorum" and report["quorum"] == 1:
+                continue  # the progress line says why no learner is there
+            if kind not in warned or now - warned[kind] >= PROBLEM_REPEAT_SECONDS:
+                self.note(f"WARNING: {problem['text']}")
+                warned[kind] = now
+            self._warned_seconds[kind] = warned[kind]
 
     def print(self, line: str, is_prompt: bool = False) -> None:
         """On a terminal, the cursor stays behind a prompt."""
@@ -189,15 +205,20 @@ class Display:
 
 def _problem_text(report: StatusReport) -> str:
     """The first problem that the rest of the display does not show, or an empty string."""
-    is_held = any(each["waiting"] == "other learners" for each in report["learners"])
-    if is_held and (missing := report.get("awaited")):
-        return f"waiting for {', '.join(missing)} to join"
-    return _first_problem(report)
+    problems = (problem["text"] for problem in _unshown_problems(report))
+    return _awaited_text(report) or next(problems, "")
 
 
-def _first_problem(report: StatusReport, also_shown: str = "") -> str:
-    shown = ("no_leader", "too_few_joined", also_shown)
-    return next((each["text"] for each in report["problems"] if each["kind"] not in shown), "")
+def _awaited_text(report: StatusReport) -> str:
+    is_held = any(learner["waiting"] == "other learners" for learner in report["learners"])
+    awaited = report.get("awaited")
+    return f"waiting for {', '.join(awaited)} to join" if is_held and awaited else ""
+
+
+def _unshown_problems(report: StatusReport) -> list[StatusReport]:
+    """Without those that the screen and the progress lines show in their own way."""
+    shown = ("no_leader", "too_few_joined")
+    return [problem for problem in report["problems"] if problem["kind"] not in shown]
 
 
 def _learner_table(report: StatusReport) -> Table:

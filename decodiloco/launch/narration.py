@@ -6,9 +6,11 @@ The events as `replay show` describes them go to the launcher's log.
 from __future__ import annotations
 
 from decodiloco.health.problems import explained, format_time_left
+from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.monitor.status.describe import change_text, describe, shown_values
 from decodiloco.monitor.status.report import StatusReport
 from streams.events import (
+    STALE_REFUSAL,
     DeltaRefused,
     EvaluationReported,
     Event,
@@ -24,7 +26,11 @@ from streams.sanitize import sanitize
 STAND_IN = "failed before its first join"  # the fingerprint of a join that the launcher has sent
 
 _DEPARTURES = {"asked": "stopped", "preempted": "was preempted"}
-_WAITS = {"other learners": "waiting for the others to join", "last merges": "done"}
+_WAITS = {
+    "other learners": "waiting for the others to join",
+    "last merges": "done",
+    FINAL_EVALUATION: "evaluating or saving the final model",
+}
 
 
 def event_text(event: Event, is_reward: bool = False) -> str:
@@ -47,6 +53,8 @@ def event_text(event: Event, is_reward: bool = False) -> str:
         case EvaluationReported(loss=loss):
             value = f"score {-loss:.4f}" if is_reward else f"loss {loss:.4f}"
             return f"validation {value} at merge {event.step}, from learner {event.speaker}"
+        case DeltaRefused(reason=reason) if reason.startswith(STALE_REFUSAL):
+            return ""  # usual after an evaluation; the diagnosis reports it if it repeats
         case DeltaRefused(learner=learner) if described.level == "alarm":
             return f"an update of learner {learner} was skipped: {sanitize(event.reason)}"
         case SettingsChanged():
@@ -58,10 +66,12 @@ def event_text(event: Event, is_reward: bool = False) -> str:
     return str(described) if described.level == "alarm" else ""
 
 
-def status_line(report: StatusReport, problem: str, is_reward: bool = False) -> str:
+def status_line(report: StatusReport, is_reward: bool = False) -> str:
     """Progress, validation loss and each learner's step. Tokens may be images, so none is named."""
     ends = (report["tokens"], report["end_tokens"]), (report["step"], report["end_steps"])
     done = max((min(100, 100 * at // end) for at, end in ends if end), default=None)
+    if report["phase"] == "closed":  # an end in tokens is an estimate, which a run may just miss
+        done = 100
     parts = [f"merge {report['step']}" if done is None else f"{done} % done"]
     parts[0] += format_time_left(report["seconds_left"]) if report["step"] else ""
     if (loss := report["loss_last"]) is not None:
@@ -73,12 +83,14 @@ def status_line(report: StatusReport, problem: str, is_reward: bool = False) -> 
         parts.append("no learner has joined yet")
     if report["fence"] and not (report["leader"] or report["is_starting"]):
         parts.append("no syncer is merging; learners keep training")
-    return " | ".join([*parts, problem] if problem else parts)
+    return " | ".join(parts)
 
 
 def _learner_text(learner: StatusReport, awaited: list[str]) -> str:
     state, waiting = learner["state"], learner["waiting"]
-    if state == "waiting" and waiting == "other learners" and awaited:
+    if state in ("training", "waiting") and learner["evaluating"]:
+        state = "evaluating"
+    elif state == "waiting" and waiting == "other learners" and awaited:
         state = f"waiting for {', '.join(awaited)} to join"
     elif state == "waiting":
         state = _WAITS.get(waiting, f"waiting for the {waiting}")

@@ -59,6 +59,7 @@ class RunProgress:
         self.leader: str | None = None
         self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
+        self.own: Sequence[str] = ()  # learners that this command runs, and whose output it shows
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
         self.ended_scripts: Container[str] = ()  # own learners whose script has ended well
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
@@ -90,7 +91,8 @@ class RunProgress:
     def restart(self, learners: Iterable[str]) -> None:
         """The events so far are of earlier starts. Syncers and these learners are starting."""
         self.leader = None
-        self.starting = {SYNCERS, *(each for each in learners if not self.has_finished(each))}
+        self.own = tuple(learners)
+        self.starting = {SYNCERS, *(each for each in self.own if not self.has_finished(each))}
 
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from decodiloco.errors import Disagreement
 from decodiloco.health.batch_parts import part_lines
+from decodiloco.health.loss_spikes import RISE_MIN, UNSETTLED_RISE_SHARE
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
 from decodiloco.launch.faults.costs import fault_lines, fault_values
@@ -22,7 +23,7 @@ from decodiloco.protocol.state import RunState
 from streams.json_text import to_json
 
 SHOWN_PROBLEMS = ("low_merged_share", "clipping", "scripts_differ")
-LOSS_RISE_MIN = 0.02  # a smaller rise over the best evaluation is not worth a warning
+LOSS_RISE_MIN = 0.02  # of the best evaluation; a smaller rise is not worth a warning
 SPLIT_SPEEDUP_MIN = 1.33  # below it, half the rows save less than a quarter of a step's time
 TRAINED_FRACTION_MIN = 0.95  # of `end.tokens`
 
@@ -255,7 +256,7 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
         result = f"{last:.3f} ({change:.0f} % {'higher' if last > first else 'lower'})"
     line = f"validation loss of the merged model: first {first:.3f}, last {result}"
     best, step = summary.get("loss_best"), summary.get("loss_best_step")  # not in older summaries
-    if best is None or step == summary["merges"] or last <= best + LOSS_RISE_MIN * abs(best):
+    if best is None or step == summary["merges"] or not _is_clear_rise(best, last):
         return [line]
     guess = "  it overfits or diverges: use more data, a shorter run or a lower training.lr"
     has_cause = bool(_incident_lines(summary))
@@ -265,6 +266,14 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
         *([] if has_cause else [guess]),
         f"  the best model: decodiloco export {quote(summary['dir'])} --best -o best",
     ]
+
+
+def _is_clear_rise(best: float, last: float) -> bool:
+    """Near zero a few percent are noise, so there a loss must rise as much as in a spike."""
+    rise = last - best
+    if rise > UNSETTLED_RISE_SHARE * abs(best):
+        return True
+    return rise > max(RISE_MIN, LOSS_RISE_MIN * abs(best))
 
 
 def _incident_lines(summary: Mapping[str, Any]) -> list[str]:

@@ -74,6 +74,7 @@ class MergedView:
         The model keeps its own if no merge has the recent training, or none can be downloaded.
         """
         core = self._core
+        self._runtime.waits.begin_evaluation()
         merge = core.pin_merged()
         if self._is_recent(merge[0]) and self._download(merge[0].step):
             core.show_merged()
@@ -143,6 +144,7 @@ class MergedView:
 
     def hide(self) -> None:
         """Gives the model its own parameters back."""
+        self._runtime.waits.end_evaluation()
         shown = self._shown
         self._shown = None
         if shown is not None:

@@ -17,7 +17,7 @@ from decodiloco.health.problems import (
     format_size,
     kind_of_wait,
 )
-from decodiloco.health.relay import is_leading, problems_in, wait_values
+from decodiloco.health.relay import evaluation_values, is_leading, problems_in, wait_values
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import REAL_HOST, Host
@@ -49,6 +49,7 @@ class WaitLog:
         self._problems = ProblemLog(self.log)
         self._rate = TokenRate()
         self._deaf_until_seconds = float("-inf")
+        self._evaluation_end_seconds = float("-inf")  # infinite during an evaluation
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, and each further kind of cause once."""
@@ -84,6 +85,13 @@ class WaitLog:
     def end_slow(self, transfer: object) -> None:
         """Forgets a transfer, if it was slow."""
         self._slow.pop(transfer, None)
+
+    def begin_evaluation(self) -> None:
+        """Notes that the script makes no steps for now, so that nobody reports a stall."""
+        self._evaluation_end_seconds = float("inf")
+
+    def end_evaluation(self) -> None:
+        self._evaluation_end_seconds = self._clock()
 
     def download(self, total_bytes: int) -> Callable[[int], None]:
         """Logs the progress of loading the model. Call the result with the bytes of each part."""
@@ -124,6 +132,7 @@ class WaitLog:
         return {
             **waiting,
             **slow,
+            **evaluation_values(max(0.0, self._clock() - self._evaluation_end_seconds)),
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
             "lr": self.learning_rate,
         }

@@ -136,8 +136,7 @@ class ForkReport:
         """The fork as text."""
         yield (
             f"run {self.run} continues {self.parent} from merge {self.step} (position "
-            f"{self.position}, {self.tokens:,} tokens); copied {format_size(self.bytes)} in "
-            f"{self.seconds:.1f} s"
+            f"{self.position}); copied {format_size(self.bytes)} in {self.seconds:.1f} s"
         )
         yield from change_lines(self.values)
         if self.data_step is None:

@@ -75,6 +75,7 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
     values: dict[str, Any] = {"training.lr": rate, "training.script_lr": rate}
     values["script"] = {"seed": length.seed, "passes": length.epochs, "data": [*length.data]}
     values["script"]["has_average"] = bool(trained.state.copies())
+    values["script"]["counts_samples"] = length.counts_samples
     if length.tokens and run.end == EndConfig():
         values["end.tokens"] = length.tokens
         if run.preset == "none" and "inner_steps" not in run.model_fields_set:

@@ -41,6 +41,7 @@ class ScriptLength(NamedTuple):
     accumulation_steps: int = 1  # of a plain loop, as declared
     seed: int = 0
     data: DataFingerprint = ()
+    counts_samples: bool = False  # its batches have no token ids, so each sample counts as one
 
     @property
     def steps(self) -> int:
@@ -88,6 +89,13 @@ def measure_data(
     data: DataSource, count_tokens: Callable[[Any], int], split_batches: bool = False
 ) -> ScriptLength:
     """One pass on this rank. If batches differ in their padding, its tokens are an estimate."""
+    counts_samples = False
+
+    def count(batch: Any) -> int:
+        nonlocal counts_samples
+        counts_samples = count_tokens is tokens_in and not _has_token_ids(_input_of(batch))
+        return count_tokens(batch)
+
     loader = loader_of(data, 0)
     size, passes = size_data(loader), LoaderPasses(loader)
     size = size._replace(seed=passes.own_seed, data=data_fingerprint(data))
@@ -95,9 +103,9 @@ def measure_data(
         if passes.can_choose:
             is_long = not 0 < size.pass_batches * passes.samples_per_batch <= LISTED_ROWS_MAX
             batches = [*islice(passes.order(0), SAMPLED_BATCHES_MAX if is_long else None)]
-            tokens = _mean_of_sample(batches, passes, count_tokens)
+            tokens = _mean_of_sample(batches, passes, count)
         else:
-            tokens = _mean_of_first(loader, passes, count_tokens)
+            tokens = _mean_of_first(loader, passes, count)
     if not passes.has_plain_batches:
         size = size._replace(batch=ScriptBatch(limit="data"))
     elif split_batches and tokens:
@@ -105,7 +113,7 @@ def measure_data(
         size = size._replace(pass_rows=rows, batch=ScriptBatch(rows=len(batches[0]), limit="rows"))
     if not tokens:
         raise UsageError("the training data has no batch, or no token in its batches")
-    return size._replace(batch_tokens=tokens)
+    return size._replace(batch_tokens=tokens, counts_samples=counts_samples)
 
 
 def _mean_of_sample(batches: list[Any], passes: LoaderPasses, count: Callable[[Any], int]) -> float:
@@ -137,12 +145,21 @@ def tokens_in(batch: Any) -> int:
 
     The input is `input_ids`, or the batch's first item.
     """
+    inputs = _input_of(batch)
+    return inputs.numel() if _has_token_ids(inputs) else len(inputs)
+
+
+def _has_token_ids(inputs: torch.Tensor) -> bool:
+    return inputs.dtype in (torch.int32, torch.int64)
+
+
+def _input_of(batch: Any) -> torch.Tensor:
     if isinstance(batch, Mapping) and batch:
-        return tokens_in(batch.get("input_ids", next(iter(batch.values()))))
+        return _input_of(batch.get("input_ids", next(iter(batch.values()))))
     if isinstance(batch, (list, tuple)) and batch:
-        return tokens_in(batch[0])
+        return _input_of(batch[0])
     if isinstance(batch, torch.Tensor) and batch.ndim:
-        return batch.numel() if batch.dtype in (torch.int32, torch.int64) else len(batch)
+        return batch
     raise UsageError(
         f"cannot count the tokens of a {type(batch).__name__}; pass count_tokens to the callback "
         "or to `join`"

@@ -166,7 +166,7 @@ def state(
         return
     print(
         f"run {rebuilt.run} at position {rebuilt.position}: merge {rebuilt.step}, "
-        f"{rebuilt.tokens:,} tokens trained"
+        f"{rebuilt.tokens:,} {rebuilt.opening.run.work_unit} trained"
     )
     print(f"versions {' '.join(map(str, rebuilt.versions))}")
     print(f"state digest {rebuilt.digest}")

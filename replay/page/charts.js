@@ -289,7 +289,7 @@ export const CHARTS = [
         whole,
       ]),
   },
-  gauge("Tokens a second", compact, "tokens_per_second"),
+  gauge("Throughput", compact, "tokens_per_second"),
   gauge("Goodput", percent, "goodput", ["merged", "share_merged"]),
   gauge("Store", bytes, "store_bytes"),
 ];

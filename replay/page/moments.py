@@ -72,6 +72,7 @@ def plain_model(opening: Opening) -> Plain:
         "name": sanitize(opening.run.model.source or opening.model_name),
         "parameters": sum(each.elements for each in opening.layout.tensors),
         "is_adapter": bool(opening.adapter),
+        "unit": opening.run.work_unit,
     }
 
 
@@ -127,6 +128,8 @@ def _why(view: RunView, learner: StatusReport) -> str:
     match learner["state"]:
         case "left":
             return view.departures[learner["learner"]].reason
+        case "training" | "waiting" if learner["evaluating"]:
+            return "evaluating"
         case "waiting":
             return f"for the {learner['waiting']}"
         case "training" if learner["slow_transfer"]:

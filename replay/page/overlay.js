@@ -55,7 +55,7 @@ class Overlay extends Plot {
 
 const overlays = [
   { id: "by-time", title: "Loss by training time", part: 0, format: elapsed, stepOf: timeStepOf },
-  { id: "by-tokens", title: "Loss by tokens", part: 1, format: compact, stepOf: roundStepOf },
+  { id: "by-tokens", title: "Loss by data trained on", part: 1, format: compact, stepOf: roundStepOf },
 ].map((chart) => new Overlay(chart, () => {}));
 
 export function showComparison(comparison) {

@@ -41,7 +41,11 @@ export function showFigures(moment, timeline, isStale) {
   const count = (id, value) => html("span", { id }, whole(value));
   const of = (end, format) => (end && done < 1 ? ` of ${format(end)}` : "");
   const merges = ["merge ", count("step", step), of(steps, whole)];
-  const trained = [count("tokens", tokens), `${of(budget, compact)} trained`];
+  const trained = [
+    `${timeline.model.unit} a second; `,
+    count("tokens", tokens),
+    `${of(budget, compact)} trained`,
+  ];
   const isMoving = !isStale && moment.learners.some((each) => AT_WORK.includes(each.state));
   const rate = isMoving || phase === "closed" ? tokenRate(moment, timeline) : null;
   const merged = `work merged: ${percent(moment.share_merged)}`;
@@ -50,7 +54,7 @@ export function showFigures(moment, timeline, isStale) {
     figure("left", ...timeFigure(moment, timeline, isMoving)),
     figure("loss", ...lossFigure(moment)),
     figure("lr", "Learning rate", rateText(lr), lr ? "now" : "shown while learners train"),
-    figure("rate", "Tokens a second", compact(rate), trained),
+    figure("rate", "Throughput", compact(rate), trained),
     figure("goodput", "Goodput", percent(moment.goodput), merged),
   ]);
   byId("figures").style.setProperty("--done", percent(done ?? 0));
@@ -273,7 +277,7 @@ export function showRound(round) {
     html(
       "div",
       { class: "scroll", tabindex: 0 },
-      table("Deltas", ["learner", "delta", "tokens", "weight", "norm"], rows),
+      table("Deltas", ["learner", "delta", "work", "weight", "norm"], rows),
     ),
     paragraph(`Window closed: ${round.closed_for.at(-1)}.${abandoned} ${round.note}`),
   ]);

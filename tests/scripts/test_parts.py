@@ -258,3 +258,17 @@ def test_the_documented_diffs_are_all_that_the_examples_change():
         assert not any(
             word in ordinary_script(name) for word in ("decodiloco", "session", "Learner")
         )
+
+
+@pytest.mark.parametrize(
+    ("dtype", "count", "counts_samples"),
+    [
+        (torch.float32, tokens_in, True),
+        (torch.int64, tokens_in, False),
+        (torch.float32, len, False),
+    ],
+)
+def test_only_batches_without_token_ids_or_a_counter_count_samples(dtype, count, counts_samples):
+    loader = DataLoader(torch.zeros(20, 3, dtype=dtype), 10)
+
+    assert measure_data(loader, count).counts_samples == counts_samples

@@ -70,7 +70,7 @@ def describe(event: Event) -> Description:
         case LearnerJoined() | LearnerLeft() | LearnerLost():
             return _describe_membership(event)
         case DeltaOffered():
-            size = f"{event.inner_steps} steps {format_count(event.tokens)} tokens"
+            size = _size_text(event)
             text = f"r{event.round} f{event.fragment} on v{event.base_version}: {size}"
             loss = f"{event.loss:.4g}" if math.isfinite(event.loss) else "missing"
             return Description(f"{text} loss {loss}", learner=event.learner)
@@ -116,11 +116,8 @@ def describe(event: Event) -> Description:
             text = f"run closing ({_end_reason(event.reason)}): one last round of each fragment"
             return Description(text, "notice")
         case RunClosed():
-            size = f"{event.step} merges, {format_count(event.tokens)} tokens"
-            text = (
-                f"run closed ({_end_reason(event.reason)}): {size}, model {event.digest.hex()[:8]}"
-            )
-            return Description(text, "notice")
+            result = f"{event.step} merges, model {event.digest.hex()[:8]}"
+            return Description(f"run closed ({_end_reason(event.reason)}): {result}", "notice")
         case _:
             assert_never(event)
 
@@ -258,9 +255,16 @@ def _retention_text(
 
 
 def _merged_text(offer: DeltaOffered) -> str:
-    return f"merged {offer.inner_steps} steps {format_count(offer.tokens)} tokens"
+    return f"merged {_size_text(offer)}"
+
+
+def _size_text(delta: DeltaOffered) -> str:
+    """The work in a delta. The event does not say whether a script counts tokens or samples."""
+    steps = f"{delta.inner_steps} steps"
+    is_of_script = delta.work is not None
+    return steps if is_of_script else f"{steps} {format_count(delta.tokens)} tokens"
 
 
 def _end_reason(reason: str) -> str:
-    """The tape has the released name of the setting `end.merges`."""
-    return "merges" if reason == "steps" else reason
+    """Names the setting that ended the run. The tape has the released name of `end.merges`."""
+    return {"steps": "end.merges", "tokens": "end.tokens"}.get(reason, reason)

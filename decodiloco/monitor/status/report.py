@@ -19,7 +19,7 @@ from decodiloco.health.diagnosis import (
 )
 from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
 from decodiloco.health.problems import for_guest
-from decodiloco.health.relay import TEXT_BYTES_MAX
+from decodiloco.health.relay import TEXT_BYTES_MAX, seconds_since_evaluation
 from decodiloco.health.token_rate import seconds_left
 from decodiloco.monitor.status.learner_usage import total, traffic_report
 from decodiloco.monitor.status.rollback import ForkSource, incident_problems, rollback_report
@@ -48,7 +48,7 @@ NEEDS_STATE = (
     ),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
     *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
-    *("parent", "changes", "incidents", "spikes", "end_tokens"),
+    *("parent", "changes", "incidents", "spikes", "end_tokens", "unit"),
 )
 
 
@@ -85,6 +85,7 @@ def status_report(
         "end_tokens": state.config.end.tokens,
         "seconds_left": _seconds_left(view, token_rate, now_seconds),
         "tokens": state.tokens,
+        "unit": state.config.work_unit,
         "tokens_per_second": token_rate,
         "versions": list(state.versions),
         "settings": _settings_report(view),
@@ -216,6 +217,7 @@ def _presence_report(
         "loss": heartbeat.number("loss") if heartbeat else None,
         **dict.fromkeys(("lag_versions", "last_round", "last_fragment", "traffic", *SHARE_KEYS)),
         "waiting": waiting or None,
+        "evaluating": heartbeat is not None and seconds_since_evaluation(heartbeat) == 0,
         "slow_transfer": (heartbeat.text("slow", TEXT_BYTES_MAX) if heartbeat else "") or None,
         "quarantined_for": learner.why if learner.status == "quarantined" else None,
         "replaced": len(repeated_replacements(learner, now_seconds)),

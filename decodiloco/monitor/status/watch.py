@@ -94,7 +94,7 @@ def format_report(report: StatusReport) -> list[str]:
         f"position {report['position']}{format_time_left(report['seconds_left'])}",
         f"syncer     {_syncer_text(report)}",
         *_merger_lines(report),
-        f"tokens     {report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
+        f"{report['unit']:<11}{report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
         f"merged {_format_percent(report['share_merged'])}; "
         f"goodput {_format_percent(report['goodput'])}",
         f"loss       {_loss_text(report)}",
@@ -124,7 +124,7 @@ def _partial_lines(report: StatusReport) -> list[str]:
         "(from NATS alone)",
         f"syncer     {_syncer_text(report)}",
         *_merger_lines(report),
-        f"tokens     {report['tokens_per_second']:,.0f} a second",
+        f"throughput {report['tokens_per_second']:,.0f} a second",
         *_disk_lines(report["disk"]),
         "",
         *_learner_lines(report),
@@ -238,8 +238,9 @@ def _learner_lines(report: StatusReport) -> list[str]:
     if not learners:
         return []
     width = max(8, *(len(learner["learner"]) for learner in learners))
+    rate = f"{report['unit'] or 'work'}/s"
     return [
-        f"{'learner':<{width}}  {'state':<13}{'step':>8}{'tokens/s':>10}{'lag':>5}{'loss':>8}  "
+        f"{'learner':<{width}}  {'state':<13}{'step':>8}{rate:>10}{'lag':>5}{'loss':>8}  "
         "last delta",
         *(_learner_line(learner, width) for learner in learners),
     ]
@@ -247,6 +248,8 @@ def _learner_lines(report: StatusReport) -> list[str]:
 
 def _learner_line(learner: StatusReport, width: int) -> str:
     state = f"waits: {learner['waiting']}" if learner["waiting"] else learner["state"]
+    if learner["evaluating"] and learner["state"] in ("training", "waiting"):
+        state = "evaluating"
     if learner["replaced"] and state in ("training", "silent"):
         state = "duplicate id"
     has_loss = learner["loss"] is not None and isfinite(learner["loss"])

@@ -9,7 +9,13 @@ from decodiloco.health.activity import OFFERS_KEPT_MAX, RunActivity
 from decodiloco.health.diagnosis import QuorumSizes, diagnose
 from decodiloco.health.growth import DiskSpace
 from decodiloco.health.problems import KINDS, Problem
-from decodiloco.health.relay import disk_values, problem_values, problems_in, wait_values
+from decodiloco.health.relay import (
+    disk_values,
+    evaluation_values,
+    problem_values,
+    problems_in,
+    wait_values,
+)
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
@@ -61,9 +67,9 @@ def test_a_quarantine_and_the_lowered_quorum_are_named():
 
 def test_refusals_are_counted_by_sender_and_reason_while_they_are_recent():
     abandoned = b.abandoned(left_out=(b.left_out(3, "not finite"),))
-    events = (b.offered("b"), abandoned, b.refused("a", "too old: 9"), b.refused("a", "too old: 7"))
+    events = (b.offered("b"), abandoned, b.refused("a", "too big: 9"), b.refused("a", "too big: 7"))
     assert texts(*events) == [
-        "work is refused: in the last 16 s, 2 of a (too old: 7), 1 of b (not finite)"
+        "work is refused: in the last 16 s, 2 of a (too big: 7), 1 of b (not finite)"
     ]
     assert texts(*events, b.merged(), now=400) == []
 
@@ -87,6 +93,38 @@ def test_joins_that_replace_a_live_learner_are_a_duplicate_id_and_restarts_are_n
     ]
     assert texts(*[b.joined("a")] * 12, now=400) == []
     assert texts(*[b.left("a"), b.joined("a")] * 6) == []
+
+
+@pytest.mark.parametrize("cause", [b.fault_injected("kill", "a"), b.took_over()])
+def test_joins_after_known_kills_are_no_duplicate_id(cause):
+    assert texts(*[cause, b.joined("a")] * 6) == []
+
+
+def test_a_delta_that_is_too_old_is_a_problem_only_if_the_next_one_is_too():
+    first, second = (b.refused("a", "too old: 2", fragment=fragment) for fragment in (0, 1))
+
+    assert texts(first, second) == []
+    assert texts(first, b.offered("a", fragment=0), first) == []
+    assert texts(first, first) == ["work is refused: in the last 16 s, 1 of a (too old: 2)"]
+
+
+@pytest.mark.parametrize(("seconds", "late"), [(0, "b"), (29, "b"), (31, "a, b")])
+def test_a_round_is_not_stalled_by_a_learner_that_evaluates_or_just_has(seconds, late):
+    evaluated = Heartbeat("learner", "a", evaluation_values(seconds))
+
+    [stalled] = texts(b.round_opened(), heard=[LEADER, evaluated, B], now=99)
+
+    assert stalled.endswith(f"waits for a usable delta of {late}")
+
+
+def test_a_long_evaluation_of_all_learners_is_no_problem():
+    heard = [LEADER]
+    for name in "ab":
+        waits = WaitLog("run", name)
+        waits.begin_evaluation()
+        heard.append(Heartbeat("learner", name, waits.heartbeat_values(0)))
+
+    assert texts(b.round_opened(), heard=heard, now=9999) == []
 
 
 def test_unwritable_disks_are_named_with_one_error_and_hide_no_stalled_round():

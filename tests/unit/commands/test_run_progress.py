@@ -206,7 +206,32 @@ def test_without_a_terminal_the_display_prints_plain_lines():
         display.tick(progress)
     lines = out.getvalue().splitlines()
     assert lines[0] == "   0.0 s  learner a joins [sic]"
-    assert lines[1].startswith("   4.5 s  merge 0 of 90") and len(lines) == 2
+    assert lines[1].startswith("   4.5 s  merge 0 of 90") and "quorum" not in lines[1]
+    assert lines[2].startswith("   4.5 s  WARNING: the quorum cannot be met") and len(lines) == 3
+
+
+def test_a_warning_that_lasts_is_repeated_once_a_minute():
+    out, now = io.StringIO(), [0.0]
+    display = Display(out, lambda: now[0])
+    _, progress = run_of_two()
+
+    for now[0] in range(5, 130, 5):
+        display.tick(progress)
+
+    warned = [line.split()[0] for line in out.getvalue().splitlines() if "WARNING" in line]
+    assert warned == ["5.0", "65.0", "125.0"]
+
+
+def test_only_validations_whose_script_prints_elsewhere_get_a_line():
+    out = io.StringIO()
+    display = Display(out, lambda: 0.0, is_for_script=True)
+    _, progress = run_of_two()
+    progress.restart(["a"])
+
+    for learner in "ab":
+        display.event(evaluated(loss=0.5, speaker=learner, step=3), "", progress)
+
+    assert out.getvalue() == "   0.0 s  validation loss 0.5000 at merge 3, from learner b\n"
 
 
 def test_a_closed_pipe_does_not_stop_the_display():
@@ -248,6 +273,18 @@ def test_a_loss_that_rose_again_is_not_called_lower():
     text = "\n".join(summary_lines(summarize(progress, "runs/demo")))
     assert "ROSE: 5.500 at the start, best 2.500 at merge 1, 3.800 at the end" in text
     assert "% lower" not in text and "decodiloco export runs/demo --best" in text
+
+
+@pytest.mark.parametrize(
+    ("best", "last", "is_rise"),
+    [(0.103, 0.106, False), (0.103, 0.14, True), (0.001, 0.002, True), (2.5, 2.6, True)],
+)
+def test_a_rise_near_zero_must_be_large_for_a_warning(best, last, is_rise):
+    _, progress = run_of_two()
+    for step, loss in enumerate((5.5, best, last)):
+        progress.view.evaluations.append(evaluated(step=step, loss=loss))
+
+    assert ("ROSE" in "".join(summary_lines(summarize(progress, "runs/demo")))) == is_rise
 
 
 def test_a_negative_loss_that_fell_and_a_noisy_reward_are_not_said_to_diverge():
