@@ -17,26 +17,26 @@ from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine.commands import background_commands, boundary_commands
 from decodiloco.learner.machine.local_events import (
     CheckpointCaptured,
+    DeltaUploaded,
+    DeltaUploadStarted,
     FetchCompleted,
     FetchStarted,
     FragmentsCopied,
     LocalEvent,
     MessageSent,
     ModelLoaded,
-    OfferStarted,
-    OfferStored,
     StepTrained,
-    VersionsAdopted,
+    VersionsApplied,
 )
 from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.state import (
-    AdoptVersions,
+    ApplyVersions,
     CopyFragments,
     FetchVersion,
     LearnerState,
     Leave,
-    OfferDelta,
     StoreCheckpoint,
+    SubmitDelta,
 )
 from decodiloco.process.threads import ChangeNotifier
 from decodiloco.store.keys import delta_key
@@ -120,8 +120,8 @@ class LoadLearner:
             match command:
                 case CopyFragments():
                     self._apply(FragmentsCopied(command.fragments))
-                case AdoptVersions():
-                    self._apply(VersionsAdopted(command.versions, command.refresh))
+                case ApplyVersions():
+                    self._apply(VersionsApplied(command.versions, command.refresh))
                 case StoreCheckpoint():
                     self._apply(CheckpointCaptured(command.learner_step))  # and never sent
                 case Leave():
@@ -137,15 +137,15 @@ class LoadLearner:
     def _run_transfers(self) -> None:
         """Uploads deltas for open rounds and fetches merged versions."""
         for command in background_commands(self.state):
-            if isinstance(command, OfferDelta):
+            if isinstance(command, SubmitDelta):
                 self._offer(command)
             else:
                 self._fetch(command)
         self._changes.notify()
 
-    def _offer(self, command: OfferDelta) -> None:
+    def _offer(self, command: SubmitDelta) -> None:
         copy, state = command.copy, self.state
-        self._apply(OfferStarted(command.round, copy))
+        self._apply(DeltaUploadStarted(command.round, copy))
         delta = self._deltas.of(state.learner, copy.fragment)
         manifest = delta.manifest
         key = delta_key(
@@ -157,7 +157,7 @@ class LoadLearner:
             manifest,
         )
         self._backends.store.put(key, delta.parts)
-        self._apply(OfferStored(command.round, copy, manifest, 0.001))
+        self._apply(DeltaUploaded(command.round, copy, manifest, 0.001))
 
     def _fetch(self, command: FetchVersion) -> None:
         self._apply(FetchStarted(command.fragment, command.version))

@@ -23,7 +23,7 @@ import torch
 
 import replay
 from decodiloco.config import load_config
-from decodiloco.config.rate_schedule import rate_share
+from decodiloco.config.rate_schedule import lr_fraction
 from streams.errors import Failure
 from streams.events import DeltaOffered, FragmentMerged, LearnerLeft
 
@@ -147,7 +147,7 @@ def plain_peft(base, tokenizer, chats: list[dict], summary: dict, rate: float):
             taken.append(order.pop())
             tokens += int((_batch(tokenizer, taken[-1:])["labels"] != -100).sum())
         assert tokens > first
-        optimizer.param_groups[0]["lr"] = rate * rate_share(step / steps, 0.1)
+        optimizer.param_groups[0]["lr"] = rate * lr_fraction(step / steps, 0.1)
         model(**_batch(tokenizer, taken)).loss.backward()
         torch.nn.utils.clip_grad_norm_(trained, 1.0)
         optimizer.step()

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from torch import nn
 
 from decodiloco.config import RunConfig
-from decodiloco.config.rate_schedule import rate_share
+from decodiloco.config.rate_schedule import lr_fraction
 from decodiloco.config.recipe import with_recipe
 from decodiloco.config.resolving import with_defaults
 from decodiloco.exact import Floats
@@ -124,7 +124,7 @@ class PlainLoop:
         training, steps, text = self._run.training, self._task.steps, self._task.training
         draws, window = np.random.default_rng(self._run.model.seed), self._run.model.context + 1
         for step in range(1, steps + 1):
-            share = rate_share((step - 1) / steps, training.warmup_share, training.schedule)
+            share = lr_fraction((step - 1) / steps, training.warmup_share, training.schedule)
             for learner, optimizer in zip(self.learners, self.optimizers, strict=True):
                 for group in optimizer.param_groups:
                     group["lr"] = training.lr * share

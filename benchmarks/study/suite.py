@@ -17,7 +17,7 @@ from torch.nn.functional import cross_entropy
 
 from benchmarks.study.suite_cases import KINDS
 from decodiloco.config import ModelConfig, TrainingConfig
-from decodiloco.config.rate_schedule import rate_share
+from decodiloco.config.rate_schedule import lr_fraction
 from decodiloco.training.gpt import build_gpt
 from decodiloco.training.optimizer import build_optimizer
 from decodiloco.training.text.corpus import read_corpus
@@ -88,7 +88,7 @@ class Task:
         model, draws = self.model(seed), np.random.default_rng([seed, 0])
         optimizer = self.optimizer_of(model)
         for done, batch in zip(accumulate(batches, initial=0), batches, strict=False):
-            share = rate_share(done / sum(batches), WARMUP_SHARE, SCHEDULE)
+            share = lr_fraction(done / sum(batches), WARMUP_SHARE, SCHEDULE)
             self.step(model, optimizer, draws, batch, rate * share)
         return model
 

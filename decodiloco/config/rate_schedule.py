@@ -32,7 +32,7 @@ def progress(end: EndConfig, step: int, tokens: int) -> float | None:
     return min(1.0, max(shares)) if shares else None
 
 
-def rate_share(
+def lr_fraction(
     done: float, warmup_share: float, schedule: str = "cosine", decay_share: float = 0.2
 ) -> float:
     """Share of the peak rate when `done` (0 to 1) of the run is done.
@@ -89,13 +89,13 @@ def _share(run: RunConfig, step: int, tokens: int) -> float:
     shape = training.warmup_share, training.schedule, training.decay_share
     if (ramp := training.ramp) is None:
         if done is not None:
-            return rate_share(done, *shape)
+            return lr_fraction(done, *shape)
         warmed = min(1.0, step / (ENDLESS_WARMUP_VERSIONS * run.fragments))
         return RATE_FLOOR + (1 - RATE_FLOOR) * warmed
     length = max(RAMP_VERSIONS_MIN * run.fragments, RAMP_SHARE * ramp.merges)
     past, target = (step - ramp.merges) / length, 1.0
     if done is not None:
-        target = rate_share(max(done, training.warmup_share), *shape)
+        target = lr_fraction(max(done, training.warmup_share), *shape)
         begun = progress(run.end, ramp.merges, ramp.tokens) or 0.0
         past = max(past, 2 * (done - begun) / (1 - begun) if begun < 1 else 0.0)
     return ramp.share + (target - ramp.share) * min(1.0, max(0.0, past))

@@ -35,10 +35,10 @@ from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.jobs import (
     CheckpointJob,
+    DeltaJob,
     FetchedVersion,
     FetchJob,
     Job,
-    OfferJob,
     PruneJob,
     Result,
     StoredDelta,
@@ -64,7 +64,7 @@ from decodiloco.learner.machine.residuals import (
     residuals_from_arrays,
 )
 from decodiloco.learner.machine.state import (
-    AdoptVersions,
+    ApplyVersions,
     CheckpointRecord,
     CopyFragments,
     FetchVersion,
@@ -73,9 +73,9 @@ from decodiloco.learner.machine.state import (
     Leave,
     LeaveReason,
     Leaving,
-    OfferDelta,
     RunClock,
     StoreCheckpoint,
+    SubmitDelta,
     UploadCheckpoint,
 )
 from decodiloco.learner.tensors.anchors import HostCopy
@@ -204,7 +204,7 @@ class LearnerCore:
         cursor: bytes = b"",
         step_seconds: float = 0.0,
         since_seconds: float = 0.0,
-        rate_share: float = 0.0,
+        lr_fraction: float = 0.0,
         adam_rate: float = 0.0,
         work: ScriptWork | None = None,
     ) -> None:
@@ -214,7 +214,9 @@ class LearnerCore:
         true afterwards, the model holds the last versions of a closed run and must not be trained.
         """
         assert not self.state.final, "the model holds the run's last versions"
-        trained = local.StepTrained(tokens, loss, cursor, step_seconds, rate_share, adam_rate, work)
+        trained = local.StepTrained(
+            tokens, loss, cursor, step_seconds, lr_fraction, adam_rate, work
+        )
         state = self.fold(trained)
         self._applied_fragments = ()
         mean_seconds = state.step_seconds or 0.0
@@ -228,7 +230,7 @@ class LearnerCore:
             match command:
                 case CopyFragments():
                     self._copy(command.fragments, bool(state.refresh))
-                case AdoptVersions():
+                case ApplyVersions():
                     self._apply_versions(command)
                 case StoreCheckpoint():
                     self._capture_checkpoint()
@@ -238,7 +240,7 @@ class LearnerCore:
     def adopt(self) -> None:
         """Applies versions that were fetched since `step`, at the same boundary."""
         for command in boundary_commands(self.state):
-            if isinstance(command, AdoptVersions):
+            if isinstance(command, ApplyVersions):
                 self._apply_versions(command)
 
     def apply_after_pause(self) -> None:
@@ -255,7 +257,7 @@ class LearnerCore:
         )
         keeps_progress = self.run.adoption.carry and not state.refresh
         if versions and state.is_active and keeps_progress:
-            self._apply_versions(AdoptVersions(versions))
+            self._apply_versions(ApplyVersions(versions))
 
     def hold_action(self) -> holds.HoldAction:
         """What `hold` would do now: wait, copy, finish, or let training go on."""
@@ -321,7 +323,7 @@ class LearnerCore:
                     jobs.append(FetchJob(self.tensors, command, self.disk))
                     self._drop_spent_copy(command.fragment)
                 else:
-                    started = local.OfferStarted(command.round, command.copy)
+                    started = local.DeltaUploadStarted(command.round, command.copy)
                     jobs.append(self._delta_job(command))
                 self.state = machine.fold(self.state, started)
             for task in tuple(checkpoints.disk_commands(self.state)):
@@ -346,7 +348,7 @@ class LearnerCore:
         state = self.state
         if state.ended_by:  # an ended incarnation must write nothing more
             return False
-        if isinstance(job, OfferJob):
+        if isinstance(job, DeltaJob):
             return job.command.copy in state.making
         if isinstance(job, FetchJob):
             is_newest = state.fragments[job.command.fragment].newest == job.command.version
@@ -367,11 +369,11 @@ class LearnerCore:
                 self._fetched[command.fragment] = command, result.arrays
                 fetched = local.FetchCompleted(command.fragment, command.version, seconds)
                 self.state = machine.fold(self.state, fetched)
-        elif isinstance(job, OfferJob):
+        elif isinstance(job, DeltaJob):
             assert isinstance(result, StoredDelta)
             copy = job.command.copy
             self._keep_residual(copy, result.residual)
-            stored = local.OfferStored(
+            stored = local.DeltaUploaded(
                 round=job.command.round,
                 copy=copy,
                 manifest=result.manifest,
@@ -397,8 +399,8 @@ class LearnerCore:
             # Downloaded patches count as traffic, even if retention has deleted the rest.
             self.fold(local.Downloaded(sum(attempt.patch_bytes for attempt in job.attempts)))
             self.fold(local.FetchFailed(job.command.fragment, job.command.version))
-        elif isinstance(job, OfferJob):
-            self.fold(local.OfferFailed(job.command.round, job.command.copy))
+        elif isinstance(job, DeltaJob):
+            self.fold(local.DeltaUploadFailed(job.command.round, job.command.copy))
         elif isinstance(job, UploadJob):
             self.fold(local.CheckpointUploadEnded(job.checkpoint, False))
         elif not isinstance(job, PruneJob):
@@ -431,7 +433,7 @@ class LearnerCore:
         if self.state.closed or is_spent:
             self._copies.pop(index, None)
 
-    def _apply_versions(self, command: AdoptVersions) -> None:
+    def _apply_versions(self, command: ApplyVersions) -> None:
         """Writes fetched versions into the live tensors, frees them, and updates the state."""
         with self._lock:
             state = self.state
@@ -450,7 +452,7 @@ class LearnerCore:
                 if self._fetched[fetch.fragment][0] == fetch:
                     del self._fetched[fetch.fragment]
             self.state = machine.fold(
-                self.state, local.VersionsAdopted(versions, command.refresh, _newest_clock(applied))
+                self.state, local.VersionsApplied(versions, command.refresh, _newest_clock(applied))
             )
 
     def _capture_checkpoint(self, is_last: bool = False) -> None:
@@ -476,13 +478,13 @@ class LearnerCore:
             )
             self.state = machine.fold(state, local.CheckpointCaptured(state.learner_step))
 
-    def _delta_job(self, command: OfferDelta) -> OfferJob:
+    def _delta_job(self, command: SubmitDelta) -> DeltaJob:
         """The job that encodes and uploads a copy's delta, with the residuals to add to it."""
         copy = command.copy
         held = None  # without error feedback
         if self.run.codecs.feeds_back:
             held = self._residuals.get(residuals.at_positions(self.state, copy.residuals))
-        return OfferJob(
+        return DeltaJob(
             tensors=self.tensors,
             learner=self.state.learner,
             incarnation=self.state.incarnation,

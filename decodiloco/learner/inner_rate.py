@@ -44,7 +44,7 @@ class InnerRate:
         rates = (_on_host(group.get("lr")) for group in groups if "betas" in group)
         return max((rate for rate in rates if rate <= ADAM_RATE_MAX), default=0.0)
 
-    def share_of_peak(self) -> float:
+    def fraction_of_peak(self) -> float:
         """The learning rate as a fraction of its peak; 0 if it cannot be read."""
         rate = self.current
         peak = self.peak

@@ -21,7 +21,7 @@ from decodiloco.learner.checkpoint.inner_state import LoadedState
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk, Prefetched, checked_parts
 from decodiloco.learner.machine.residuals import EncodedResidual, residuals_to_arrays
-from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, OfferDelta
+from decodiloco.learner.machine.state import CheckpointRecord, FetchVersion, SubmitDelta
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.delta import movement_of
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
@@ -46,7 +46,7 @@ class StoredDelta(Value):
 
 
 @dataclass(slots=True, eq=False)
-class OfferJob:
+class DeltaJob:
     """Compute a delta, add `residuals` (None without error feedback), and store it.
 
     The encoded delta replaces `copy`: a slow upload would hold a former anchor and copy for long.
@@ -55,7 +55,7 @@ class OfferJob:
     tensors: LearnerTensors
     learner: str
     incarnation: int
-    command: OfferDelta
+    command: SubmitDelta
     copy: Handle[HostCopy] | tuple[PreparedBlob, EncodedResidual | None]
     codec: str
     residuals: tuple[EncodedResidual, ...] | None = None
@@ -211,7 +211,7 @@ def _blobs_of(tensors: LearnerTensors, record: CheckpointRecord) -> list[tuple[s
     return [(key_of(manifest), manifest) for manifest in (record.manifest, *record.parts)]
 
 
-StoreJob = OfferJob | FetchJob | CheckpointJob
+StoreJob = DeltaJob | FetchJob | CheckpointJob
 Job = StoreJob | WriteJob | PruneJob | UploadJob
 Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[()] | Handle[Any]
 
@@ -219,7 +219,7 @@ Result = StoredDelta | FetchedVersion | WrittenCheckpoint | tuple[()] | Handle[A
 def describe_job(job: StoreJob | UploadJob | FetchCheckpointJob) -> str:
     """The job as named in logs and errors."""
     match job:
-        case OfferJob():
+        case DeltaJob():
             return f"storing a delta of fragment {job.command.copy.fragment}"
         case FetchJob():
             return f"fetching version {job.command.version} of fragment {job.command.fragment}"

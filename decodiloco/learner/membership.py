@@ -57,7 +57,7 @@ class StepReport(NamedTuple):
     loss: float
     cursor: bytes
     leave: LeaveReason | None
-    rate_share: float = 0.0  # the learning rate as a fraction of its peak
+    lr_fraction: float = 0.0  # the learning rate as a fraction of its peak
     rate: float = 0.0  # the learning rate, for heartbeats
     adam_rate: float = 0.0  # see `InnerRate.of_adam`
     stays: bool = False
@@ -229,7 +229,7 @@ class Membership:
         self._check()
         self._leave_reason = self._leave_reason or report.leave
         self._stays = report.stays
-        self._lr_fraction = report.rate_share
+        self._lr_fraction = report.lr_fraction
         self._steps_per_second = report.steps_per_second
         now_seconds = self._runtime.host.monotonic()
         before = self._core.state
@@ -240,7 +240,7 @@ class Membership:
             cursor=report.cursor,
             step_seconds=now_seconds - self._stepped_seconds,
             since_seconds=max(0.0, now_seconds - self._runtime.transport.round_opened_seconds),
-            rate_share=report.rate_share,
+            lr_fraction=report.lr_fraction,
             adam_rate=report.adam_rate,
             work=report.work,
         )

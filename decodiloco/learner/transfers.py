@@ -32,10 +32,10 @@ from decodiloco.learner.bandwidth_meter import BUSY_MIN, PROBES, BandwidthMeter,
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.jobs import (
     CheckpointJob,
+    DeltaJob,
     FetchCheckpointJob,
     FetchJob,
     Job,
-    OfferJob,
     PruneJob,
     Result,
     StoreJob,
@@ -233,7 +233,7 @@ class Transfers:
         """Runs a job with the threads and the retry policy of its kind; None if it is given up."""
         is_wanted = partial(self._core.is_wanted, job)
         match job:
-            case OfferJob():
+            case DeltaJob():
                 return await self._retry(job, self._deltas, retries.WHILE_WANTED, is_wanted)
             case FetchJob():
                 return await self._fetch_version(job, retries.WHILE_WANTED, is_wanted)

@@ -91,12 +91,12 @@ class Idle:
     """
 
     def __init__(
-        self, runtime: LearnerRuntime, is_parting: bool, step_tokens: int, rate_share: float
+        self, runtime: LearnerRuntime, is_parting: bool, step_tokens: int, lr_fraction: float
     ) -> None:
         self.is_active = True
         self._runtime = runtime
         self._core = runtime.core
-        self._lr_fraction = rate_share  # of the last real step, for the outer cooldown
+        self._lr_fraction = lr_fraction  # of the last real step, for the outer cooldown
         state = self._core.state
         # The syncer of a run of 0.4 does not hear that a script has ended, and waits for tokens.
         is_heard = rules_of(state.rules).shares_by_speed
@@ -169,7 +169,7 @@ class Idle:
             loss=state.loss,
             cursor=state.cursor,
             step_seconds=state.step_seconds or 0.0,
-            rate_share=self._lr_fraction,
+            lr_fraction=self._lr_fraction,
             work=state.work,
         )
         self._runtime.notify()

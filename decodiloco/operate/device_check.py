@@ -32,7 +32,7 @@ from decodiloco.errors import DeviceFailed
 from decodiloco.fragments.layout import Dtype, Layout
 from decodiloco.launch.placement import stay_on_loopback
 from decodiloco.launch.supervisor import how_it_ended
-from decodiloco.learner.checkpoint.capture import FREE_MEMORY_SHARE
+from decodiloco.learner.checkpoint.capture import FREE_MEMORY_FRACTION
 from decodiloco.learner.device_link import is_gpu, reserved_sizes
 from decodiloco.operate.checks import describe_installation
 from decodiloco.operate.doctor import DoctorReport
@@ -148,7 +148,7 @@ class DeviceTrial:
         moments = (
             2 * learners * [x.elements * getattr(torch, x.dtype).itemsize for x in layout.tensors]
         )
-        if has_room := sum(moments) <= FREE_MEMORY_SHARE * left:
+        if has_room := sum(moments) <= FREE_MEMORY_FRACTION * left:
             needs["checkpoints of AdamW"] = moments
         (self._folder / "needs.json").write_text(json.dumps(needs))
         self._run("its process", SCRIPT, self._folder, "pinning", kind)

@@ -29,7 +29,7 @@ from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.device_link import PINNING_ADVICE, DeviceLink, first_line, synchronize
 from decodiloco.learner.pinned import PinnedPool
-from decodiloco.learner.ranks.sharding import SHARE_ELEMENTS_MIN
+from decodiloco.learner.ranks.sharding import SHARD_ELEMENTS_MIN
 from decodiloco.learner.tensors.anchors import Anchors
 from decodiloco.process.launch import Launch
 from decodiloco.session.join import join
@@ -94,7 +94,7 @@ class _Regression(nn.Module):
 
     def __init__(self, ranks: int) -> None:
         super().__init__()
-        rows = ranks * SHARE_ELEMENTS_MIN // WIDTH + 1  # replicas divide it, and a row is left over
+        rows = ranks * SHARD_ELEMENTS_MIN // WIDTH + 1  # replicas divide it, and a row is left over
         self.layers = nn.ModuleList(nn.Linear(WIDTH, rows) for _ in range(LAYERS))
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:

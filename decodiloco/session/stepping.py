@@ -55,7 +55,7 @@ class StepReporter:
             loss=self._losses.read(loss),
             cursor=cursor,
             leave=leave,
-            rate_share=self._rate.share_of_peak(),
+            lr_fraction=self._rate.fraction_of_peak(),
             rate=self._rate.current * factor,
             adam_rate=self._rate.of_adam * factor,
             stays=self.stays,

@@ -27,7 +27,7 @@ from decodiloco.process.resources import free_memory_bytes
 MEMORY_BYTES_MAX = 128 * 1024 * 1024
 """A larger buffer is in memory only if all such buffers fit into a fraction of what is free."""
 
-FREE_MEMORY_SHARE = 0.5
+FREE_MEMORY_FRACTION = 0.5
 
 POOL_BYTES_MAX = 2 * MEMORY_BYTES_MAX
 """Memory kept for reuse between merges: enough for one merge."""
@@ -238,7 +238,7 @@ def allocate_in_memory(nbytes: int) -> MemoryBuffer | None:
     with _lock:
         # Pages count as free until they are written to.
         promised_bytes = sum(each.nbytes for each in _large_buffers)
-        if promised_bytes + nbytes > FREE_MEMORY_SHARE * free_memory_bytes():
+        if promised_bytes + nbytes > FREE_MEMORY_FRACTION * free_memory_bytes():
             return None
         _large_buffers.add(buffer := MemoryBuffer(nbytes))
     return buffer

@@ -372,7 +372,7 @@ class RoundsLearner:
         return self.intervals.begins[self.index] <= now < self.intervals.ends[self.index]
 
     def begin_uploads(self, now: float, collecting: Sequence[int]) -> Iterator[tuple[int, float]]:
-        """Yields the round and the end of each new upload, in the order of `due_offers`."""
+        """Yields the round and the end of each new upload, in the order of `due_deltas`."""
         count = self.sync.fragments
         due = {last % count: last for times, last in self.skipped.values() if times >= SKIPPED_MAX}
         due |= {number % count: number for number in collecting}

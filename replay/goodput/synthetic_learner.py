@@ -16,6 +16,8 @@ from decodiloco.learner.machine.local_events import (
     CheckpointSaved,
     CheckpointUploadEnded,
     CheckpointUploadStarted,
+    DeltaUploaded,
+    DeltaUploadStarted,
     DiskPruned,
     Downloaded,
     FetchCompleted,
@@ -25,25 +27,23 @@ from decodiloco.learner.machine.local_events import (
     LocalEvent,
     MessageSent,
     ModelLoaded,
-    OfferStarted,
-    OfferStored,
     ResidualsRestored,
     StepTrained,
-    VersionsAdopted,
+    VersionsApplied,
 )
 from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.residuals import to_store
 from decodiloco.learner.machine.state import (
-    AdoptVersions,
+    ApplyVersions,
     CheckpointRecord,
     CopyFragments,
     FetchVersion,
     LearnerState,
     Leave,
     Leaving,
-    OfferDelta,
     RunClock,
     StoreCheckpoint,
+    SubmitDelta,
     UploadCheckpoint,
 )
 from decodiloco.store.formats.codecs import LOSSLESS
@@ -145,18 +145,18 @@ class SyntheticLearner:
         now, run = self._scheduler.now, self._context.config
         share = self._plan.batch_share * self._schedule.share_between(started_at, now)
         tokens = batch_with_share(run.training.batch_sequences, share) * run.model.context
-        rate_share = float(self._context.cluster.has_constant_rate)
-        self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at, rate_share))
+        lr_fraction = float(self._context.cluster.has_constant_rate)
+        self._apply_local(StepTrained(tokens, 0.0, b"", now - self._stepped_at, lr_fraction))
         self._stepped_at = now
         for command in boundary_commands(self.state, self._next_rounds()):
             match command:
                 case CopyFragments():
                     copied = tuple(filter(self._attends, command.fragments))
                     self._apply_local(FragmentsCopied(copied))
-                case AdoptVersions():
+                case ApplyVersions():
                     clocks = (self._clocks[fragment] for fragment, _ in command.versions)
                     clock = reduce(RunClock.later, clocks, self.state.clock)
-                    self._apply_local(VersionsAdopted(command.versions, command.refresh, clock))
+                    self._apply_local(VersionsApplied(command.versions, command.refresh, clock))
                 case StoreCheckpoint():
                     self._checkpoint(command)
                 case Leave():
@@ -204,7 +204,7 @@ class SyntheticLearner:
         if self.is_dead or not self.state.incarnation or self._is_paused():
             return
         for command in background_commands(self.state):
-            if isinstance(command, OfferDelta):
+            if isinstance(command, SubmitDelta):
                 self._offer(command)
             else:
                 self._fetch(command)
@@ -232,13 +232,13 @@ class SyntheticLearner:
             self._call_later(resumes - self._scheduler.now, self._work_in_background)
         return True
 
-    def _offer(self, command: OfferDelta) -> None:
+    def _offer(self, command: SubmitDelta) -> None:
         number, copy = command.round, command.copy
-        self._apply_local(OfferStarted(number, copy))
+        self._apply_local(DeltaUploadStarted(number, copy))
         manifest = self._context.manifests.delta(self.state, copy.fragment, copy.learner_step)
         seconds, line_seconds = self._up.transfer(self._scheduler.now, manifest.bytes)
         seconds += self._jittered(self._context.cluster.upload_seconds)
-        self._apply_later(seconds, OfferStored(number, copy, manifest, seconds, line_seconds))
+        self._apply_later(seconds, DeltaUploaded(number, copy, manifest, seconds, line_seconds))
 
     def _fetch(self, command: FetchVersion) -> None:
         self._apply_local(FetchStarted(command.fragment, command.version))

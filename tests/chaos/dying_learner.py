@@ -14,7 +14,7 @@ from typing import Any
 
 from decodiloco import cli
 from decodiloco.learner import core, transport
-from decodiloco.learner.jobs import OfferJob
+from decodiloco.learner.jobs import DeltaJob
 from decodiloco.learner.tensors import anchors
 from decodiloco.store.backends import local
 from streams.events import DeltaOffered, LearnerJoined, LearnerMessage
@@ -51,7 +51,7 @@ def before_offer() -> None:
     original = core.LearnerCore.complete_job
 
     def patched(self: Any, job: Any, result: Any, *seconds: float) -> None:
-        if isinstance(job, OfferJob) and job.command.copy.learner_step > 60:
+        if isinstance(job, DeltaJob) and job.command.copy.learner_step > 60:
             die()
         original(self, job, result, *seconds)
 

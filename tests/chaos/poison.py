@@ -18,7 +18,7 @@ import torch
 from decodiloco.config import RunConfig
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.device_link import HostTensors
-from decodiloco.learner.jobs import OfferJob
+from decodiloco.learner.jobs import DeltaJob
 from decodiloco.learner.tensors.anchors import Arrays, HostCopy
 from decodiloco.learner.tensors.model import Handle
 from decodiloco.protocol import draft_events
@@ -67,7 +67,7 @@ class PoisonedRun(TrainedRun):
         while jobs := core.take_jobs():
             for job in jobs:
                 made = job
-                if self.way and core.state.learner == BAD and isinstance(job, OfferJob):
+                if self.way and core.state.learner == BAD and isinstance(job, DeltaJob):
                     label = f"{self.run.model.seed} {job.command.round}"
                     seed = zlib.crc32(label.encode())
                     made = replace(job, copy=Handle(poisoned(self.way, job.copy.value, seed)))

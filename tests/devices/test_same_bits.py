@@ -65,7 +65,7 @@ def test_two_ranks_give_the_bits_of_one_cpu(on_devices, tmp_path, kind, name, dt
 
 
 def play_divided(device, *arguments):
-    sharding.SHARE_ELEMENTS_MIN = 8
+    sharding.SHARD_ELEMENTS_MIN = 8
     return play(device, *arguments)
 
 

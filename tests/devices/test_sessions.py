@@ -161,7 +161,7 @@ def test_a_model_that_is_moved_after_the_join_is_refused_at_its_first_step(on_de
 
 
 def checkpoint_without_room(device):
-    capture.FREE_MEMORY_SHARE = 0.0
+    capture.FREE_MEMORY_FRACTION = 0.0
     weight = torch.nn.Parameter(torch.ones(40, 3, device=device))
     optimizer, store = torch.optim.AdamW([weight]), MemoryStore("checkpoints")
     state, weight.grad = InnerState([optimizer], {"weight": weight}), torch.ones_like(weight)

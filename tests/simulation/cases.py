@@ -125,7 +125,7 @@ def a_fragment_is_skipped_before_the_closing_pass(world, spy):
             each.skipped >= commands.SKIPPED_MAX for each in state.fragments
         )
 
-    return partial(any, spy(commands, "due_offers", look))
+    return partial(any, spy(commands, "due_deltas", look))
 
 
 def wakes(is_wanted):

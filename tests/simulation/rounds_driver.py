@@ -16,15 +16,15 @@ from decodiloco.learner.machine import commands, outbox
 from decodiloco.learner.machine import fold as machine
 from decodiloco.learner.machine import state as learner_state
 from decodiloco.learner.machine.local_events import (
+    DeltaUploaded,
+    DeltaUploadStarted,
     FetchCompleted,
     FetchStarted,
     FragmentsCopied,
     MessageSent,
     ModelLoaded,
-    OfferStarted,
-    OfferStored,
     StepTrained,
-    VersionsAdopted,
+    VersionsApplied,
 )
 from decodiloco.merge.order import StoredMerge
 from decodiloco.protocol import commands as syncer_commands
@@ -174,8 +174,8 @@ class TimedLearner:
         for command in commands.boundary_commands(state, ahead):
             if isinstance(command, learner_state.CopyFragments):
                 self.apply(FragmentsCopied(command.fragments))
-            elif isinstance(command, learner_state.AdoptVersions):
-                self.apply(VersionsAdopted(command.versions, command.refresh))
+            elif isinstance(command, learner_state.ApplyVersions):
+                self.apply(VersionsApplied(command.versions, command.refresh))
         self.run_background()
         jitter = 1 + JITTER * (2 * self.world.random.random() - 1)
         self.world.later(self.step_seconds * jitter, self.boundary)
@@ -183,10 +183,10 @@ class TimedLearner:
     def run_background(self) -> None:
         takes = self.case.transfer_seconds * (1 + 0.2 * (2 * self.world.random.random() - 1))
         for command in commands.background_commands(self.state):
-            if isinstance(command, learner_state.OfferDelta):
-                self.apply(OfferStarted(command.round, command.copy))
+            if isinstance(command, learner_state.SubmitDelta):
+                self.apply(DeltaUploadStarted(command.round, command.copy))
                 blob = delta_manifest(f"{self.state.learner} {command.round}")
-                stored = OfferStored(command.round, command.copy, blob, takes)
+                stored = DeltaUploaded(command.round, command.copy, blob, takes)
                 self.world.later(takes, lambda s=stored: self.finish_transfer(s))
             else:
                 self.apply(FetchStarted(command.fragment, command.version))

@@ -19,6 +19,9 @@ from decodiloco.learner.machine.local_events import (
     CheckpointCaptured,
     CheckpointFailed,
     CheckpointSaved,
+    DeltaUploaded,
+    DeltaUploadFailed,
+    DeltaUploadStarted,
     FetchCompleted,
     FetchFailed,
     FetchStarted,
@@ -26,11 +29,8 @@ from decodiloco.learner.machine.local_events import (
     LeaveRequested,
     MessageSent,
     ModelLoaded,
-    OfferFailed,
-    OfferStarted,
-    OfferStored,
     StepTrained,
-    VersionsAdopted,
+    VersionsApplied,
 )
 from decodiloco.learner.machine.state import CheckpointRecord, Leaving
 from decodiloco.store.run.opening import Opening
@@ -69,7 +69,7 @@ class RandomLearner:
     region: str
     state: learner_state.LearnerState
     folded: int = 0
-    uploads: list[tuple[learner_state.OfferDelta, DeltaContent]] = field(default_factory=list)
+    uploads: list[tuple[learner_state.SubmitDelta, DeltaContent]] = field(default_factory=list)
     fetches: list[learner_state.FetchVersion] = field(default_factory=list)
     checkpoints: list[int] = field(default_factory=list)
     held: list[list[tuple[StepId, int]]] = field(default_factory=list)
@@ -187,7 +187,7 @@ class RandomRun:
                 case learner_state.CopyFragments():
                     learner.copies = {f: self._content(learner, f) for f in command.fragments}
                     learner.apply(FragmentsCopied(command.fragments))
-                case learner_state.AdoptVersions():
+                case learner_state.ApplyVersions():
                     self._adopt(learner, command)
                 case learner_state.StoreCheckpoint():
                     learner.apply(CheckpointCaptured(command.learner_step))
@@ -200,7 +200,7 @@ class RandomRun:
                 learner.apply(FetchStarted(command.fragment, command.version))
                 learner.fetches.append(command)
             else:
-                learner.apply(OfferStarted(command.round, command.copy))
+                learner.apply(DeltaUploadStarted(command.round, command.copy))
                 learner.uploads.append((command, learner.copies[command.copy.fragment]))
 
     def finish_one(self, learner: RandomLearner, fails: bool = False) -> None:
@@ -214,7 +214,7 @@ class RandomRun:
             copied = f"f{command.copy.fragment} {command.copy.learner_step}"
             blob = delta_manifest(f"{learner.name} {learner.number} {copied}")
             self.contents[blob.digest] = content
-            ended = OfferFailed if fails else OfferStored
+            ended = DeltaUploadFailed if fails else DeltaUploaded
             learner.apply(ended(command.round, command.copy, *(() if fails else (blob, 0.5))))
         elif kind is learner.fetches:
             fetch = learner.fetches.pop(self.random.randrange(len(learner.fetches)))
@@ -247,7 +247,7 @@ class RandomRun:
         for _ in range(2 if doubled else 1):
             self.syncer.receive(learner.region, message)
 
-    def _adopt(self, learner: RandomLearner, command: learner_state.AdoptVersions) -> None:
+    def _adopt(self, learner: RandomLearner, command: learner_state.ApplyVersions) -> None:
         for fragment, version in command.versions:
             kept: list[tuple[StepId, int]] = []
             if self.opening.run.adoption.carry and not command.refresh:
@@ -257,7 +257,7 @@ class RandomRun:
                 learner.writes.append((fragment, version, learner.state.learner_step))
             learner.held[fragment], learner.based_on[fragment] = kept, version
         clock = latest_clock(learner.fetched[fragment].clock for fragment, _ in command.versions)
-        learner.apply(VersionsAdopted(command.versions, command.refresh, clock))
+        learner.apply(VersionsApplied(command.versions, command.refresh, clock))
 
     def _merged_units(self, fragment: int, version: int) -> set[StepId]:
         """The steps that were really merged into a fragment, up to this version."""

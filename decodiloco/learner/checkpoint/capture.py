@@ -33,7 +33,7 @@ from streams.manifest import Manifest
 HOST_CLONED_BYTES_MAX = 64
 # A machine's learners pin at most this fraction of its free memory for checkpoints. Pinned memory
 # cannot be swapped, and the script needs some too.
-FREE_MEMORY_SHARE = 0.5
+FREE_MEMORY_FRACTION = 0.5
 
 
 class CapturedState:
@@ -133,7 +133,7 @@ class PinnedReserve:
             # The launcher hides the other learners' GPUs, and they all ask at about the same time.
             gpus = max(1, torch.get_device_module(self._link.device).device_count())
             claimants = gpus * int(Launch.read().learners or 1)
-            room_bytes = FREE_MEMORY_SHARE * free_memory_bytes(claimants) / claimants
+            room_bytes = FREE_MEMORY_FRACTION * free_memory_bytes(claimants) / claimants
             if size_bytes > room_bytes:
                 _warn_of_pauses(size_bytes, f"{room_bytes / 1e9:.2f} GB can be spared for each GPU")
                 return

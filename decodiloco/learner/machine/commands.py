@@ -9,7 +9,7 @@ or at the run's end. *Pinned* versions are held for an evaluation. A version of 
 
 `holds` decides when training waits instead of taking another step.
 
-`due_offers` says which fragments a learner submits next, and for which rounds. With enough
+`due_deltas` says which fragments a learner submits next, and for which rounds. With enough
 bandwidth, these are the open rounds. On a slower connection, uploads that queue would all be late.
 So only a few are under way, other rounds are skipped, and a fragment that was skipped twice is
 submitted out of turn, to join its next merge. Every fragment thus gets the same bandwidth.
@@ -24,7 +24,7 @@ from decodiloco.config.changes import staleness_limit
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.learner.machine import checkpoints, residuals, traffic
 from decodiloco.learner.machine.state import (
-    AdoptVersions,
+    ApplyVersions,
     BackgroundCommand,
     BoundaryCommand,
     CopyFragments,
@@ -33,8 +33,8 @@ from decodiloco.learner.machine.state import (
     FragmentState,
     LearnerState,
     Leave,
-    OfferDelta,
     StoreCheckpoint,
+    SubmitDelta,
 )
 from decodiloco.protocol.pace import UPLOADS_AT_ONCE, keeps_up
 from decodiloco.rules_versions import rules_of
@@ -85,7 +85,7 @@ def fragments_to_copy(state: LearnerState, ahead: Iterable[int] = ()) -> tuple[i
     the number, and the most urgent fragments are chosen.
     """
     soon = {fragment_of_round(number, len(state.fragments)) for number in ahead}
-    due = due_offers(state, soon)
+    due = due_deltas(state, soon)
     ready = [index for index, _ in due if _has_mergeable_work(state, state.fragments[index])]
     count = uploads_within_step(state)
     if ready and _is_memory_limited(state):
@@ -199,7 +199,7 @@ def _at_boundary(state: LearnerState, ahead: tuple[int, ...]) -> Iterator[Bounda
     yield CopyFragments(fragments_to_copy(state, ahead) if may_submit else ())
     versions = versions_to_apply(state)
     if versions:
-        yield AdoptVersions(versions, state.refresh)
+        yield ApplyVersions(versions, state.refresh)
     # A checkpoint before the healing would keep the optimizer state that it is to reset.
     is_busy = state.checkpointing or state.closed or state.refresh
     if not is_busy and (checkpoints.is_due(state) or checkpoints.must_prove_alive(state)):
@@ -270,7 +270,7 @@ def _missing_versions(state: LearnerState) -> Iterator[FetchVersion]:
             yield fetch_newest(index, fragment)
 
 
-def _deltas_to_submit(state: LearnerState) -> Iterator[OfferDelta]:
+def _deltas_to_submit(state: LearnerState) -> Iterator[SubmitDelta]:
     """Yields the uploads to start now: mergeable copies that are due, the most urgent first.
 
     One upload per fragment at a time, so that its deltas are sent in order.
@@ -289,10 +289,10 @@ def _deltas_to_submit(state: LearnerState) -> Iterator[OfferDelta]:
     }
     if not ready:
         return
-    due = [(number, ready[index]) for index, number in due_offers(state) if index in ready]
+    due = [(number, ready[index]) for index, number in due_deltas(state) if index in ready]
     for round_number, copy in due[:free]:
         positions = residuals.to_add(state, copy)
-        yield OfferDelta(round_number, replace(copy, residuals=positions) if positions else copy)
+        yield SubmitDelta(round_number, replace(copy, residuals=positions) if positions else copy)
 
 
 def _is_too_stale(state: LearnerState, fragment: FragmentState, base_version: int) -> bool:
@@ -317,7 +317,7 @@ def _is_free(fragment: FragmentState, base_version: int, base_step: int) -> bool
     return base_version >= fragment.merged_version and base_step >= fragment.merged_step
 
 
-def due_offers(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[int, int]]:
+def due_deltas(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[int, int]]:
     """The deltas to submit next, as pairs of fragment and round, the most urgent first.
 
     `soon` are fragments whose rounds are about to open; they have round 0 if they are not due yet.

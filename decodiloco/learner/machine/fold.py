@@ -64,12 +64,12 @@ def fold(state: LearnerState, event: Envelope | local.LocalEvent) -> LearnerStat
             return replace(state, is_idle=True, work=event.work)
         case local.FragmentsCopied():
             return _count_copies(rounds.on_fragments_copied(state, event))
-        case local.OfferStarted() | local.OfferStored() | local.OfferFailed():
+        case local.DeltaUploadStarted() | local.DeltaUploaded() | local.DeltaUploadFailed():
             return rounds.on_upload(state, event)
         case local.FetchStarted() | local.FetchCompleted() | local.FetchFailed():
             return rounds.on_fetch(state, event)
-        case local.VersionsAdopted():
-            return _count_copies(rounds.on_versions_adopted(state, event))
+        case local.VersionsApplied():
+            return _count_copies(rounds.on_versions_applied(state, event))
         case local.VersionsPinned():
             return replace(state, pinned=event.versions)
         case local.LatencyMeasured():
@@ -211,8 +211,8 @@ def _on_step_trained(state: LearnerState, event: local.StepTrained) -> LearnerSt
         tokens_trained=state.tokens_trained + event.tokens,
         cursor=event.cursor,
         loss=event.loss,
-        cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.rate_share),
-        lr_fractions=(earlier, max(current, event.rate_share)),
+        cooldown=outer_cooldown(run, state.clock.step, state.clock.tokens, event.lr_fraction),
+        lr_fractions=(earlier, max(current, event.lr_fraction)),
         adam_rate=event.adam_rate,
         work=event.work,
         step_seconds=average if is_pause else moving_average(average, event.step_seconds),

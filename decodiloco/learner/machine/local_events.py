@@ -41,7 +41,7 @@ class StepTrained(Value):
     loss: float
     cursor: bytes
     step_seconds: float
-    rate_share: float = 0.0  # the learning rate over its peak; 0 if unknown
+    lr_fraction: float = 0.0  # the learning rate over its peak; 0 if unknown
     adam_rate: float = 0.0  # the learning rate itself; 0 under other optimizers
     work: ScriptWork | None = None
 
@@ -58,7 +58,7 @@ class FragmentsCopied(Value):
     fragments: tuple[int, ...]
 
 
-class VersionsAdopted(Value):
+class VersionsApplied(Value):
     """These versions, as pairs of fragment and version, were written into the live parameters.
 
     `clock` is that of the newest of them.
@@ -75,14 +75,14 @@ class VersionsPinned(Value):
     versions: tuple[FetchVersion, ...]
 
 
-class OfferStarted(Value):
+class DeltaUploadStarted(Value):
     """The delta of this copy is being computed and uploaded for this round."""
 
     round: int
     copy: FragmentCopy
 
 
-class OfferStored(Value):
+class DeltaUploaded(Value):
     """The delta is durable; `upload_seconds` includes its computation.
 
     `busy_seconds` is its part of the time in which the connection was busy, and `movement` the
@@ -97,7 +97,7 @@ class OfferStored(Value):
     movement: float = 0.0
 
 
-class OfferFailed(Value):
+class DeltaUploadFailed(Value):
     """The upload of this copy's delta was given up."""
 
     round: int
@@ -220,11 +220,11 @@ LocalEvent = (
     | StepTrained
     | TrainingEnded
     | FragmentsCopied
-    | VersionsAdopted
+    | VersionsApplied
     | VersionsPinned
-    | OfferStarted
-    | OfferStored
-    | OfferFailed
+    | DeltaUploadStarted
+    | DeltaUploaded
+    | DeltaUploadFailed
     | FetchStarted
     | FetchCompleted
     | FetchFailed

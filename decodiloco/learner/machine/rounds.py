@@ -15,14 +15,14 @@ from collections.abc import Mapping
 
 from decodiloco.learner.machine import commands, outbox, residuals, traffic
 from decodiloco.learner.machine.local_events import (
+    DeltaUploaded,
+    DeltaUploadFailed,
+    DeltaUploadStarted,
     FetchCompleted,
     FetchFailed,
     FetchStarted,
     FragmentsCopied,
-    OfferFailed,
-    OfferStarted,
-    OfferStored,
-    VersionsAdopted,
+    VersionsApplied,
 )
 from decodiloco.learner.machine.state import (
     Anchor,
@@ -75,13 +75,15 @@ def on_fragments_copied(state: LearnerState, event: FragmentsCopied) -> LearnerS
     return replace(state, fragments=fragments)
 
 
-def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFailed) -> LearnerState:
+def on_upload(
+    state: LearnerState, event: DeltaUploadStarted | DeltaUploaded | DeltaUploadFailed
+) -> LearnerState:
     """Tracks a delta's upload. If it was cancelled meanwhile, only its bytes are counted."""
-    if isinstance(event, OfferStarted):
+    if isinstance(event, DeltaUploadStarted):
         return _on_upload_started(state, event)
     copy = event.copy
     fragment = state.fragments[copy.fragment]
-    if isinstance(event, OfferStored):
+    if isinstance(event, DeltaUploaded):
         samples = traffic.with_bandwidth_sample(
             state.up_bandwidths, event.manifest.bytes, event.busy_seconds
         )
@@ -89,7 +91,7 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
     if copy not in state.making:  # it was cancelled
         return state
     state = replace(state, making=tuple(other for other in state.making if other != copy))
-    if isinstance(event, OfferStored):
+    if isinstance(event, DeltaUploaded):
         draft = DraftDelta(event.round, copy, event.manifest, event.movement)
         return replace(
             state,
@@ -103,7 +105,7 @@ def on_upload(state: LearnerState, event: OfferStarted | OfferStored | OfferFail
     return state
 
 
-def _on_upload_started(state: LearnerState, event: OfferStarted) -> LearnerState:
+def _on_upload_started(state: LearnerState, event: DeltaUploadStarted) -> LearnerState:
     """Counts the round as answered, and the copy as submitted."""
     copy = event.copy
     busy = [other.fragment for other in state.making]
@@ -332,7 +334,7 @@ def on_fetch(
     return state.with_fragment(event.fragment, fragment)
 
 
-def on_versions_adopted(state: LearnerState, event: VersionsAdopted) -> LearnerState:
+def on_versions_applied(state: LearnerState, event: VersionsApplied) -> LearnerState:
     """Moves the anchors to the applied versions, and queues a report of each for the tape.
 
     At the end of a run, versions that the model already held are not reported: `RunClosed` has

@@ -398,7 +398,7 @@ class CopyFragments(Value):
     fragments: tuple[int, ...]
 
 
-class AdoptVersions(Value):
+class ApplyVersions(Value):
     """Write fetched versions, as pairs of fragment and version, into the live parameters.
 
     A refresh overwrites them whatever `run.adoption` says; *heal* also zeroes the moments.
@@ -408,7 +408,7 @@ class AdoptVersions(Value):
     refresh: Refresh = ""
 
 
-class OfferDelta(Value):
+class SubmitDelta(Value):
     """Compute the delta of a copy, store it, and submit it for this round."""
 
     round: int
@@ -448,5 +448,5 @@ class Leave(Value):
     """The model holds the run's last versions: report its digest and leave."""
 
 
-BoundaryCommand = CopyFragments | AdoptVersions | StoreCheckpoint | Leave
-BackgroundCommand = OfferDelta | FetchVersion
+BoundaryCommand = CopyFragments | ApplyVersions | StoreCheckpoint | Leave
+BackgroundCommand = SubmitDelta | FetchVersion

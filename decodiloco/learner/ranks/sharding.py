@@ -38,7 +38,7 @@ from decodiloco.learner.ranks.wire import Channel, RankGroup, Wire
 from decodiloco.learner.tensors.share import Share
 
 # Replicas divide a tensor only if each gets this many elements. Fewer are not worth a message.
-SHARE_ELEMENTS_MIN = 2**16
+SHARD_ELEMENTS_MIN = 2**16
 
 
 class _Replicated(NamedTuple):
@@ -182,7 +182,7 @@ def _divide(part: Part, count: int) -> list[Part]:
     A part stays whole if it is small, or if that rest would be more than a range.
     """
     rows = part.shape[0] if part.shape else 0
-    if part.elements < count * SHARE_ELEMENTS_MIN or rows % count > rows // count:
+    if part.elements < count * SHARD_ELEMENTS_MIN or rows % count > rows // count:
         return [part]
     # A shard of a multiple of `unit` rows ends with a block, so no float32 has to go to rank 0 for
     # it. That is given up if it would make the last shard over a quarter larger.

@@ -92,12 +92,12 @@ def staleness_unexplained():
 def offer_without_a_round():
     """In the closing pass, a skipped fragment is offered although no round asks for it."""
 
-    def wrong(due_offers, state, soon=()):
+    def wrong(due_deltas, state, soon=()):
         fragments = enumerate(state.fragments if state.closing else ())
         skipped = [index for index, each in fragments if each.skipped >= commands.SKIPPED_MAX]
-        return due_offers(state, {*soon, *skipped})
+        return due_deltas(state, {*soon, *skipped})
 
-    yield around(commands, "due_offers", wrong)
+    yield around(commands, "due_deltas", wrong)
 
 
 @bug("offers well formed")
@@ -159,7 +159,7 @@ def adopts_backwards():
         old = (updated(each, version=0) if each.version == 2 else each for each in state.adoptions)
         return replace(state, adoptions=tuple(old))
 
-    yield after(versions, "on_versions_adopted", change)
+    yield after(versions, "on_versions_applied", change)
     yield without_gates("adoptions", "base")
     yield constant(offer_gates, "_check_adoptions", None)  # a leave is checked by it too
 

@@ -4,7 +4,7 @@ from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import background_commands
 from decodiloco.learner.machine.fold import begin, fold
 from decodiloco.learner.machine.outbox import next_message
-from decodiloco.learner.machine.state import FetchVersion, OfferDelta
+from decodiloco.learner.machine.state import FetchVersion, SubmitDelta
 from streams.events import DeltaOffered, DeltaRefused
 from tests.support import builders
 from tests.support.syncer_driver import opening_of
@@ -49,15 +49,15 @@ class LearnerDriver:
     def pending_kinds(self) -> list[type]:
         return [type(command) for command in background_commands(self.state)]
 
-    def start_upload(self) -> OfferDelta:
+    def start_upload(self) -> SubmitDelta:
         """Starts the only pending command, which must be an upload."""
         (command,) = background_commands(self.state)
-        self.apply(local.OfferStarted(command.round, command.copy))
+        self.apply(local.DeltaUploadStarted(command.round, command.copy))
         return command
 
     def upload(self, round_, copy):
-        self.apply(local.OfferStarted(round_, copy))
-        self.apply(local.OfferStored(round_, copy, DELTA, self.upload_seconds, self.busy_seconds))
+        self.apply(local.DeltaUploadStarted(round_, copy))
+        self.apply(local.DeltaUploaded(round_, copy, DELTA, self.upload_seconds, self.busy_seconds))
 
     def send(self, kind):
         message = next_message(self.state)
@@ -67,7 +67,7 @@ class LearnerDriver:
 
     def answer(self) -> DeltaOffered:
         """Uploads and sends the first pending offer."""
-        command = self.pending(OfferDelta)[0]
+        command = self.pending(SubmitDelta)[0]
         self.upload(command.round, command.copy)
         return self.send(DeltaOffered)
 
@@ -85,7 +85,7 @@ class LearnerDriver:
     def adopt(self, version):
         """Fetches and adopts a version of fragment 0."""
         self.fetch()
-        self.apply(local.VersionsAdopted(((0, version),)))
+        self.apply(local.VersionsApplied(((0, version),)))
 
     def refuse(self, offer, reason):
         self.record(refusal(offer, reason))

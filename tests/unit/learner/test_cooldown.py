@@ -57,7 +57,7 @@ def test_the_inner_rate_is_compared_with_its_peak(joined, rates, shares):
     watched = InnerRate([SimpleNamespace(param_groups=[{"lr": 0}, group])])
     for rate, share in zip(rates, shares, strict=True):
         group["lr"] = rate
-        assert watched.share_of_peak() == share
+        assert watched.fraction_of_peak() == share
 
 
 @pytest.mark.parametrize(("rate", "is_cooled"), [(0.01, True), (0.0005, False)])

@@ -180,7 +180,7 @@ def test_a_new_incarnation_continues_the_counts_with_checkpoints_after_the_last_
     first.record(first.send(CheckpointWritten))
     first.step(1)
     command = first.start_upload()
-    first.apply(local.OfferStored(command.round, command.copy, DELTA, 0.5))
+    first.apply(local.DeltaUploaded(command.round, command.copy, DELTA, 0.5))
     upload(first)
     first.record(first.send(DeltaOffered))
     first.record(first.send(CheckpointStored))

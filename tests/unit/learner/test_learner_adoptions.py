@@ -2,7 +2,7 @@
 
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.outbox import ADOPTIONS_MAX
-from decodiloco.learner.machine.state import OfferDelta
+from decodiloco.learner.machine.state import SubmitDelta
 from streams import event_parts, events
 from streams.value import replace
 from tests.support.builders import abandoned, left_out
@@ -13,7 +13,7 @@ def adopt(learner: LearnerDriver, version: int) -> None:
     learner.apply(local.FetchStarted(0, version))
     learner.apply(local.FetchCompleted(0, version, 0.5))
     learner.step(0)
-    learner.apply(local.VersionsAdopted(((0, version),)))
+    learner.apply(local.VersionsApplied(((0, version),)))
     learner.step(0)
 
 
@@ -36,7 +36,7 @@ def test_the_base_of_a_waiting_copy_is_still_reported(learner):
     learner.open(5)
     first = learner.answer()
     learner.step(0)
-    learner.apply(local.VersionsAdopted(((0, 2),)))
+    learner.apply(local.VersionsApplied(((0, 2),)))
     learner.refuse(first, "too old")
     assert [each.version for each in learner.state.adoptions] == [1, 2]
 
@@ -49,7 +49,7 @@ def test_an_adoption_waits_for_a_message_whose_cursor_has_reached_its_step(learn
     learner.step()
     learner.apply(local.FetchStarted(2, 1))
     learner.apply(local.FetchCompleted(2, 1, 0.5))
-    learner.apply(local.VersionsAdopted(((2, 1),)))
+    learner.apply(local.VersionsApplied(((2, 1),)))
     learner.record(first)
     learner.apply(local.StepTrained(10, 2.0, b"far", 1.0))
     early = event_parts.Adoption(
@@ -57,7 +57,7 @@ def test_an_adoption_waits_for_a_message_whose_cursor_has_reached_its_step(learn
     )
     assert learner.state.adoptions == (early,)
     learner.apply(local.FragmentsCopied((1,)))
-    (command,) = learner.pending(OfferDelta)
+    (command,) = learner.pending(SubmitDelta)
     old = replace(command.copy, learner_step=2, tokens_trained=20, cursor=b"c")
     for copy in (old, command.copy):
         learner.state = replace(learner.state, in_flight=None)
@@ -79,13 +79,13 @@ def test_under_carry_an_offer_that_overlaps_a_closed_window_is_dropped():
     learner.adopt(1)
     learner.step(0)
     learner.open(5)
-    (command,) = learner.pending(OfferDelta)
+    (command,) = learner.pending(SubmitDelta)
     assert command.copy.base.learner_step == 0, "it holds the late offer's steps, too"
-    learner.apply(local.OfferStarted(command.round, command.copy))
+    learner.apply(local.DeltaUploadStarted(command.round, command.copy))
     learner.close_window(5, position)
-    learner.apply(local.OfferStored(command.round, command.copy, DELTA, 0.5))
+    learner.apply(local.DeltaUploaded(command.round, command.copy, DELTA, 0.5))
     assert (learner.state.making, learner.state.drafts) == ((), ())
     learner.record(abandoned(5, left_out=(left_out(position),)))
     learner.step(0)
-    (again,) = learner.pending(OfferDelta)
+    (again,) = learner.pending(SubmitDelta)
     assert (again.round, again.copy.inner_steps) == (5, learner.state.learner_step)

@@ -9,7 +9,7 @@ from torch import nn
 
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.core import LearnerCore
-from decodiloco.learner.jobs import CheckpointJob, OfferJob
+from decodiloco.learner.jobs import CheckpointJob, DeltaJob
 from decodiloco.learner.joining import load_moments
 from decodiloco.protocol.commands import OpenRound
 from streams.event_parts import LeftOut
@@ -91,7 +91,7 @@ def test_a_merged_fragment_is_offered_again_only_once_it_is_adopted():
     run.open_round(), run.open_round()
     core.step(tokens=8, loss=1.0)
     assert [
-        job for job in core.take_jobs() if isinstance(job, OfferJob) and job.command.round == 3
+        job for job in core.take_jobs() if isinstance(job, DeltaJob) and job.command.round == 3
     ] == []
     assert core.state.fragments[0].fetching == 1
 
@@ -218,7 +218,7 @@ def test_a_bf16_model_has_a_delta_of_zero_where_nothing_was_trained(carry):
     core.adopt()
     run.open_round()
     core.step(tokens=8, loss=1.0)
-    job = next(job for job in core.take_jobs() if isinstance(job, OfferJob))
+    job = next(job for job in core.take_jobs() if isinstance(job, DeltaJob))
     assert all(not difference(job.copy.value, name).any() for name in job.copy.value.live)
 
 

@@ -7,15 +7,15 @@ from decodiloco.learner.machine.commands import background_commands, boundary_co
 from decodiloco.learner.machine.outbox import join_message, next_message
 from decodiloco.learner.machine.state import (
     RUN_START,
-    AdoptVersions,
+    ApplyVersions,
     CheckpointRecord,
     CopyFragments,
     FetchVersion,
     Leave,
     Leaving,
-    OfferDelta,
     RunClock,
     StoreCheckpoint,
+    SubmitDelta,
 )
 from streams import event_parts, events
 from tests.support.builders import abandoned, digest, joined, left_out, manifest
@@ -110,11 +110,11 @@ def test_an_upload_that_is_given_up_leaves_the_round_to_a_newer_copy(learner):
     learner.step(0)
     command = learner.start_upload()
     assert background_commands(learner.state) == ()
-    learner.apply(local.OfferFailed(command.round, command.copy))
+    learner.apply(local.DeltaUploadFailed(command.round, command.copy))
     assert background_commands(learner.state) == ()
     learner.step(0)
     assert len(background_commands(learner.state)) == 1
-    learner.apply(local.OfferStored(command.round, command.copy, DELTA, 1.0))
+    learner.apply(local.DeltaUploaded(command.round, command.copy, DELTA, 1.0))
     assert learner.state.drafts == ()
 
 
@@ -126,8 +126,8 @@ def test_one_delta_of_a_fragment_is_made_at_a_time(learner):
     learner.open(5)
     learner.step(0)
     assert learner.pending_kinds() == [FetchVersion]
-    learner.apply(local.OfferStored(command.round, command.copy, DELTA, 1.0))
-    assert learner.pending_kinds() == [FetchVersion, OfferDelta]
+    learner.apply(local.DeltaUploaded(command.round, command.copy, DELTA, 1.0))
+    assert learner.pending_kinds() == [FetchVersion, SubmitDelta]
 
 
 def test_a_draft_that_holds_merged_work_is_dropped(learner):
@@ -151,7 +151,7 @@ def test_an_adoption_waits_for_the_offer_that_was_copied_before_it(learner):
     message = learner.answer()
     assert (message.fragment, message.adopted) == (1, ())
     learner.record(message)
-    learner.apply(local.OfferStored(command.round, command.copy, DELTA, 1.0))
+    learner.apply(local.DeltaUploaded(command.round, command.copy, DELTA, 1.0))
     late = next_message(learner.state)
     assert isinstance(late, events.DeltaOffered)
     assert (late.fragment, late.base_version, len(late.adopted)) == (0, 0, 1)
@@ -236,8 +236,8 @@ def test_at_the_end_all_fragments_are_fetched_and_written_at_once(learner):
     assert boundary_commands(learner.state) == (CopyFragments(()),)
     learner.fetch()
     versions = ((0, 1), (1, 0), (2, 0), (3, 0))
-    assert boundary_commands(learner.state) == (CopyFragments(()), AdoptVersions(versions, "close"))
-    learner.apply(local.VersionsAdopted(versions, "close"))
+    assert boundary_commands(learner.state) == (CopyFragments(()), ApplyVersions(versions, "close"))
+    learner.apply(local.VersionsApplied(versions, "close"))
     assert boundary_commands(learner.state) == (Leave(),)
     learner.apply(local.LeaveRequested(Leaving("finished", digest("model"))))
     learner.apply(local.LeaveRequested(Leaving("failed")))
@@ -258,8 +258,8 @@ def test_to_heal_a_learner_offers_nothing_until_all_is_overwritten(learner):
     assert boundary_commands(learner.state, [3]) == (CopyFragments(()),)
     learner.fetch()
     (_, adopt) = boundary_commands(learner.state)
-    assert isinstance(adopt, AdoptVersions) and (len(adopt.versions), adopt.refresh) == (4, "heal")
-    learner.apply(local.VersionsAdopted(adopt.versions, "heal"))
+    assert isinstance(adopt, ApplyVersions) and (len(adopt.versions), adopt.refresh) == (4, "heal")
+    learner.apply(local.VersionsApplied(adopt.versions, "heal"))
     assert learner.state.refresh == ""
     assert [(a.fragment, a.version) for a in learner.state.adoptions] == list(adopt.versions)
     assert background_commands(learner.state) == ()
@@ -270,8 +270,8 @@ def test_a_late_refusal_of_work_from_before_the_healing_does_not_heal_again(lear
     learner.refuse(message, "not finite")
     learner.fetch()
     (_, adopt) = boundary_commands(learner.state)
-    assert isinstance(adopt, AdoptVersions)
-    learner.apply(local.VersionsAdopted(adopt.versions, "heal"))
+    assert isinstance(adopt, ApplyVersions)
+    learner.apply(local.VersionsApplied(adopt.versions, "heal"))
     learner.refuse(message, "not finite")
     assert learner.state.refresh == ""
 
@@ -299,7 +299,7 @@ def test_the_clock_is_that_of_the_newest_adopted_merge(learner):
     (fetch,) = background_commands(learner.state)
     assert isinstance(fetch, FetchVersion) and fetch.clock == RunClock(1, 77, 1)
     learner.fetch()
-    learner.apply(local.VersionsAdopted(((0, 1),), clock=fetch.clock))
+    learner.apply(local.VersionsApplied(((0, 1),), clock=fetch.clock))
     assert learner.state.clock == RunClock(1, 77, 1)
     learner.close()
     assert learner.state.closing

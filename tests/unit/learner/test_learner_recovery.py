@@ -7,8 +7,8 @@ from decodiloco.learner.machine.rounds import REFUSALS_PER_ROUND_MAX
 from decodiloco.learner.machine.state import (
     CheckpointRecord,
     CopyFragments,
-    OfferDelta,
     StoreCheckpoint,
+    SubmitDelta,
 )
 from streams import events
 from tests.support.builders import lost, manifest
@@ -26,7 +26,7 @@ def test_after_too_many_refusals_a_round_is_answered_again_h_steps_later(learner
     learner.step(1)
     assert boundary_commands(learner.state)[0] == CopyFragments((0, 1)), "H steps have passed"
     learner.step(0, 1)
-    assert [command.round for command in learner.pending(OfferDelta)] == [1, 2]
+    assert [command.round for command in learner.pending(SubmitDelta)] == [1, 2]
 
 
 def test_a_lost_learner_with_no_pending_message_sends_a_checkpoint(learner):
@@ -61,7 +61,7 @@ def test_a_lost_learner_with_a_pending_message_needs_no_checkpoint(learner):
 def test_healing_drops_queued_offers(learner):
     learner.open(1), learner.open(2)
     learner.step(0, 1)
-    commands = learner.pending(OfferDelta)
+    commands = learner.pending(SubmitDelta)
     for command in commands:
         learner.upload(command.round, command.copy)
     learner.apply(local.CheckpointCaptured(1))

@@ -4,7 +4,7 @@ import pytest
 
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.residuals import at_positions, in_use, to_store
-from decodiloco.learner.machine.state import CheckpointRecord, Leaving, OfferDelta, Residual
+from decodiloco.learner.machine.state import CheckpointRecord, Leaving, Residual, SubmitDelta
 from streams import event_parts, events
 from streams.value import replace
 from tests.support.builders import joined, left_out, manifest
@@ -170,7 +170,7 @@ def restarted(learner):
 def test_a_pending_offer_of_the_previous_incarnation_reserves_its_residuals(restarted):
     learner, _, waiting = restarted
     learner.step(0)
-    command = learner.pending(OfferDelta)[0]
+    command = learner.pending(SubmitDelta)[0]
     assert command.copy.residuals == ()
 
     learner.finish_round(5, waiting)

@@ -7,7 +7,7 @@ import torch
 
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine.commands import fragments_to_copy
-from decodiloco.learner.machine.state import OfferDelta
+from decodiloco.learner.machine.state import SubmitDelta
 from decodiloco.learner.machine.traffic import bandwidth_to_report
 from streams.event_parts import LineRates
 from tests.support import builders
@@ -22,7 +22,7 @@ def learner_of(rules=3):
 
 
 def due(learner):
-    return [(each.copy.fragment, each.round) for each in learner.pending(OfferDelta)]
+    return [(each.copy.fragment, each.round) for each in learner.pending(SubmitDelta)]
 
 
 @pytest.mark.parametrize(("rules", "count"), [(2, 4), (3, 2)])
@@ -67,10 +67,10 @@ def test_a_late_offer_is_replaced_only_in_time_or_when_its_round_lacks_the_quoru
     learner = learner_of()
     learner.open(1)
     learner.step(0)
-    command = learner.pending(OfferDelta)[0]
-    learner.apply(local.OfferStarted(1, command.copy))
+    command = learner.pending(SubmitDelta)[0]
+    learner.apply(local.DeltaUploadStarted(1, command.copy))
     learner.finish_round(1, 900)
-    learner.apply(local.OfferStored(1, command.copy, DELTA, upload_seconds=30.0))
+    learner.apply(local.DeltaUploaded(1, command.copy, DELTA, upload_seconds=30.0))
     learner.open(5)
     learner.step(0)
     assert due(learner) == []
@@ -83,9 +83,9 @@ def test_a_learner_reports_the_median_rates_of_its_last_transfers():
     assert bandwidth_to_report(learner.state) is None
     learner.open(1)
     learner.step(0)
-    copy = learner.pending(OfferDelta)[0].copy
+    copy = learner.pending(SubmitDelta)[0].copy
     for seconds in (2.0, 2.0, 900.0):
-        learner.apply(local.OfferStored(1, copy, DELTA, seconds, seconds))
+        learner.apply(local.DeltaUploaded(1, copy, DELTA, seconds, seconds))
         learner.apply(local.Downloaded(patch_bytes=1000, busy_seconds=seconds))
     assert bandwidth_to_report(learner.state) == LineRates(up=DELTA.bytes // 2, down=500)
 

@@ -211,7 +211,7 @@ def test_threads_files_and_the_numpy_definition_give_one_digest(monkeypatch):
 
     assert digests(bench.merge(decode_order(encode_order(order)), threads=3)) == expected
     monkeypatch.setattr(byte_buffer, "MEMORY_BYTES_MAX", 1000)
-    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", 0)
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_FRACTION", 0)
     assert digests(bench.merge(order, threads=2)) == expected
     monkeypatch.setattr(kernel_loading, "are_ready", lambda: False)
     assert digests(bench.merge(order)) == expected

@@ -72,7 +72,7 @@ def test_threads_and_files_change_no_bit_of_a_patch(monkeypatch):
     expected = bench.merge(order)
 
     monkeypatch.setattr(byte_buffer, "MEMORY_BYTES_MAX", 0)
-    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", 0)
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_FRACTION", 0)
     found = bench.merge(order, threads=3)
 
     assert found.manifests == expected.manifests

@@ -41,7 +41,7 @@ TENSORS = {
 def in_files(monkeypatch, tmp_path):
     """Put all buffers in files of the returned folder."""
     monkeypatch.setattr(byte_buffer, "MEMORY_BYTES_MAX", -1)
-    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", -1)
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_FRACTION", -1)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
@@ -95,7 +95,7 @@ def test_threads_may_finalize_pieces_in_any_order():
 
 
 def test_large_buffers_share_the_free_memory_and_a_file_is_announced(in_files, monkeypatch):
-    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_SHARE", 0.5)
+    monkeypatch.setattr(byte_buffer, "FREE_MEMORY_FRACTION", 0.5)
     monkeypatch.setattr(byte_buffer, "free_memory_bytes", lambda: 1000)
     monkeypatch.setattr(byte_buffer, "_large_buffers", weakref.WeakSet())
     byte_buffer.get_logger("test")  # configures the log, which would end the capture

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from decodiloco.config import EndConfig, RunConfig, TrainingConfig
-from decodiloco.config.rate_schedule import learning_rate, progress, ramp_values, rate_share
+from decodiloco.config.rate_schedule import learning_rate, lr_fraction, progress, ramp_values
 from decodiloco.config.resolving import with_values
 
 PEAK = 1e-3
@@ -34,18 +34,18 @@ def test_progress_is_that_of_the_nearer_end(ends, step, tokens, done):
     ("done", "share"), [(0.0, 0.1), (0.05, 0.55), (0.1, 1.0), (0.55, 0.55), (1.0, 0.1)]
 )
 def test_the_rate_warms_up_from_a_tenth_and_falls_back_to_it(done, share):
-    assert rate_share(done, 0.1) == pytest.approx(share)
+    assert lr_fraction(done, 0.1) == pytest.approx(share)
 
 
 def test_the_rate_never_jumps():
-    shares = [rate_share(index / 1000, 0.1) for index in range(1001)]
+    shares = [lr_fraction(index / 1000, 0.1) for index in range(1001)]
 
     assert max(abs(b - a) for a, b in itertools.pairwise(shares)) < 0.01
 
 
 @pytest.mark.parametrize(("warmup", "first", "last"), [(0.0, 1.0, 0.1), (1.0, 0.1, 1.0)])
 def test_a_run_may_be_all_warm_up_or_none(warmup, first, last):
-    assert (rate_share(0.0, warmup), rate_share(1.0, warmup)) == pytest.approx((first, last))
+    assert (lr_fraction(0.0, warmup), lr_fraction(1.0, warmup)) == pytest.approx((first, last))
 
 
 def test_a_learner_has_a_rate_before_the_first_merge():
@@ -64,12 +64,12 @@ def test_a_run_without_an_end_keeps_its_peak_after_four_versions():
 
 
 def test_the_linear_schedule_falls_to_a_hundredth():
-    shares = [rate_share(done, 0.2, "linear") for done in (0.0, 0.2, 0.6, 1.0)]
+    shares = [lr_fraction(done, 0.2, "linear") for done in (0.0, 0.2, 0.6, 1.0)]
     assert shares == pytest.approx([0.1, 1.0, 0.505, 0.01])
 
 
 def test_wsd_keeps_the_peak_until_its_decay():
-    shares = [rate_share(done, 0.1, "wsd", 0.2) for done in (0, 0.1, 0.5, 0.8, 0.9, 1)]
+    shares = [lr_fraction(done, 0.1, "wsd", 0.2) for done in (0, 0.1, 0.5, 0.8, 0.9, 1)]
     assert shares == pytest.approx([0.1, 1, 1, 1, 0.505, 0.01])
 
 
