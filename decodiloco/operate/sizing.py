@@ -43,7 +43,7 @@ from decodiloco.operate.run_outline import RunOutline
 from decodiloco.process import kernel_loading
 from decodiloco.process.logs import get_logger
 from decodiloco.process.resources import usable_cores
-from decodiloco.protocol.commands import merge_settings
+from decodiloco.protocol.merge_input import merge_settings
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore, LocalStore

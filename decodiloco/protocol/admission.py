@@ -1,10 +1,15 @@
 """Decides which event an inbox message becomes.
 
-A refused offer is recorded as DeltaRefused, so that its learner stops resending. Messages that are
-unreadable, inconsistent or sent under another id are only counted (`InvalidMessage`). Messages
-that are already on the tape are ignored.
+Only the leader writes to the tape. Learners, evaluators and operators send it messages through an
+inbox, and `admit` gives each of them one of three results:
 
-The reasons of refusals are recorded on the tape, so their texts must not change.
+- `Admitted`: it is recorded. A refused delta becomes a DeltaRefused, so that its learner stops
+  resending it.
+- `Ignored`: it is already on the tape, or no longer relevant.
+- `InvalidMessage`: it is unreadable, inconsistent or sent under another id, and is only counted.
+
+A message's `said` is its sequence number within the sender's incarnation, and `seen` the last
+position that the sender had read. Reasons are recorded on the tape, so their texts must not change.
 """
 
 from __future__ import annotations
@@ -12,12 +17,13 @@ from __future__ import annotations
 import operator
 from typing import assert_never
 
-from decodiloco.protocol import offer_gates, steering
+from decodiloco.protocol import delta_checks, senders, steering
 from decodiloco.protocol.shares import shares_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
 from streams.errors import Unreadable, UsageError
+from streams.event_parts import Shares
 from streams.events import (
     BuffersStored,
     CheckpointStored,
@@ -63,6 +69,7 @@ class InvalidMessage(Value):
 
 
 AdmissionResult = Admitted | Ignored | InvalidMessage
+_MessageWithPosition = LearnerJoined | LearnerLeft | DeltaOffered
 
 
 def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
@@ -86,15 +93,13 @@ def admit(state: RunState, received: InboxMessage) -> AdmissionResult:
 def _admit_decoded(
     state: RunState, message: LearnerMessage, received: InboxMessage, subject: str
 ) -> AdmissionResult:
-    if (
-        isinstance(message, (LearnerJoined, LearnerLeft, DeltaOffered))
-        and message.seen > state.position
-    ):
+    """Applies the checks that all messages share, then those of the message's kind."""
+    if isinstance(message, _MessageWithPosition) and message.seen > state.position:
         # The tape was restored to an earlier position while the sender was running.
         return InvalidMessage(subject, "it has seen facts that this tape does not hold")
     if not rules_of(state.rules).spares_the_line and _needs_rules_3(message):
         return InvalidMessage(subject, f"a message that rules {state.rules} do not have")
-    if isinstance(message, steering.NonLearnerMessage):
+    if isinstance(message, senders.NonLearnerMessage):
         return _admit_non_learner_message(state, message, subject)
     match message:
         case LearnerJoined():
@@ -107,7 +112,7 @@ def _admit_decoded(
             if message.incarnation == learner.incarnation and message.said <= learner.said:
                 return Ignored("already on the tape")
             if isinstance(message, DeltaOffered):
-                return _admit_offer(state, learner, message)
+                return _admit_delta(state, learner, message)
             return _admit_leave_or_checkpoint(state, learner, message, subject)
         case _:
             assert_never(message)
@@ -129,7 +134,7 @@ def _needs_rules_3(message: LearnerMessage) -> bool:
 def _admit_join(
     state: RunState, message: LearnerJoined, received: InboxMessage, subject: str
 ) -> AdmissionResult:
-    """A new incarnation continues from the last admitted message of this learner id.
+    """Admits a join, completed with the slot and counters that the new incarnation starts from.
 
     Step, tokens and cursor come from the state, not from the message: a running incarnation keeps
     advancing them, so a joiner that had to match them could never replace it. Only a joiner that
@@ -153,13 +158,15 @@ def _admit_join(
         return InvalidMessage(subject, "joins at versions that do not exist")
     inherited = state.opening.inherited
     origin = known or inherited.get(message.learner)
-    ids = len(state.learners.keys() | inherited.keys())
-    if origin is None and ids >= LEARNERS_MAX:
+    id_count = len(state.learners.keys() | inherited.keys())
+    if origin is None and id_count >= LEARNERS_MAX:
         return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
-    slot = origin.slot if origin else ids
+    slot = origin.slot if origin else id_count
     # Until `learners_min` have joined, the learners assume equal parts (`stripe_of`). A later one
     # must know its part of the data, and the run's progress, before the next round tells it.
-    shares = shares_of(state, 0, slot) if len(state.learners) >= state.config.learners_min else ()
+    shares: Shares = ()
+    if len(state.learners) >= state.config.learners_min:
+        shares = shares_of(state, 0, slot)
     from_state: dict[str, object] = {
         "slot": slot,
         "shares": shares,
@@ -172,12 +179,13 @@ def _admit_join(
 
 
 def _admit_non_learner_message(
-    state: RunState, message: steering.NonLearnerMessage, subject: str
+    state: RunState, message: senders.NonLearnerMessage, subject: str
 ) -> AdmissionResult:
+    """Validates a message that `senders` numbers, such as an operator's or an evaluator's."""
     # The number 0 marks the leader's own events, which no sender may imitate.
     if message.said < 1 or message.life < 1:
         return InvalidMessage(subject, "life and said begin at 1")
-    if steering.is_recorded(state, message):
+    if senders.is_recorded(state, message):
         return Ignored("already on the tape")
     if message.speaker not in state.speakers and len(state.speakers) >= SENDERS_MAX:
         return InvalidMessage(subject, f"this run has heard {SENDERS_MAX} speakers")
@@ -211,6 +219,7 @@ def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
 
 
 def _versions_exist(state: RunState, versions: tuple[int, ...]) -> bool:
+    """Whether there is one version for each fragment, and none is newer than the newest."""
     return len(versions) == len(state.fragments) and all(map(operator.le, versions, state.versions))
 
 
@@ -220,12 +229,13 @@ def _admit_leave_or_checkpoint(
     message: LearnerLeft | CheckpointStored | CheckpointWritten,
     subject: str,
 ) -> AdmissionResult:
+    """Admits a leave or a checkpoint of the running incarnation, if its counters are possible."""
     # A lost learner has not ended: it may have been paused or cut off.
     has_ended = learner.status in ("left", "quarantined")
     if message.incarnation != learner.incarnation or has_ended:
         return Ignored("sent by an incarnation that has ended")
     if isinstance(message, LearnerLeft):
-        error = offer_gates.leave_error(state, learner, message)
+        error = delta_checks.leave_error(state, learner, message)
         if error is not None:
             return InvalidMessage(subject, error)
     elif message.step > state.step or message.learner_step < learner.joined_step:
@@ -233,8 +243,9 @@ def _admit_leave_or_checkpoint(
     return Admitted(message)
 
 
-def _admit_offer(state: RunState, learner: Learner, message: DeltaOffered) -> AdmissionResult:
-    reason = offer_gates.refusal_reason(state, learner, message)
+def _admit_delta(state: RunState, learner: Learner, message: DeltaOffered) -> AdmissionResult:
+    """Admits a valid delta as it is, and any other as a DeltaRefused with the reason."""
+    reason = delta_checks.refusal_reason(state, learner, message)
     if reason is None:
         return Admitted(message)
     return Admitted(

@@ -4,9 +4,11 @@ The *network load* of a connection is the time to transfer one version of every 
 the time of H steps. Above 1, its learner has to skip rounds. Fewer bits do not shorten a round
 trip, so the run compresses more only where bandwidth is the limit; latency can only raise H.
 
-Connections are reviewed once a cycle. A change needs several reviews that agree, and leaves a
-margin on both sides, so that a steady network causes at most one change. Each time that an increase
-in traffic has to be taken back, the next attempt needs twice as many reviews.
+Connections are *reviewed* once a cycle: the state notes the slowest ones. A change needs several
+reviews that agree, and leaves a margin on both sides, so that a steady network causes at most one
+change. Each time that an increase in traffic has to be taken back, the next attempt needs twice as
+many reviews. Times are measured in steps of the learner that sets the pace, and `configured` is the
+run's config without the automatic changes.
 """
 
 from __future__ import annotations
@@ -35,10 +37,12 @@ from streams.value import Value, replace
 REVIEW_ROUNDS_MIN = 6
 # So many reviews in a row must agree before traffic is reduced, and before it is increased.
 # Reducing it is more urgent, since an overloaded learner skips rounds meanwhile.
-SLOW_REVIEWS, FAST_REVIEWS = 2, 3
+SLOW_REVIEWS = 2
+FAST_REVIEWS = 3
 # The highest load that a reduction and an increase aim for. The gap to 1 keeps jitter from causing
 # the next change.
-SLOW_LOAD, FAST_LOAD = 0.85, 0.8
+SLOW_LOAD = 0.85
+FAST_LOAD = 0.8
 # The slowest quarter of the learners is ignored, so that one bad connection does not cost everybody
 # precision. Those learners take part as far as their bandwidth allows.
 IGNORED_FRACTION = 0.25
@@ -96,15 +100,16 @@ class Line(Value):
     down: Direction
 
     @staticmethod
-    def of(rates: LineRates, opened: RunConfig, layout: Layout, step_seconds: float) -> Line:
+    def of(rates: LineRates, configured: RunConfig, layout: Layout, step_seconds: float) -> Line:
+        """The connection that a learner has reported, converted from seconds to steps."""
         up, down = (
-            Direction(rate * step_seconds, min(UNLIMITED, seconds / step_seconds), at_once)
-            for rate, seconds, at_once in (
+            Direction(bandwidth * step_seconds, min(UNLIMITED, seconds / step_seconds), at_once)
+            for bandwidth, seconds, at_once in (
                 (rates.up, rates.up_latency_seconds, UPLOADS_AT_ONCE),
                 (rates.down, rates.down_latency_seconds, DOWNLOADS_AT_ONCE),
             )
         )
-        codecs = opened.codecs
+        codecs = configured.codecs
         return Line(up.resolved(layout, codecs.delta), down.resolved(layout, codecs.fragment))
 
 
@@ -121,10 +126,11 @@ class TrafficSettings(Value):
 
     @property
     def cost(self) -> tuple[int, int]:
-        """Lower is better for the loss: a larger H costs more than fewer bits."""
+        """A sort key, lower for less harm to the loss: a larger H costs more than fewer bits."""
         return self.inner_steps, (self.delta, self.fragment).count("q2")
 
     def load(self, layout: Layout, link: Line) -> NetworkLoad:
+        """The load that these settings put on a connection."""
         return NetworkLoad(
             link.up.steps(layout, self.delta) / self.inner_steps,
             link.down.steps(layout, self.fragment) / self.inner_steps,
@@ -133,8 +139,11 @@ class TrafficSettings(Value):
     def is_latency_bound(self, layout: Layout, link: Line) -> bool:
         """Whether the bytes alone would fit, in the direction of the higher load."""
         load = self.load(layout, link)
-        way, codec = (link.up, self.delta) if load.up >= load.down else (link.down, self.fragment)
-        return way.latency > 0 and way.bytes_steps(layout, codec) <= self.inner_steps
+        if load.up >= load.down:
+            direction, codec = link.up, self.delta
+        else:
+            direction, codec = link.down, self.fragment
+        return direction.latency > 0 and direction.bytes_steps(layout, codec) <= self.inner_steps
 
 
 def network_load(state: RunState, learner: Learner, step_seconds: float) -> NetworkLoad:
@@ -146,7 +155,7 @@ def network_load(state: RunState, learner: Learner, step_seconds: float) -> Netw
 
 
 def fit_line(
-    opened: RunConfig,
+    configured: RunConfig,
     layout: Layout,
     link: Line,
     run_steps: float | None = None,
@@ -158,35 +167,43 @@ def fit_line(
     They leave at most `load`, if the limits allow that. `run_steps` is the run's length, if known.
     A direction with a latency keeps its codec if its bytes alone fit H, or a larger `inner_steps`.
     """
-    first = opened.inner_steps
-    directions = [
-        [
-            (codec, way.steps(layout, codec) / load)
-            for codec in allowed_codecs(opened, at)
-            if codec == at
-            or not way.latency
-            or way.bytes_steps(layout, at) / load > max(first, inner_steps)
-        ]
-        for at, way in ((opened.codecs.delta, link.up), (opened.codecs.fragment, link.down))
-    ]
-    most, grain = opened.adapt.inner_steps_max or first, max(1, first // INNER_STEPS_GRAIN)
-    if run_steps is not None:
-        most = min(
-            most, first + grain * int(max(0.0, run_steps / versions_min(opened) - first) / grain)
+    initial_steps = configured.inner_steps
+
+    def codec_choices(own_codec: str, direction: Direction) -> list[tuple[str, float]]:
+        """The codecs that a direction may use, the most precise first, each with its least H."""
+        bytes_fit = direction.bytes_steps(layout, own_codec) / load <= max(
+            initial_steps, inner_steps
         )
-    # The most compressed codec of each direction, which is listed last, decides the least H. Each
-    # direction then takes the most precise codec that fits this H.
-    needed = min(float(most), max(choices[-1][1] for choices in directions))
-    steps = min(most, first + grain * math.ceil(max(0.0, needed - first) / grain))
-    delta, fragment = (
-        next((codec for codec, least in choices if least <= steps), choices[-1][0])
-        for choices in directions
-    )
-    return TrafficSettings(steps, delta, fragment)
+        keeps_codec = bool(direction.latency) and bytes_fit
+        return [
+            (codec, direction.steps(layout, codec) / load)
+            for codec in allowed_codecs(configured, own_codec)
+            if codec == own_codec or not keeps_codec
+        ]
+
+    up = codec_choices(configured.codecs.delta, link.up)
+    down = codec_choices(configured.codecs.fragment, link.down)
+    grain = max(1, initial_steps // INNER_STEPS_GRAIN)
+    steps_max = configured.adapt.inner_steps_max or initial_steps
+    if run_steps is not None:
+        room = max(0.0, run_steps / versions_min(configured) - initial_steps)
+        steps_max = min(steps_max, initial_steps + grain * int(room / grain))
+    # The most compressed codec of each direction decides the least H.
+    needed = min(float(steps_max), max(up[-1][1], down[-1][1]))
+    grains = math.ceil(max(0.0, needed - initial_steps) / grain)
+    steps = min(steps_max, initial_steps + grain * grains)
+    return TrafficSettings(steps, _best_codec(up, steps), _best_codec(down, steps))
 
 
-def versions_min(opened: RunConfig) -> int:
-    return DIVIDED_VERSIONS_MIN if opened.divides_batch else VERSIONS_MIN
+def _best_codec(choices: Sequence[tuple[str, float]], inner_steps: int) -> str:
+    """The most precise codec whose least H fits `inner_steps`, or else the most compressed."""
+    fitting = (codec for codec, least in choices if least <= inner_steps)
+    return next(fitting, choices[-1][0])
+
+
+def versions_min(configured: RunConfig) -> int:
+    """How many versions of each fragment the run must still get when H rises."""
+    return DIVIDED_VERSIONS_MIN if configured.divides_batch else VERSIONS_MIN
 
 
 def review_bandwidth(state: RunState, round_number: int) -> RunState:
@@ -197,9 +214,9 @@ def review_bandwidth(state: RunState, round_number: int) -> RunState:
         return state
     step = pacing_step_seconds(state)
     links = {
-        each.id: Line.of(each.line, state.config, state.layout, step)
-        for each in state.live_learners
-        if each.line is not None
+        learner.id: Line.of(learner.line, state.config, state.layout, step)
+        for learner in state.live_learners
+        if learner.line is not None
     }
     if not links:
         return state
@@ -214,18 +231,21 @@ def review_bandwidth(state: RunState, round_number: int) -> RunState:
 
 
 def wanted_change(state: RunState) -> WantedChange | None:
-    """The values that should change now, and why."""
+    """The settings that should change now, and why; None if the reviews ask for no change."""
     if len(state.reviews) < SLOW_REVIEWS:
         return None
-    now = TrafficSettings.of(state.settings)
-    change = _fewer_bytes(state.config, state.layout, now, state.reviews[-SLOW_REVIEWS:])
+    current = TrafficSettings.of(state.settings)
+    change = _fewer_bytes(state.config, state.layout, current, state.reviews[-SLOW_REVIEWS:])
     if change is None and len(state.reviews) == _fast_reviews(state):
-        return _more_bytes(state.config, state.layout, now, state.reviews)
+        return _more_bytes(state.config, state.layout, current, state.reviews)
     return change
 
 
 def restart_reviews(before: RunState, after: RunState, event: SettingsChanged) -> RunState:
-    """Discards the reviews, so that the next change rests on measurements after this one."""
+    """Discards the reviews after a change of traffic, and counts a reversal of direction.
+
+    The next change then rests on measurements after this one.
+    """
     old = TrafficSettings.of(before.settings)
     new = TrafficSettings.of(after.settings_of(event.round))
     # Only an operator's change has a sequence number. It is not a reversal of the automatic rule.
@@ -237,11 +257,15 @@ def restart_reviews(before: RunState, after: RunState, event: SettingsChanged) -
 
 
 def _fast_reviews(state: RunState) -> int:
+    """How many reviews must agree before traffic is increased; it doubles with each relapse."""
     return FAST_REVIEWS << min(state.reversals // 2, RELAPSES_MAX)
 
 
 def _fewer_bytes(
-    opened: RunConfig, layout: Layout, now: TrafficSettings, reviews: Sequence[BandwidthReview]
+    configured: RunConfig,
+    layout: Layout,
+    current: TrafficSettings,
+    reviews: Sequence[BandwidthReview],
 ) -> WantedChange | None:
     """A change to less traffic, if even the best review shows an overload.
 
@@ -250,38 +274,50 @@ def _fewer_bytes(
     up = max(reviews, key=lambda review: review.up_bytes or math.inf)
     down = max(reviews, key=lambda review: review.down_bytes or math.inf)
     link = _reviewed_link(reviews, up.up_bytes, down.down_bytes, min)
-    load = now.load(layout, link)
-    worst, way, name = max((load.up, "up", up.up_learner), (load.down, "down", down.down_learner))
+    load = current.load(layout, link)
+    worst, direction, name = max(
+        (load.up, "up", up.up_learner), (load.down, "down", down.down_learner)
+    )
     if worst <= 1.0:
         return None
-    fitted = fit_line(opened, layout, link, reviews[-1].run_steps, inner_steps=now.inner_steps)
-    fewer = TrafficSettings(
-        max(now.inner_steps, fitted.inner_steps),
-        "q2" if now.delta == "q2" else fitted.delta,
-        "q2" if now.fragment == "q2" else fitted.fragment,
+    fitted = fit_line(
+        configured, layout, link, reviews[-1].run_steps, inner_steps=current.inner_steps
     )
-    reason = f"the line {way} of {name} has a load of {worst:.3g}"
-    if now.is_latency_bound(layout, link) and fewer.cost[1] == now.cost[1]:
-        name, _ = up.up_latency if way == "up" else down.down_latency
-        reason = f"the latency {way} of {name} gives a load of {worst:.3g}"
-    return None if fewer == now else (_values(now, fewer), reason)
+    fewer = TrafficSettings(
+        max(current.inner_steps, fitted.inner_steps),
+        "q2" if current.delta == "q2" else fitted.delta,
+        "q2" if current.fragment == "q2" else fitted.fragment,
+    )
+    if fewer == current:
+        return None
+    reason = f"the line {direction} of {name} has a load of {worst:.3g}"
+    keeps_codecs = fewer.cost[1] == current.cost[1]
+    if keeps_codecs and current.is_latency_bound(layout, link):
+        name, _ = up.up_latency if direction == "up" else down.down_latency
+        reason = f"the latency {direction} of {name} gives a load of {worst:.3g}"
+    return _values(current, fewer), reason
 
 
 def _more_bytes(
-    opened: RunConfig, layout: Layout, now: TrafficSettings, reviews: Sequence[BandwidthReview]
+    configured: RunConfig,
+    layout: Layout,
+    current: TrafficSettings,
+    reviews: Sequence[BandwidthReview],
 ) -> WantedChange | None:
     """A change to more traffic, if even the worst review leaves room for it."""
     up_bytes = min(review.up_bytes for review in reviews)
     down_bytes = min(review.down_bytes for review in reviews)
     # A run never exceeds its configured traffic, and an unmeasured direction may have no room.
-    if now == TrafficSettings.of(opened) or not (up_bytes and down_bytes):
+    if current == TrafficSettings.of(configured):
+        return None
+    if not (up_bytes and down_bytes):
         return None
     link = _reviewed_link(reviews, up_bytes, down_bytes, max)
     # Without the run's length: that estimate moves, and H would follow it up and down.
-    more = fit_line(opened, layout, link, load=FAST_LOAD)
-    load = now.load(layout, link)
+    more = fit_line(configured, layout, link, load=FAST_LOAD)
+    load = current.load(layout, link)
     reason = f"the lines have room: loads of {load.up:.2g} up, {load.down:.2g} down"
-    return (_values(now, more), reason) if more.cost < now.cost else None
+    return (_values(current, more), reason) if more.cost < current.cost else None
 
 
 def _reviewed_link(
@@ -290,41 +326,51 @@ def _reviewed_link(
     down_bytes: float,
     pick: Callable[..., float],
 ) -> Line:
+    """A connection with these bytes per step, and the reviews' latencies that `pick` selects."""
     return Line(
-        Direction(up_bytes, pick(each.up_latency[1] for each in reviews), UPLOADS_AT_ONCE),
-        Direction(down_bytes, pick(each.down_latency[1] for each in reviews), DOWNLOADS_AT_ONCE),
+        Direction(up_bytes, pick(review.up_latency[1] for review in reviews), UPLOADS_AT_ONCE),
+        Direction(
+            down_bytes, pick(review.down_latency[1] for review in reviews), DOWNLOADS_AT_ONCE
+        ),
     )
 
 
-def _values(now: TrafficSettings, wanted: TrafficSettings) -> tuple[ChangedSetting, ...]:
+def _values(current: TrafficSettings, wanted: TrafficSettings) -> tuple[ChangedSetting, ...]:
+    """The settings in which `wanted` differs, as a SettingsChanged names them."""
     triples = (
-        ("codecs.delta", now.delta, wanted.delta),
-        ("codecs.fragment", now.fragment, wanted.fragment),
-        ("inner_steps", now.inner_steps, wanted.inner_steps),
+        ("codecs.delta", current.delta, wanted.delta),
+        ("codecs.fragment", current.fragment, wanted.fragment),
+        ("inner_steps", current.inner_steps, wanted.inner_steps),
     )
     return tuple(ChangedSetting(key=key, value=str(new)) for key, old, new in triples if old != new)
 
 
 def _run_steps(state: RunState, step_seconds: float) -> float | None:
-    """The steps that `end.tokens` takes at the speed of the live learners."""
+    """The steps that `end.tokens` takes at the speed of the live learners; None without it."""
     tokens_per_step = math.fsum(
         # The reported speed comes first, since the batch size may have changed during the run. The
         # cap keeps a step time near zero from making the sum infinite.
-        each.speed * step_seconds
-        or each.tokens_trained / each.learner_step * min(1e6, step_seconds / each.step_seconds)
-        for each in state.live_learners
-        if each.learner_step and each.step_seconds
+        learner.speed * step_seconds
+        or learner.tokens_trained
+        / learner.learner_step
+        * min(1e6, step_seconds / learner.step_seconds)
+        for learner in state.live_learners
+        if learner.learner_step and learner.step_seconds
     )
     tokens = state.config.end.tokens
     return tokens / max(1.0, tokens_per_step) if tokens else None
 
 
 def _slowest(links: Sequence[tuple[float, str]]) -> tuple[str, float]:
+    """Learner and bytes per step of the slowest measured connection that is not ignored."""
     known = sorted(link for link in links if link[0] > 0)
-    size, name = known[int(IGNORED_FRACTION * len(known))] if known else (0.0, "")
-    return name, size
+    if not known:
+        return "", 0.0
+    step_bytes, name = known[int(IGNORED_FRACTION * len(known))]
+    return name, step_bytes
 
 
 def _farthest(latencies: Sequence[tuple[float, str]]) -> tuple[str, float]:
+    """Learner and steps of the longest latency that is not ignored; no learner if it is 0."""
     steps, name = sorted(latencies, reverse=True)[int(IGNORED_FRACTION * len(latencies))]
-    return name if steps else "", steps
+    return (name if steps else ""), steps

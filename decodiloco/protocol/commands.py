@@ -2,29 +2,26 @@
 
 A command has a stable key. It is due `after_seconds` after the record at position `since`, on the
 leader's clock; a new leader starts the wait again. Commands are derived and never stored, so a new
-leader finds the unfinished work of the last one in the state. `merge_order` builds the input of a
-`MergeFragment`.
+leader finds the unfinished work of the last one in the state. `decodiloco.syncer` carries them out,
+and `draft_events` turns their results into events.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import Literal
 
-from decodiloco.config import RunConfig
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol import horizon
 from decodiloco.protocol.bandwidth import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
+from decodiloco.protocol.penalties import is_due_for_quarantine
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
-from decodiloco.protocol.rounds import cycle_steps_of, is_due_for_quarantine
 from decodiloco.protocol.shares import has_script_steps_left, have_scripts_ended
-from decodiloco.protocol.state import FragmentVersion, PendingOffer, Round, RunState
+from decodiloco.protocol.state import FragmentVersion, Round, RunState
 from decodiloco.protocol.stored_versions import holds_up_next_round
-from decodiloco.store.keys import key_of_offer
 from streams.event_parts import ChangedSetting
 from streams.value import Value
 
@@ -53,11 +50,11 @@ class OpenRound(_Due):
 
 
 class CloseWindow(_Due):
-    """Close a round's window with the offers that are on the tape by then."""
+    """Close a round's window with the deltas that are on the tape by then."""
 
     round: int
     reason: str
-    quorum_at: int  # position of the K-th offer, to measure how long the quorum took
+    quorum_at: int  # position of the K-th delta, to measure how long the quorum took
 
     @property
     def key(self) -> str:
@@ -188,7 +185,7 @@ Command = (
 
 
 def pending_commands(state: RunState) -> tuple[Command, ...]:
-    """All commands that follow from a state, in a fixed order. Caches the last result."""
+    """All commands that follow from a state, in a fixed order. The last result is cached."""
     # The cache is shared by all threads, so iterate over a copy.
     for known, commands in tuple(_last_result):
         if known is state:
@@ -202,18 +199,21 @@ _last_result: deque[tuple[RunState, tuple[Command, ...]]] = deque(maxlen=1)
 
 
 def _find_commands(state: RunState) -> Iterator[Command]:
-    if state.position == 0:
+    """Derives the commands for learners, quorum, rounds, settings and storage, in this order."""
+    if state.position == 0:  # the run is not created yet
         return
     # Also after the run is closed: a learner may die before it sends LearnerLeft.
     yield from _learner_commands(state)
     if state.closed is not None:
         return
-    if (quorum := wanted_quorum(state)) != state.quorum:
+    quorum = wanted_quorum(state)
+    if quorum != state.quorum:
         yield ChangeQuorum(quorum)
     for number in sorted(state.rounds):
         yield from _round_commands(state, number)
     if state.closing is None:
-        if (change := wanted_change(state)) is not None:
+        change = wanted_change(state)
+        if change is not None:
             yield ChangeSettings(*change)
         yield from _pace_commands(state)
     else:
@@ -227,16 +227,18 @@ def _find_commands(state: RunState) -> Iterator[Command]:
 
 
 def _retention_commands(state: RunState) -> Iterator[Command]:
-    """The next horizon is raised after the last one was swept, and not while the run closes."""
-    found = state.retention
-    if found.horizon is not None and not found.horizon.swept:
-        yield SweepStore(found.horizon.position)
-    elif found.next is not None and horizon.can_raise_horizon(state) and state.closing is None:
-        yield RaiseHorizon(found.next.position, pins=state.config.retention.pins)
+    """Sweeps the store below the horizon; after that, raises the horizon unless the run closes."""
+    retention = state.retention
+    if retention.horizon is not None and not retention.horizon.swept:
+        yield SweepStore(retention.horizon.position)
+        return
+    may_raise = state.closing is None and horizon.can_raise_horizon(state)
+    if retention.next is not None and may_raise:
+        yield RaiseHorizon(retention.next.position, pins=state.config.retention.pins)
 
 
 def _learner_commands(state: RunState) -> Iterator[Command]:
-    """Silent learners are declared lost, and learners with too many strikes are quarantined."""
+    """Declares silent learners lost, and quarantines those with too many strikes."""
     lost_seconds = state.config.times.lost_seconds
     for name in sorted(state.learners):
         learner = state.learners[name]
@@ -244,7 +246,8 @@ def _learner_commands(state: RunState) -> Iterator[Command]:
         # A lost learner can return with its points, so it can still be quarantined.
         if learner.status not in ("live", "lost"):
             continue
-        if learner.marks and state.closed is None and is_due_for_quarantine(state, learner):
+        may_be_quarantined = learner.marks > 0 and state.closed is None
+        if may_be_quarantined and is_due_for_quarantine(state, learner):
             yield DeclareLost(
                 name, incarnation, "quarantined", learner.marked_for, since=incarnation
             )
@@ -254,31 +257,34 @@ def _learner_commands(state: RunState) -> Iterator[Command]:
 
 @lru_cache(INCARNATIONS_CACHED_MAX)
 def _declare_lost_when_silent(name: str, incarnation: int, lost_seconds: float) -> DeclareLost:
-    """Cached, because every state has the same command for every live learner."""
+    """The command for a live learner; cached, because every state has the same one for it."""
     return DeclareLost(name, incarnation, since=incarnation, after_seconds=lost_seconds)
 
 
 def _round_commands(state: RunState, number: int) -> Iterator[Command]:
+    """Merges a closed round, or closes the window of an open one that has its quorum."""
     round_ = state.rounds[number]
     if not round_.is_open:
         yield MergeFragment(number, round_.closed_at)
         return
-    found = decide_window(state, round_)
-    if found.action != "wait":
-        wait = round_.grace_seconds_max if found.action == "later" else 0.0
+    decision = decide_window(state, round_)
+    if decision.action != "wait":
+        wait = round_.grace_seconds_max if decision.action == "later" else 0.0
         yield CloseWindow(
-            number, found.reason, found.quorum_at, since=round_.since, after_seconds=wait
+            number, decision.reason, decision.quorum_at, since=round_.since, after_seconds=wait
         )
 
 
 def _pace_commands(state: RunState) -> Iterator[Command]:
+    """Begins the closing pass if the run has reached its end, or else opens the next round."""
     end = state.config.end
     if end.steps is not None and state.step >= end.steps:
         yield BeginClosing("steps")
         return
     # A script's tokens are an estimate, so its last step may come a little before or after them.
     has_tokens = end.tokens is not None and state.tokens >= end.tokens
-    if (has_tokens and not has_script_steps_left(state)) or have_scripts_ended(state):
+    has_reached_end = has_tokens and not has_script_steps_left(state)
+    if has_reached_end or have_scripts_ended(state):
         yield BeginClosing("tokens")
         return
     # Counts ids that ever joined: `learners_min` delays the start, and a later loss does not stop
@@ -295,28 +301,29 @@ def _pace_commands(state: RunState) -> Iterator[Command]:
 
 
 def _closing_commands(state: RunState) -> Iterator[Command]:
-    """A last pass opens one round per fragment; then the run is closed.
+    """Opens the rounds of the closing pass, one per fragment, and then closes the run.
 
     With fewer live learners than the quorum, the run is closed after `lost_seconds`, once every
     round that has its quorum is merged.
     """
-    more = state.next_round <= state.closing_rounds[-1]
-    if not more and not state.rounds:
+    has_rounds_to_open = state.next_round <= state.closing_rounds[-1]
+    if not has_rounds_to_open and not state.rounds:
         yield CloseRun(state.step, since=state.closing_at, after_seconds=0.0)
     elif len(state.live_learners) >= state.quorum:
-        if more:
+        if has_rounds_to_open:
             yield from _open_next_round(state, pace_of(state), 0.0)
-    elif not any(_needs_no_more_offers(state, round_) for round_ in state.rounds.values()):
+    elif not any(_needs_no_more_deltas(state, round_) for round_ in state.rounds.values()):
         since = max(state.closing_at, state.liveness_changed)
         yield CloseRun(state.step, since=since, after_seconds=state.config.times.lost_seconds)
 
 
-def _needs_no_more_offers(state: RunState, round_: Round) -> bool:
+def _needs_no_more_deltas(state: RunState, round_: Round) -> bool:
     """Whether a round is being merged or has its quorum."""
     return not round_.is_open or decide_window(state, round_).action != "wait"
 
 
 def _open_next_round(state: RunState, pace: Pace, wait_seconds: float) -> Iterator[Command]:
+    """Opens the next round `wait_seconds` after the last one, if its fragment is ready."""
     fragment = fragment_of_round(state.next_round, len(state.fragments))
     # A version builds on the previous one, so the merge of the last round must come first.
     if state.round_of(fragment) is not None:
@@ -331,72 +338,4 @@ def _open_next_round(state: RunState, pace: Pace, wait_seconds: float) -> Iterat
         grace_seconds_max=pace.window_seconds,
         since=state.last_opened,
         after_seconds=wait_seconds,
-    )
-
-
-def merge_order(
-    state: RunState, round_number: int, contributions: Sequence[int] | None = None
-) -> MergeOrder:
-    """Everything that the merge of a closed round depends on.
-
-    With `contributions` (positions, as in FragmentMerged) only these offers take part; this is how
-    a recorded merge is recomputed.
-    """
-    round_ = state.rounds[round_number]
-    assert not round_.is_open, f"round {round_number} is not closed"
-    chosen = round_.offers if contributions is None else tuple(contributions)
-    # Float sums depend on their order, which therefore must not be the order of arrival.
-    offers = sorted((state.offers[position] for position in chosen), key=lambda o: o.learner)
-    assert len({offer.learner for offer in offers}) == len(offers), "one contribution a learner"
-    before = state.fragments[round_.fragment]
-    return MergeOrder(
-        run=state.run,
-        round=round_number,
-        fragment=round_.fragment,
-        version=round_.version,
-        tensors=state.layout.tensors_of(round_.fragment),
-        quorum=state.merge_quorum(round_number),
-        contributions=tuple(_contribution(state, round_, offer) for offer in offers),
-        parameters=before.parameters,
-        momentum=before.momentum,
-        residual=before.residual,
-        report=before.report,
-        report_round=before.round if before.report else None,
-        settings=merge_settings(state.settings_of(round_number)),
-        rules=state.rules,
-        attendance=round_.attendance,
-    )
-
-
-def merge_settings(run: RunConfig) -> MergeSettings:
-    """The settings of the run that affect a merge."""
-    lr, momentum = run.outer.lr_and_momentum
-    return MergeSettings(
-        lr=lr,
-        mu=momentum,
-        norm_clip=None if run.merge.norm_clip == "none" else run.merge.norm_clip,
-        direction=None if run.gates.direction == "none" else run.gates.direction,
-        norm_extreme=None if run.gates.norm_extreme == "none" else run.gates.norm_extreme,
-        delta_codec=run.codecs.delta,
-        fragment_codec=run.codecs.fragment,
-        fetch_seconds_max=run.times.fetch_seconds_max,
-        step=run.outer.method,
-        options=tuple(sorted(run.outer.options.items())),
-    )
-
-
-def _contribution(state: RunState, round_: Round, offer: PendingOffer) -> Contribution:
-    return Contribution(
-        position=offer.position,
-        learner=offer.learner,
-        tokens=offer.tokens,
-        inner_steps=offer.inner_steps,
-        key=key_of_offer(state.run, offer),
-        manifest=offer.manifest,
-        distrusted=offer.position in round_.distrusted,
-        versions_behind=state.versions_behind(offer.position),
-        cooldown=offer.cooldown,
-        low_rate=offer.low_rate,
-        cycle_steps=cycle_steps_of(state, round_),
-        is_unlike=offer.position in round_.unlike,
     )

@@ -1,10 +1,10 @@
-"""Creates event drafts from commands, their results and inbox messages.
+"""Creates the events that the leader appends, from commands, their results and inbox messages.
 
-A draft is decided when it is its turn in the batch, and gives no event if the state has changed so
-that the event no longer applies. Invalid messages are counted and not recorded one by one, so that
-a faulty sender cannot flood the tape.
+A *draft* is a function from the state to an event. It is *decided*, which means called, only when
+it is its turn to be appended, and gives no event if the state has changed so that the event no
+longer applies. Each `from_...` function makes the draft for one kind of cause.
 
-`compose_batch` turns drafts into a batch of records for the end of the tape. Each draft is decided
+`plan_batch` turns drafts into a batch of records for the end of the tape. Each draft is decided
 against the state after the previous record of the batch, so the result is the same as with one
 append per event. The leader keeps the state after each record until the record is read back with
 the expected digest, and folds it again only if the digest differs.
@@ -13,7 +13,6 @@ the expected digest, and folds it again only if the digest differs.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
 from decodiloco.merge.order import AbandonedMerge, StoredMerge
 from decodiloco.protocol.admission import Admitted, InvalidMessage, admit
@@ -63,21 +62,25 @@ from streams.manifest import Manifest
 from streams.tape import BATCH_MAX
 from streams.value import Value
 
-# For further invalid messages on one inbox subject; then: one event records their count.
-INVALID_MESSAGES_SECONDS = 10.0
 # More exclusions, with their reasons, would not fit into an event beside a thousand contributions.
 LEFT_OUT_MAX = 24
 # The most that one WindowClosed names, to bound its size. The others wait for the next window.
 SUPERSEDED_MAX = 512
-SUBJECTS_MAX = 1000  # senders choose their subjects, so the counts need a limit
 
 TimedCommand = OpenRound | CloseWindow | DeclareLost | ChangeQuorum | ChangeSettings | BeginClosing
 
 DecideEvent = Callable[[RunState], Event | None]
 
 
+class EventDraft(Value):
+    """An event that is decided when it is its turn, and the inbox message it comes from, if any."""
+
+    decide: DecideEvent
+    source: Source | None = None
+
+
 class MeasuredWaits(Value):
-    """Measured durations: from a round's opening to its quorum, and how long a command waited."""
+    """Measured durations: from a round's start to its quorum, and how long a command waited."""
 
     quorum_seconds: float = 0.0
     waited_seconds: float = 0.0
@@ -86,7 +89,7 @@ class MeasuredWaits(Value):
 def from_message(
     message: InboxMessage, on_invalid: Callable[[InboxMessage, InvalidMessage], None]
 ) -> EventDraft:
-    """Admits an inbox message. `on_invalid` is called for one that cannot be accepted."""
+    """The event that admission makes of a message; calls `on_invalid` for an invalid one."""
 
     def decide(state: RunState) -> Event | None:
         result = admit(state, message)
@@ -126,16 +129,19 @@ def from_merge(
 ) -> EventDraft:
     """The result of a merge, if the round's window has not been reopened since.
 
-    If more offers were left out than fit into one event, the merge is abandoned: the event names
+    If more deltas were left out than fit into one event, the merge is abandoned: the event names
     the first of them, and the round continues without these.
     """
 
     def decide(state: RunState) -> Event | None:
         round_ = state.rounds.get(command.round)
-        if round_ is None or round_.closed_at != command.closed_at or state.closed is not None:
+        is_same_window = round_ is not None and round_.closed_at == command.closed_at
+        if not is_same_window or state.closed is not None:
             return None
+        assert round_ is not None
         if isinstance(result, AbandonedMerge) or len(result.left_out) > LEFT_OUT_MAX:
             return MergeAbandoned(round=command.round, left_out=result.left_out[:LEFT_OUT_MAX])
+        has_stale_delta = any(map(state.versions_behind, result.contributions))
         return FragmentMerged(
             round=command.round,
             fragment=round_.fragment,
@@ -150,9 +156,7 @@ def from_merge(
             patch=result.patch,
             residual=result.residual,
             stored="patch" if rules_of(state.rules).rebuilds_versions else "whole",
-            weighting="staleness"
-            if any(map(state.versions_behind, result.contributions))
-            else "tokens",
+            weighting="staleness" if has_stale_delta else "tokens",
             cycle_steps=cycle_steps_of(state, round_),
             attendance=round_.attendance,
             clipped=result.clipped,
@@ -165,7 +169,7 @@ def from_merge(
 
 
 def from_stored_version(command: StoreVersion) -> EventDraft:
-    """A version whose blobs are durable, if it is due or newer than all that are recorded."""
+    """The event for a version whose blobs are durable, if it is due or the newest stored."""
 
     def decide(state: RunState) -> Event | None:
         stored = stored_of(state, command.fragment)
@@ -178,28 +182,30 @@ def from_stored_version(command: StoreVersion) -> EventDraft:
 
 
 def from_snapshot(position: int, manifest: Manifest) -> EventDraft:
-    """A stored snapshot of the state at `position`."""
+    """The event for a stored snapshot of the state at `position`, unless the run is closed."""
     event = SnapshotStored(position=position, manifest=manifest)
     return EventDraft(lambda state: event if state.closed is None else None)
 
 
 def from_horizon(command: RaiseHorizon, snapshot: Manifest, kept: tuple[int, ...]) -> EventDraft:
-    """A new horizon and the events below it that are kept."""
+    """The event for a new horizon, with the positions of the events below it that are kept."""
     event = HorizonRaised(position=command.position, snapshot=snapshot, kept=kept)
     return while_pending(command, EventDraft(lambda _: event))
 
 
 def from_sweep(command: SweepStore, blobs: int, size_bytes: int) -> EventDraft:
-    """A finished sweep: how many blobs it deleted, and their size."""
+    """The event for a finished sweep: how many blobs it deleted, and their size."""
     event = StoreSwept(position=command.position, blobs=blobs, bytes=size_bytes)
     return while_pending(command, EventDraft(lambda _: event))
 
 
 def from_close(versions: tuple[int, ...], digest: bytes) -> EventDraft:
-    """The end of the run, if the versions are still those of the digest."""
+    """The event that closes the run, if the versions are still those of the model's digest."""
 
     def decide(state: RunState) -> Event | None:
-        if state.closed is not None or state.closing is None or state.versions != versions:
+        if state.closing is None or state.closed is not None:
+            return None
+        if state.versions != versions:  # a merge has finished while the digest was computed
             return None
         return RunClosed(
             reason=state.closing,
@@ -223,6 +229,7 @@ def while_pending(command: Command, draft: EventDraft) -> EventDraft:
 def _timed_event(
     state: RunState, command: object, waited: MeasuredWaits, syncer: str
 ) -> Event | None:
+    """The event of a command that needs no work besides waiting until it is due."""
     match command:
         case OpenRound():
             return RoundOpened(
@@ -263,79 +270,22 @@ def _timed_event(
 
 
 def _window_closed(state: RunState, command: CloseWindow, waited: MeasuredWaits) -> WindowClosed:
+    """The event that closes a window with all waiting deltas of its fragment."""
     round_ = state.rounds[command.round]
+    superseded = [
+        position for position, fragment in state.superseded if fragment == round_.fragment
+    ]
     return WindowClosed(
         round=command.round,
         fragment=round_.fragment,
         version=round_.version,
-        # Late offers of earlier rounds are merged too, though they gave no quorum.
-        offers=tuple(offer.position for offer in state.waiting_offers(round_.fragment)),
-        superseded=tuple(
-            position for position, fragment in state.superseded if fragment == round_.fragment
-        )[-SUPERSEDED_MAX:],
+        # Late deltas of earlier rounds are merged too, though they gave no quorum.
+        offers=tuple(delta.position for delta in state.waiting_offers(round_.fragment)),
+        superseded=tuple(superseded[-SUPERSEDED_MAX:]),
         reason=command.reason,
         quorum_seconds=waited.quorum_seconds,
         waited_seconds=waited.waited_seconds,
     )
-
-
-@dataclass(slots=True)
-class _SubjectCount:
-    message: InboxMessage  # the newest: the event takes its source and moves the inbox cursor
-    reason: str
-    count: int = 1
-    recorded_at: float = float("-inf")
-
-
-class InvalidMessageCounter:
-    """Counts invalid messages, for at most one event per subject every ten seconds.
-
-    Beyond SUBJECTS_MAX subjects, the rest share one count per inbox.
-    """
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
-        self._counts: dict[str, _SubjectCount] = {}
-
-    def add(self, message: InboxMessage, verdict: InvalidMessage) -> None:
-        """Counts an invalid message, unless it was counted before."""
-        subject = verdict.subject
-        if subject not in self._counts and len(self._counts) >= SUBJECTS_MAX:
-            # Subjects are in.RUN.REGION.SENDER, so this replaces the sender.
-            subject = ".".join([*subject.split(".")[:3], "*"])
-        known = self._counts.get(subject)
-        if known is None:
-            self._counts[subject] = _SubjectCount(message, verdict.reason)
-        elif not _is_not_newer(message, known.message):
-            known.message, known.reason = message, verdict.reason
-            known.count += 1
-
-    def due_drafts(self, limit: int) -> list[EventDraft]:
-        """Drafts for at most `limit` subjects that are due; resets their counts."""
-        now = self._clock()
-        drafts: list[EventDraft] = []
-        for subject in sorted(self._counts):
-            count = self._counts[subject]
-            if len(drafts) == limit:
-                break
-            if count.count and now - count.recorded_at >= INVALID_MESSAGES_SECONDS:
-                drafts.append(
-                    from_invalid_messages(count.message, count.reason, count.count, subject)
-                )
-                count.count, count.recorded_at = 0, now
-        return drafts
-
-
-def _is_not_newer(message: InboxMessage, other: InboxMessage) -> bool:
-    source, previous = message.source, other.source
-    return source.life == previous.life and source.sequence <= previous.sequence
-
-
-class EventDraft(Value):
-    """An event that is decided when it is its turn, and the inbox message it comes from, if any."""
-
-    decide: DecideEvent
-    source: Source | None = None
 
 
 class TapeWriter(Value):
@@ -362,7 +312,7 @@ def compose_batch(
 def plan_batch(
     state: RunState, drafts: Sequence[EventDraft], writer: TapeWriter, time_seconds: float
 ) -> list[PlannedRecord]:
-    """Like `compose_batch`, with the state after each record."""
+    """Decides and folds the drafts in turn; returns each record with the state after it."""
     batch: list[PlannedRecord] = []
     for draft in drafts[:BATCH_MAX]:
         event = draft.decide(state)

@@ -1,4 +1,9 @@
-"""Finds in a tape what a fork takes over: the state at a merge, cursors, checkpoints and losses."""
+"""Finds in a tape what a fork takes over: the state at a merge, cursors, checkpoints and losses.
+
+A *fork* is a new run that continues from a merge of its *parent*. It is a *rollback* if it starts
+from a chosen merge rather than from the parent's end. A *cursor* is a learner's position in its
+data; a fork skips data by taking the cursors of a later merge. `step` counts the run's merges.
+"""
 
 from __future__ import annotations
 
@@ -59,12 +64,13 @@ class ForkPoint:
         A rollback takes only checkpoints of merged steps, since later optimizer state may contain
         the very fault that it undoes.
         """
-        found, own = self.checkpoints.get(learner, []), self.state.learners.get(learner)
+        usable = self.checkpoints.get(learner, [])
         if self.is_rollback:
-            merged = max(each.merged_step for each in own.accounts) if own else 0
-            found = [each for each in found if each.checkpoint.learner_step <= merged]
-        found = [each for each in found if each.checkpoint.step <= self.state.step]
-        return sorted(found, key=lambda x: (-x[0].step, -x[0].learner_step, x.is_on_disk))
+            known = self.state.learners.get(learner)
+            merged_step = max(account.merged_step for account in known.accounts) if known else 0
+            usable = [entry for entry in usable if entry.checkpoint.learner_step <= merged_step]
+        usable = [entry for entry in usable if entry.checkpoint.step <= self.state.step]
+        return sorted(usable, key=_newest_first)
 
     def cursor(self, learner: str) -> bytes:
         """The learner's data cursor in `data_state`.
@@ -72,9 +78,11 @@ class ForkPoint:
         A trainer's cursor (`decodiloco.integrations.progress`) also holds its step count and
         schedules. A rollback takes those from `state`, since only the data is to be skipped.
         """
-        past, later = (_learners(each).get(learner) for each in (self.state, self.data_state))
+        past = _learners(self.state).get(learner)
+        later = _learners(self.data_state).get(learner)
         assert later is not None
-        old, new = _trainer_cursor(past.cursor if past else b""), _trainer_cursor(later.cursor)
+        old = _trainer_cursor(past.cursor if past else b"")
+        new = _trainer_cursor(later.cursor)
         if not (new and self.is_rollback):
             return later.cursor
         short = {"steps": old.get("steps", 0), "data": new["data"]}
@@ -83,8 +91,10 @@ class ForkPoint:
 
     def parent(self, source: str) -> Parent:
         """The parent as the fork's manifest describes it, still without checkpoints."""
-        state, later, known = self.state, self.data_state, _learners(self.data_state)
-        before = state.opening.parent
+        state = self.state
+        later = self.data_state
+        known = _learners(later)
+        grandparent = state.opening.parent
         losses = [self.losses[step] for step in sorted(self.losses) if step <= state.step]
         stride = max(1, -(-len(losses) // LOSSES_MAX))
         return Parent(
@@ -96,8 +106,10 @@ class ForkPoint:
             state_digest=state_digest(state),
             tokens=state.tokens,
             fragments=tuple(
-                ParentFragment(version=each.version, momentum=each.momentum, residual=each.residual)
-                for each in state.fragments
+                ParentFragment(
+                    version=fragment.version, momentum=fragment.momentum, residual=fragment.residual
+                )
+                for fragment in state.fragments
             ),
             cursors_position=later.position,
             learners=tuple(
@@ -106,8 +118,10 @@ class ForkPoint:
             ),
             # A long curve is thinned out from its end, so that the newest loss is always kept.
             losses=tuple(losses[::-stride][::-1]),
-            is_rollback=self.is_rollback or bool(before and before.is_rollback),
-            skipped_tokens=later.tokens - state.tokens + (before.skipped_tokens if before else 0),
+            is_rollback=self.is_rollback or bool(grandparent and grandparent.is_rollback),
+            skipped_tokens=later.tokens
+            - state.tokens
+            + (grandparent.skipped_tokens if grandparent else 0),
             buffers=self.buffers,
         )
 
@@ -115,43 +129,62 @@ class ForkPoint:
 def find_fork_point(
     opening: Opening, envelopes: Iterable[Envelope], step: int, data_step: int
 ) -> ForkPoint:
-    """The states right after these merges. Raises UsageError unless the first one is kept.
+    """The fork point with the model after merge `step` and the cursors after merge `data_step`.
 
-    For the newest merge it is the state at the end of the tape, which has the final data cursors.
+    For the newest merge it takes the state at the end of the tape, which has the final cursors.
+    Raises UsageError if a merge does not exist, or if retention has deleted the model's state.
     """
-    state, kept = initial_state(opening), KeptStates(opening.step)
-    point, found = ForkPoint(state, state, buffers=opening.buffers), {}
-    point.losses = {each[0]: each for each in opening.parent.losses} if opening.parent else {}
-    for name, each in opening.inherited.items():
-        # A fork made by release 0.3 may name a checkpoint from after its starting point.
-        if each.stored and each.stored.step <= opening.step:
-            inherited = each.stored.model_copy(update={"learner_step": 0})
-            point.checkpoints[name] = [FoundCheckpoint(inherited, False)]
+    state = initial_state(opening)
+    kept = KeptStates(opening.step)
+    point = _inherited_point(state)
+    states: dict[int, RunState] = {}  # by merge
     for envelope in envelopes:
         state = fold(state, envelope)
         kept.add(envelope)
         _note(point, envelope)
-        if state.step in (step, data_step) and state.step not in found:
-            found[state.step] = state
-    found[NEWEST] = found[state.step] = state
-    if step not in found or not kept.has(found[step].step):
-        why = "was deleted by retention" if step in found else "does not exist"
+        if state.step in (step, data_step) and state.step not in states:
+            states[state.step] = state
+    states[NEWEST] = states[state.step] = state
+    if step not in states or not kept.has(states[step].step):
+        why = "was deleted by retention" if step in states else "does not exist"
         raise UsageError(
             f"run {state.run}: the state at merge {step} {why}; kept are {kept.describe()}"
         )
-    if data_step not in found or found[data_step].step < found[step].step:
+    if data_step not in states or states[data_step].step < states[step].step:
         raise UsageError(
-            f"run {state.run}: data can be skipped until a merge from {found[step].step} to "
+            f"run {state.run}: data can be skipped until a merge from {states[step].step} to "
             f"{state.step}, not {data_step}"
         )
-    point.state, point.data_state = found[step], found[data_step]
+    point.state = states[step]
+    point.data_state = states[data_step]
     point.is_rollback = step != NEWEST and not point.state.closed
-    past = [each for position, each in kept.statistics.items() if position <= point.state.position]
-    point.buffers = max(past, key=lambda each: each.step, default=point.buffers)
+    past_buffers = [
+        buffers for position, buffers in kept.statistics.items() if position <= point.state.position
+    ]
+    point.buffers = max(past_buffers, key=lambda buffers: buffers.step, default=point.buffers)
     return point
 
 
+def _inherited_point(initial: RunState) -> ForkPoint:
+    """The fork point before the first event: what the run has taken over, if it is a fork."""
+    opening = initial.opening
+    point = ForkPoint(initial, initial, buffers=opening.buffers)
+    if opening.parent:
+        point.losses = {loss[0]: loss for loss in opening.parent.losses}
+    for name, learner in opening.inherited.items():
+        # A fork made by release 0.3 may name a checkpoint from after its starting point.
+        if learner.stored and learner.stored.step <= opening.step:
+            inherited = learner.stored.model_copy(update={"learner_step": 0})
+            point.checkpoints[name] = [FoundCheckpoint(inherited, False)]
+    return point
+
+
+def _newest_first(entry: FoundCheckpoint) -> tuple[int, int, bool]:
+    return -entry.checkpoint.step, -entry.checkpoint.learner_step, entry.is_on_disk
+
+
 def _learners(state: RunState) -> dict[str, ParentLearner | Learner]:
+    """All learners by id, including those of a parent run that have not joined this one."""
     return {**state.opening.inherited, **state.learners}
 
 
@@ -165,6 +198,7 @@ def _trainer_cursor(cursor: bytes) -> dict[str, Any]:
 
 
 def _note(point: ForkPoint, envelope: Envelope) -> None:
+    """Adds to `point` the validation loss or checkpoint of a record, and the first digest."""
     point.opened_digest = point.opened_digest or envelope.digest
     match event := envelope.event:
         case EvaluationReported():
@@ -178,7 +212,7 @@ def _note(point: ForkPoint, envelope: Envelope) -> None:
             known = point.checkpoints.setdefault(event.learner, [])
             is_on_disk = isinstance(event, CheckpointWritten)
             if is_on_disk:  # a disk keeps only the newest
-                known[:] = [each for each in known if not each.is_on_disk]
+                known[:] = [entry for entry in known if not entry.is_on_disk]
             known.append(FoundCheckpoint(checkpoint, is_on_disk))
         case _:
             pass

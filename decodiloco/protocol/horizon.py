@@ -1,8 +1,10 @@
 """Event handlers for snapshots and the retention horizon.
 
-The state knows positions only. The leader decides which events are kept and names them in
-HorizonRaised. From rules 6 on it also counts the bytes of the history, and raises the horizon in
-small steps, only while they exceed `retention.history_mb`.
+The *horizon* is the position of a snapshot below which blobs may be deleted; a *sweep* deletes
+them. The state knows positions only. The leader decides which events below the horizon are kept,
+and names them in HorizonRaised. From rules 6 on the state also counts the bytes of the *history*,
+the blobs from which old states are rebuilt. It then queues several snapshots, and the horizon rises
+in small steps, only while the history exceeds `retention.history_mb`.
 """
 
 from __future__ import annotations
@@ -28,23 +30,25 @@ LATER_HORIZONS_MAX = 16  # so one horizon deletes about a sixteenth of the histo
 def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
     """Records a snapshot. The first one after the horizon becomes the next horizon later."""
     state = replace(state, snapshot_step=state.step)
-    found = state.retention
+    retention = state.retention
     has_queue = rules_of(state.rules).rebuilds_versions
-    if not (state.keep_merges or has_queue) or event.position <= horizon_position(state):
+    may_delete = state.keep_merges or has_queue
+    if not may_delete or event.position <= horizon_position(state):
         return state
     snapshot = SnapshotReference(event.position, state.step, event.manifest)
     # A candidate is not replaced by a newer snapshot: if snapshots come more often than
     # `keep_merges`, none would ever be old enough.
-    if found.next is None:
-        return replace(state, retention=replace(found, next=snapshot))
-    queue = [found.next, *found.later]
+    if retention.next is None:
+        return replace(state, retention=replace(retention, next=snapshot))
+    queue = [retention.next, *retention.later]
     if not has_queue or event.position <= queue[-1].position:
         return state
     queue.append(snapshot)
-    if len(found.later) == LATER_HORIZONS_MAX:
+    if len(retention.later) == LATER_HORIZONS_MAX:
+        # The queue is full. Drop the snapshot whose neighbours are closest, to keep it even.
         inner = range(1, len(queue) - 1)
         del queue[min(inner, key=lambda index: queue[index + 1].step - queue[index - 1].step)]
-    return replace(state, retention=replace(found, later=tuple(queue[1:])))
+    return replace(state, retention=replace(retention, later=tuple(queue[1:])))
 
 
 def count_blobs(state: RunState, event: HistoryEvent) -> RunState:
@@ -55,7 +59,7 @@ def count_blobs(state: RunState, event: HistoryEvent) -> RunState:
 
 
 def with_history_bytes(state: RunState, added_bytes: int) -> RunState:
-    """Older rules count nothing, so that their snapshots keep their bytes."""
+    """Changes the size of the history. Older rules count nothing, so their snapshots stay equal."""
     if not rules_of(state.rules).rebuilds_versions:
         return state
     size_bytes = max(0, min(HISTORY_BYTES_MAX, state.retention.history_bytes + added_bytes))
@@ -64,10 +68,10 @@ def with_history_bytes(state: RunState, added_bytes: int) -> RunState:
 
 def on_horizon_raised(state: RunState, event: HorizonRaised) -> RunState:
     """Raises the horizon: older blobs may be deleted, except those of the kept events."""
-    found = state.retention
-    assert found.next is not None, "a horizon is a snapshot"
-    assert (event.position, event.snapshot) == (found.next.position, found.next.manifest)
-    before = found.horizon
+    retention = state.retention
+    assert retention.next is not None, "a horizon is a snapshot"
+    assert (event.position, event.snapshot) == (retention.next.position, retention.next.manifest)
+    before = retention.horizon
     assert before is None or before.swept, "one horizon is swept after the other"
     assert horizon_position(state) < event.position < state.position
     assert all(kept <= event.position for kept in event.kept)
@@ -77,11 +81,11 @@ def on_horizon_raised(state: RunState, event: HorizonRaised) -> RunState:
         kept=event.kept,
         after=before.position if before else 0,
         kept_before=before.kept if before else (),
-        first_merge=found.next.step if rules_of(state.rules).rebuilds_versions else 0,
+        first_merge=retention.next.step if rules_of(state.rules).rebuilds_versions else 0,
     )
-    following = found.later[0] if found.later else None
-    found = replace(found, next=following, later=found.later[1:], horizon=horizon)
-    return replace(state, retention=found)
+    next_snapshot = retention.later[0] if retention.later else None
+    retention = replace(retention, next=next_snapshot, later=retention.later[1:], horizon=horizon)
+    return replace(state, retention=retention)
 
 
 def on_store_swept(state: RunState, event: StoreSwept) -> RunState:
@@ -103,17 +107,20 @@ def on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
 
 
 def with_keep_merges(state: RunState, keep_merges: int) -> RunState:
-    """0 keeps everything. From rules 6 on the next horizons stay, in case a budget follows."""
-    found = replace(state.retention, asked=keep_merges)
+    """Sets the number of merges to keep; 0 keeps everything."""
+    retention = replace(state.retention, asked=keep_merges)
+    # From rules 6 on the next horizons stay, in case a budget follows.
     if not keep_merges and not rules_of(state.rules).rebuilds_versions:
-        found = replace(found, next=None)
-    return replace(state, retention=found)
+        retention = replace(retention, next=None)
+    return replace(state, retention=retention)
 
 
 def on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
     """Notes the merge with the lowest validation loss, whose state is kept."""
+    if not rules_of(state.rules).can_be_steered:
+        return state
     best = state.retention.best
-    if not rules_of(state.rules).can_be_steered or (best is not None and best[1] <= event.loss):
+    if best is not None and best[1] <= event.loss:
         return state
     return replace(state, retention=replace(state.retention, best=(event.step, event.loss)))
 
@@ -126,7 +133,10 @@ def horizon_position(state: RunState) -> int:
 
 def can_raise_horizon(state: RunState) -> bool:
     """Whether the history is too large, and enough merges follow the next horizon's snapshot."""
-    following = state.retention.next
-    if following is None or not 0 < state.keep_merges <= state.step - following.step:
+    candidate = state.retention.next
+    if candidate is None:
+        return False
+    is_old_enough = 0 < state.keep_merges <= state.step - candidate.step
+    if not is_old_enough:
         return False
     return state.retention.history_bytes >= state.config.retention.history_mb * 10**6

@@ -1,8 +1,11 @@
 """Folds the events of the tape into a `RunState`.
 
-Leader, standbys, `replay` and the simulator use the same `fold`. It checks the hash chain and
-fences, and relies on admission having validated every message before it was recorded. `TRANSITIONS`
-maps each event type to its handler.
+Leader, standbys, `replay` and the simulator use the same `fold`. It relies on admission having
+validated every message before it was recorded, and checks only the hash chain and the *fence*, a
+number in each record that rises with every change of leader. `TRANSITIONS` maps each event type to
+its handler, which is given the state with the position already advanced.
+
+An *incarnation* of a learner lasts from a join until it leaves, is quarantined or joins again.
 """
 
 from __future__ import annotations
@@ -11,7 +14,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, cast, get_args
 
 from decodiloco.fragments.schedule import fragment_of_round
-from decodiloco.protocol import horizon, offers, quorum, rounds, steering, stored_versions
+from decodiloco.protocol import (
+    horizon,
+    pending_deltas,
+    quorum,
+    rounds,
+    senders,
+    steering,
+    stored_versions,
+)
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import rules_of
@@ -75,9 +86,9 @@ def fold(state: RunState, envelope: Envelope) -> RunState:
     tip = state.digest if state.position else genesis_digest(state.run)
     check_follows(envelope, state.position, tip)
     _check_fence(state, envelope)
-    inboxes = (
-        _advance_inbox(state, envelope.source) if envelope.source is not None else state.inboxes
-    )
+    inboxes = state.inboxes
+    if envelope.source is not None:  # the event was a message in an inbox
+        inboxes = _advance_inbox(state, envelope.source)
     state = replace(state, position=envelope.position, digest=envelope.digest, inboxes=inboxes)
     if type(envelope.event) in _HISTORY_EVENTS:
         state = horizon.count_blobs(state, cast(HistoryEvent, envelope.event))
@@ -85,6 +96,10 @@ def fold(state: RunState, envelope: Envelope) -> RunState:
 
 
 def _check_fence(state: RunState, envelope: Envelope) -> None:
+    """Raises ChainBroken unless the record has the fence that is due: only a takeover raises it.
+
+    It also checks that RunOpened comes first, and that a takeover keeps the rules.
+    """
     event = envelope.event
     kind = type(event)
     if (kind is RunOpened) != (envelope.position == 1):
@@ -110,6 +125,7 @@ def _check_fence(state: RunState, envelope: Envelope) -> None:
 
 
 def _advance_inbox(state: RunState, source: Source) -> Mapping[str, tuple[str, int]]:
+    """The inbox cursors after the message from `source`, whose `life` is the id of its inbox."""
     inbox_id, sequence = state.inboxes.get(source.inbox, (source.life, 0))
     # A recreated inbox has a new id and counts from the start. Within one id the cursor never goes
     # back, although a MessageRefused may be recorded after later messages.
@@ -126,7 +142,7 @@ def _on_syncer_took_over(state: RunState, event: SyncerTookOver) -> RunState:
 
 
 def _unchanged(state: RunState, _: MessageRefused | EventsGivenUp) -> RunState:
-    """These events only inform readers; `fold` has moved the position and the inbox cursor."""
+    """Handles events that only inform readers; `fold` has moved position and inbox cursor."""
     return state
 
 
@@ -166,13 +182,16 @@ def _on_learner_joined(state: RunState, event: LearnerJoined) -> RunState:
 
 
 def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
+    """Records a learner's last report, and ends its incarnation."""
     learner = state.learners[event.learner]
     # A learner that finishes overwrites its parameters, also with adoption.carry.
     is_finished = event.reason == "finished"
     carry = state.config.adoption.carry and not is_finished
-    learner = offers.with_adoptions(learner, event.adopted, carry)
+    learner = pending_deltas.with_applied_versions(learner, event.adopted, carry)
     if is_finished and rules_of(state.rules).drops_the_last_steps:
-        accounts = tuple(each.with_adoption(event.tokens_trained) for each in learner.accounts)
+        accounts = tuple(
+            account.with_overwrite(event.tokens_trained) for account in learner.accounts
+        )
         learner = replace(learner, accounts=accounts)
     learner = replace(
         learner,
@@ -188,10 +207,11 @@ def _on_learner_left(state: RunState, event: LearnerLeft) -> RunState:
 def _on_learner_lost(state: RunState, event: LearnerLost) -> RunState:
     """Marks a learner as lost; its next message makes it live again, so no tokens are settled.
 
-    Quarantine ends the incarnation instead, and removes its offers from later windows.
+    Quarantine ends the incarnation instead, and removes its deltas from later windows.
     """
     if event.reason == "quarantined":
-        return offers.drop_quarantined_offers(_end_incarnation(state, event.learner, "quarantined"))
+        state = _end_incarnation(state, event.learner, "quarantined")
+        return pending_deltas.drop_quarantined_deltas(state)
     learner = replace(state.learners[event.learner], status="lost")
     return state.with_learner(learner, changes_liveness=True)
 
@@ -222,37 +242,40 @@ def _on_checkpoint(state: RunState, event: CheckpointStored | CheckpointWritten)
 
 
 def _on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
-    return stored_versions.on_fragment_merged(rounds.on_fragment_merged(state, event), event)
+    state = rounds.on_fragment_merged(state, event)
+    return stored_versions.on_fragment_merged(state, event)
 
 
 def _on_retention_asked(state: RunState, event: RetentionAsked) -> RunState:
-    return horizon.on_retention_asked(steering.on_message(state, event), event)
+    return horizon.on_retention_asked(senders.on_message(state, event), event)
 
 
 def _on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
-    return horizon.on_evaluation_reported(steering.on_message(state, event), event)
+    return horizon.on_evaluation_reported(senders.on_message(state, event), event)
 
 
 def _on_run_closing(state: RunState, event: RunClosing) -> RunState:
+    """Begins the closing pass, which has one more round for each fragment, unless it has begun."""
     # An operator's request is a numbered message; the leader's own event has the number 0.
     if event.said:
-        state = steering.on_message(state, event)
+        state = senders.on_message(state, event)
     if state.closing is not None:
         return state
     # Rounds that are open already do not count: the last pass asks for every fragment again.
-    first = state.next_round
-    ours = range(first, first + len(state.fragments))
-    assert sorted(fragment_of_round(number, len(state.fragments)) for number in ours) == list(
-        range(len(state.fragments))
-    )
+    fragments = len(state.fragments)
+    closing_rounds = tuple(range(state.next_round, state.next_round + fragments))
+    covered = sorted(fragment_of_round(number, fragments) for number in closing_rounds)
+    assert covered == list(range(fragments))
     return replace(
-        state, closing=event.reason, closing_at=state.position, closing_rounds=tuple(ours)
+        state, closing=event.reason, closing_at=state.position, closing_rounds=closing_rounds
     )
 
 
 def _on_run_closed(state: RunState, event: RunClosed) -> RunState:
-    """Settles the waiting offers, which were too late for the last merge of their fragment."""
-    state = offers.settle_offers(state, ((position, "left_out") for position in state.offers))
+    """Closes the run. Deltas that were too late for their fragment's last merge are left out."""
+    state = pending_deltas.settle_deltas(
+        state, ((position, "left_out") for position in state.offers)
+    )
     return replace(state, closed=event, rounds={})
 
 
@@ -265,8 +288,8 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     QuorumChanged: quorum.on_quorum_changed,
     SettingsChanged: steering.on_settings_changed,
     RoundOpened: rounds.on_round_opened,
-    DeltaOffered: offers.on_delta_offered,
-    DeltaRefused: offers.on_delta_refused,
+    DeltaOffered: pending_deltas.on_delta_offered,
+    DeltaRefused: pending_deltas.on_delta_refused,
     WindowClosed: rounds.on_window_closed,
     FragmentMerged: _on_fragment_merged,
     VersionStored: stored_versions.on_version_stored,
@@ -274,8 +297,8 @@ TRANSITIONS: dict[type[EventBase], Callable[[RunState, Any], RunState]] = {
     CheckpointStored: _on_checkpoint,
     CheckpointWritten: _on_checkpoint,
     EvaluationReported: _on_evaluation_reported,
-    BuffersStored: steering.on_message,
-    HardshipInjected: steering.on_message,
+    BuffersStored: senders.on_message,
+    HardshipInjected: senders.on_message,
     SnapshotStored: horizon.on_snapshot_stored,
     HorizonRaised: horizon.on_horizon_raised,
     StoreSwept: horizon.on_store_swept,

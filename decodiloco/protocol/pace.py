@@ -1,6 +1,10 @@
-"""Pace of the rounds, their overlap, and the grace window (paper section 3.2, Eq. 3).
+"""Computes when the next round opens, and how long its window waits (paper section 3.2, Eq. 3).
 
-All durations are in seconds and come from events.
+The *pacing step* is the step time of the learner at `pace_quantile`, and the *pace*, H / P such
+steps, is the time from one round to the next. The *overlap* is the number of rounds that may be
+unmerged at once. A window that has its quorum waits on for the *awaited* learners, which are those
+that can answer in time; it *times out* if one of them does not. With *carry*, learners keep their
+unmerged work when they apply a version. All durations are in seconds and come from events.
 """
 
 from __future__ import annotations
@@ -23,7 +27,8 @@ AWAITED_CYCLE_SHARE = 0.5
 AWAITED_STEP_RATIO = 4.0
 # A window that times out adds 3 points and any other removes 1, so the points rise while more than
 # a quarter time out. Above 24, windows stop waiting for paused learners.
-TIMEOUT_POINTS, TIMEOUT_POINTS_TOLERATED = 3, 24
+TIMEOUT_POINTS = 3
+TIMEOUT_POINTS_TOLERATED = 24
 # The closing pass may wait this many times H steps. A connection that keeps up sends all fragments
 # within H steps, and the rest is a margin.
 CLOSING_CYCLES = 1.5
@@ -40,8 +45,8 @@ DOWNLOADS_AT_ONCE = 4
 class Pace(Value):
     """The durations that decide when the next round opens and how long its window lasts.
 
-    Step, upload and fetch times are those of the live learners, the quorum time is from opening to
-    the K-th offer, and `overlap` is the maximum number of unmerged rounds.
+    Step, upload and fetch times are those of the live learners, the quorum time is from the start
+    of a round to its K-th delta, and `overlap` is the maximum number of unmerged rounds.
     """
 
     pace_seconds: float
@@ -94,7 +99,8 @@ def pace_of(state: RunState) -> Pace:
     merge = state.timings.merge_seconds or 0.0
     pace = config.inner_steps / config.fragments * step
     # Rules 1 and 2 size the window for the median learner, with a margin of 10 % on its upload.
-    answer, busy = step + 1.1 * upload, quorum + merge + fetch + step
+    answer = step + 1.1 * upload
+    busy = quorum + merge + fetch + step
     if rules_of(state.rules).fits_bandwidth:
         answer = _answer_seconds(state, live, step)
         busy = max(busy, answer + merge)
@@ -122,7 +128,7 @@ def pacing_step_seconds(state: RunState) -> float:
 def awaited_learners(state: RunState) -> tuple[Learner, ...]:
     """The learners that a window waits for; the closing pass waits for all that are live.
 
-    The others are merged whenever their offers come.
+    The others are merged whenever their deltas come.
     """
     live = state.live_learners
     if state.closing is not None or not rules_of(state.rules).fits_bandwidth:
@@ -131,13 +137,13 @@ def awaited_learners(state: RunState) -> tuple[Learner, ...]:
 
 
 def next_timeout_points(state: RunState, has_timed_out: bool) -> int:
-    """The points after this window; 0 where windows wait for slow learners in any case."""
+    """The timeout points after this window; 0 where windows wait for stragglers in any case."""
     points = timeout_points_after(state.timings.vain_points, has_timed_out)
     return points if _skips_stragglers(state) else 0
 
 
 def timeout_points_after(points: int, has_timed_out: bool) -> int:
-    """The points after one more window. The cap lets a run recover soon after a bad period."""
+    """The timeout points after one more window, capped so that a run recovers soon."""
     points += TIMEOUT_POINTS if has_timed_out else -1
     return max(0, min(points, 2 * TIMEOUT_POINTS_TOLERATED))
 
@@ -150,25 +156,30 @@ def model_bytes(layout: Layout, codec: str) -> int:
 def rates_needed(layout: Layout, settings: RunConfig, step_seconds: float) -> tuple[float, float]:
     """The bytes per second, up and down, that it takes to answer every round."""
     cycle_seconds = settings.inner_steps * step_seconds
-    up, down = (
-        model_bytes(layout, each) for each in (settings.codecs.delta, settings.codecs.fragment)
-    )
-    return (up / cycle_seconds, down / cycle_seconds) if cycle_seconds else (0.0, 0.0)
+    if not cycle_seconds:
+        return 0.0, 0.0
+    up_bytes = model_bytes(layout, settings.codecs.delta)
+    down_bytes = model_bytes(layout, settings.codecs.fragment)
+    return up_bytes / cycle_seconds, down_bytes / cycle_seconds
 
 
 def keeps_up(link: LineRates | None, layout: Layout, settings: RunConfig, step: float) -> bool:
     """Whether a connection can answer every round at this step time, as far as it is measured."""
-    if link is None or not (cycle_seconds := settings.inner_steps * step):
+    cycle_seconds = settings.inner_steps * step
+    if link is None or not cycle_seconds:
         return True
-    up, down = rates_needed(layout, settings, step)
-    return not any(
-        0 < rate < needed
-        or (rate and busy_time(needed / rate, latency / cycle_seconds, layout, at_once) > 1)
-        for rate, needed, latency, at_once in (
-            (link.up, up, link.up_latency_seconds, UPLOADS_AT_ONCE),
-            (link.down, down, link.down_latency_seconds, DOWNLOADS_AT_ONCE),
-        )
-    )
+    up_needed, down_needed = rates_needed(layout, settings, step)
+    for bandwidth, needed, latency, at_once in (
+        (link.up, up_needed, link.up_latency_seconds, UPLOADS_AT_ONCE),
+        (link.down, down_needed, link.down_latency_seconds, DOWNLOADS_AT_ONCE),
+    ):
+        if not bandwidth:  # this direction is not measured yet
+            continue
+        if 0 < bandwidth < needed:
+            return False
+        if busy_time(needed / bandwidth, latency / cycle_seconds, layout, at_once) > 1:
+            return False
+    return True
 
 
 def busy_time(bytes_time: float, latency: float, layout: Layout, at_once: int) -> float:
@@ -187,32 +198,37 @@ def closing_seconds_max(settings: RunConfig, step_seconds: float) -> float:
 
 
 def _pacing_step_seconds(state: RunState, live: Sequence[Learner]) -> float:
-    window, steps = state.config.window, [learner.step_seconds for learner in live]
+    """The step time of these learners at `pace_quantile`; the configured one until it is known."""
+    window = state.config.window
+    steps = [learner.step_seconds for learner in live]
     if not rules_of(state.rules).fits_bandwidth:
         return _quantile_of_known(steps, window.pace_quantile, window.step_seconds)
-    # Without interpolation: of two learners, the slower one must not set the pace.
     known = sorted(seconds for seconds in steps if seconds)
-    return known[int(window.pace_quantile * (len(known) - 1))] if known else window.step_seconds
+    if not known:
+        return window.step_seconds
+    # Without interpolation: of two learners, the slower one must not set the pace.
+    return known[int(window.pace_quantile * (len(known) - 1))]
 
 
 def _awaited(state: RunState, live: Sequence[Learner], step: float) -> tuple[Learner, ...]:
-    """The learners that can be expected to answer in time.
-
-    One whose upload is nearly as fast as the fastest always counts. If all connections are slow,
-    the quorum takes that long anyway.
-    """
+    """The learners that can be expected to answer in time, at the pacing step time `step`."""
     step_max = AWAITED_STEP_RATIO * step if _skips_stragglers(state) else math.inf
-    present = [each for each in live if not each.is_absent]
-    fastest = min((each.upload_seconds for each in present if each.upload_seconds), default=0.0)
+    present = [learner for learner in live if not learner.is_absent]
+    uploads = (learner.upload_seconds for learner in present if learner.upload_seconds)
+    fastest_upload = min(uploads, default=0.0)
     settings = state.settings
-    seconds_max = _awaited_cycles(settings) * settings.inner_steps * step
-    return tuple(
-        each
-        for each in present
-        if (each.step_seconds or 0) <= step_max
-        if (seconds := each.upload_seconds or 0.0) <= UPLOAD_MARGIN * fastest
-        or (seconds <= seconds_max and keeps_up(each.line, state.layout, settings, step))
-    )
+    upload_max = _awaited_cycles(settings) * settings.inner_steps * step
+
+    def answers_in_time(learner: Learner) -> bool:
+        if (learner.step_seconds or 0) > step_max:
+            return False
+        upload = learner.upload_seconds or 0.0
+        # If all connections are slow, the quorum takes about this long anyway.
+        if upload <= UPLOAD_MARGIN * fastest_upload:
+            return True
+        return upload <= upload_max and keeps_up(learner.line, state.layout, settings, step)
+
+    return tuple(filter(answers_in_time, present))
 
 
 def _skips_stragglers(state: RunState) -> bool:
@@ -228,7 +244,7 @@ def _skips_stragglers(state: RunState) -> bool:
 
 
 def _awaited_cycles(settings: RunConfig) -> float:
-    """The longest wait, as a fraction of H steps.
+    """The longest that a window waits for an upload or a pause, as a fraction of H steps.
 
     With a configured overlap, a longer window would delay the next round.
     """
@@ -243,40 +259,48 @@ def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> fl
     delay does. So a window outlasts a short pause, unless some learner's every step is that long,
     or such waits keep timing out.
     """
+    if state.closing is not None:
+        return _closing_answer_seconds(state, live, step)
     settings = state.settings
-    first = settings.window.upload_seconds
-    if state.closing is None:
-        awaited = _awaited(state, live, step)
-        upload = max((each.upload_seconds or first for each in awaited), default=0.0)
-        pause = min(settings.window.gamma, _awaited_cycles(settings)) * settings.inner_steps * step
-        is_worth_it = (
-            settings.adoption.carry and state.timings.vain_points <= TIMEOUT_POINTS_TOLERATED
-        )
-        if not is_worth_it or any((each.step_seconds or 0) > pause for each in awaited):
-            pause = 0.0
-        return max(step + UPLOAD_MARGIN * upload, pause)
-    # All rounds open at once. A learner may have to apply a fragment's merged weights before it can
-    # submit the next delta.
+    assumed_upload = settings.window.upload_seconds
+    awaited = _awaited(state, live, step)
+    upload = max((learner.upload_seconds or assumed_upload for learner in awaited), default=0.0)
+    pause = min(settings.window.gamma, _awaited_cycles(settings)) * settings.inner_steps * step
+    is_worth_it = settings.adoption.carry and state.timings.vain_points <= TIMEOUT_POINTS_TOLERATED
+    if not is_worth_it or any((learner.step_seconds or 0) > pause for learner in awaited):
+        pause = 0.0
+    return max(step + UPLOAD_MARGIN * upload, pause)
+
+
+def _closing_answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> float:
+    """How long the slowest live learner takes to answer all rounds of the closing pass.
+
+    These open at once, and a learner may have to apply a fragment's merged weights before it can
+    submit the next delta.
+    """
+    settings = state.settings
+    assumed_upload = settings.window.upload_seconds
     needed = [
-        2 * (each.step_seconds or step)
-        + UPLOAD_MARGIN * len(state.fragments) * (each.upload_seconds or first)
-        + 2 * (each.fetch_seconds or 0.0)
-        for each in live
+        2 * (learner.step_seconds or step)
+        + UPLOAD_MARGIN * len(state.fragments) * (learner.upload_seconds or assumed_upload)
+        + 2 * (learner.fetch_seconds or 0.0)
+        for learner in live
     ]
-    return min(max(needed, default=0.0), closing_seconds_max(state.settings, step))
+    return min(max(needed, default=0.0), closing_seconds_max(settings, step))
 
 
 def _rounds_in_flight_max(state: RunState, needed_seconds: float, pace_seconds: float) -> int:
     """The configured overlap, or the smallest that leaves one step of slack, at most P - 1."""
-    most = max(1, state.config.fragments - 1)
+    overlap_max = max(1, state.config.fragments - 1)
     if state.config.window.overlap != "auto":
         return min(state.config.window.overlap, state.config.fragments)
-    if needed_seconds >= most * pace_seconds:  # also avoids dividing by a pace close to 0
-        return most
+    if needed_seconds >= overlap_max * pace_seconds:  # also avoids dividing by a pace close to 0
+        return overlap_max
     return max(1, math.ceil(needed_seconds / pace_seconds))
 
 
-def _quantile_of_known(values: list[float | None], fraction: float, first: float) -> float:
+def _quantile_of_known(values: list[float | None], fraction: float, default: float) -> float:
+    """The quantile of the measured durations, or `default` if there are none."""
     # A learner reports 0 for a duration that it has not measured yet.
     known = [value for value in values if value is not None and value > 0]
-    return quantile(known, fraction) if known else first
+    return quantile(known, fraction) if known else default

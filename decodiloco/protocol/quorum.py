@@ -15,8 +15,8 @@ AWAITED_ANSWERED = "all awaited answered"
 class WindowDecision(Value):
     """`wait` for the quorum, `close` now, or close `later` when the grace window ends.
 
-    `quorum_at` is the position of the K-th learner's offer, or 0 below the quorum. `missed` are
-    live learners without an offer.
+    `quorum_at` is the position of the K-th learner's delta, or 0 below the quorum. `missed` are
+    live learners without a delta.
     """
 
     action: str
@@ -26,10 +26,10 @@ class WindowDecision(Value):
 
 
 def decide_window(state: RunState, round_: Round) -> WindowDecision:
-    """Counts the offers made for this round; late offers for earlier rounds do not count."""
+    """Counts the deltas made for this round; late deltas for earlier rounds do not count."""
     found = offers_for_round(state, round_)
-    positions = sorted(offer.position for offer in found)
-    answered = {offer.learner for offer in found}
+    positions = sorted(delta.position for delta in found)
+    answered = {delta.learner for delta in found}
     missed = tuple(learner.id for learner in state.live_learners if learner.id not in answered)
     needed = state.quorum
     if len(positions) < needed:

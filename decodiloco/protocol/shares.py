@@ -1,7 +1,9 @@
 """How fast each learner is, and so which fraction of a script's batch and data it takes.
 
 Learners report their throughput with each delta. Each `RoundOpened` has the result in `shares`: for
-each slot its relative speed as an integer, or 0 if it takes no part.
+each slot its relative speed as an integer, or 0 if it takes no part. A *slot* numbers a learner id
+in the order of first joins. A learner is *idle* once its script has made its last step, and work is
+*expected* from every live learner that is not far behind the newest version.
 """
 
 from __future__ import annotations
@@ -26,17 +28,20 @@ def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Sha
 
     A learner whose speed is unknown counts as average.
     """
-    is_scripted = state.config.is_scripted or any(each.work for each in state.learners.values())
+    is_scripted = state.config.is_scripted or any(
+        learner.work for learner in state.learners.values()
+    )
     if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
     speeds = {} if joining is None else {joining: 0.0}
-    speeds |= {each.slot: each.speed for each in _expected(state, fragment)}
-    known = [each for each in speeds.values() if each] or [1.0]
-    usual, fastest = ordered_sum(known) / len(known), max(known)
-    return tuple(
-        max(1, round(SHARE_MAX * ((speeds[slot] or usual) / fastest))) if slot in speeds else 0
-        for slot in range(max(speeds, default=-1) + 1)
-    )
+    speeds |= {learner.slot: learner.speed for learner in _expected(state, fragment)}
+    known = [speed for speed in speeds.values() if speed] or [1.0]
+    average = ordered_sum(known) / len(known)
+    fastest = max(known)
+    shares = [0] * (max(speeds, default=-1) + 1)
+    for slot, speed in speeds.items():
+        shares[slot] = max(1, round(SHARE_MAX * ((speed or average) / fastest)))
+    return tuple(shares)
 
 
 def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
@@ -45,7 +50,7 @@ def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:
     Without `shares`, the first `learners` slots get equal parts.
     """
     weights = _weights(shares, slot, learners)
-    before = sum(weights[each] for each in weights if each < slot)
+    before = sum(weights[other_slot] for other_slot in weights if other_slot < slot)
     total = sum(weights.values())
     return before / total, (before + weights[slot]) / total
 
@@ -56,7 +61,8 @@ def sharing_learners(shares: Shares, slot: int, learners: int) -> int:
 
 
 def _weights(shares: Shares, slot: int, learners: int) -> dict[int, int]:
-    weights = {each: share for each, share in enumerate(shares) if share > IDLE_SHARE}
+    """The relative speeds of the slots that divide the work; they always include `slot`."""
+    weights = {other_slot: share for other_slot, share in enumerate(shares) if share > IDLE_SHARE}
     weights = weights or dict.fromkeys(range(learners), SHARE_MAX)
     # A learner that was declared lost has no entry but still trains, so it assumes an average one.
     weights.setdefault(slot, sum(weights.values()) // len(weights))
@@ -70,8 +76,9 @@ def have_scripts_ended(state: RunState) -> bool:
     """
     if not any(map(_is_idle, state.live_learners)):
         return False
-    has_last_step = any(each.speed == IDLE_SPEED for each in state.live_learners)
-    return all(map(_is_idle, _expected(state, 0) if has_last_step else state.learners.values()))
+    has_last_step = any(learner.speed == IDLE_SPEED for learner in state.live_learners)
+    awaited = _expected(state, 0) if has_last_step else state.learners.values()
+    return all(map(_is_idle, awaited))
 
 
 def _is_idle(learner: Learner) -> bool:
@@ -80,26 +87,29 @@ def _is_idle(learner: Learner) -> bool:
 
 def has_script_steps_left(state: RunState) -> bool:
     """Whether a learner that answers its rounds has yet to make its script's last step."""
-    present = (each.work for each in _expected(state, 0) if not each.is_absent)
-    return any(work and work.step and not work.is_idle for work in present)
+    reports = (learner.work for learner in _expected(state, 0) if not learner.is_absent)
+    return any(work.step and not work.is_idle for work in reports if work)
 
 
 def participation_of(state: RunState, fragment: int, present: Collection[str]) -> float:
     """The throughput of these learners, as a fraction of all throughput that is expected."""
     if not present or not state.config.outer.allows_for_absences:
         return 1.0
-    held = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
+    throughput = ordered_sum(_tokens_per_second(state.learners[name]) for name in sorted(present))
     missing = ordered_sum(
-        min(_tokens_per_second(each), FASTER_MAX * held / len(present))
-        for each in _expected(state, fragment)
-        if each.id not in present
+        min(_tokens_per_second(learner), FASTER_MAX * throughput / len(present))
+        for learner in _expected(state, fragment)
+        if learner.id not in present
     )
-    return max(PARTICIPATION_MIN, round(held / (held + missing), 3)) if held else 1.0
+    if not throughput:
+        return 1.0
+    return max(PARTICIPATION_MIN, round(throughput / (throughput + missing), 3))
 
 
 def _expected(state: RunState, fragment: int) -> list[Learner]:
+    """The live learners whose version of this fragment is recent enough to expect work of them."""
     oldest = state.fragments[fragment].version + 1 - EXPECTED_VERSIONS_MAX
-    return [each for each in state.live_learners if each.adopted[fragment] >= oldest]
+    return [learner for learner in state.live_learners if learner.adopted[fragment] >= oldest]
 
 
 def _tokens_per_second(learner: Learner) -> float:
@@ -109,4 +119,6 @@ def _tokens_per_second(learner: Learner) -> float:
     """
     seconds = (learner.learner_step - learner.joined_step) * (learner.step_seconds or 0.0)
     tokens = learner.tokens_trained - learner.joined_tokens
-    return (learner.speed or tokens / max(seconds, 1e-9)) if seconds else 0.0
+    if not seconds:
+        return 0.0
+    return learner.speed or tokens / max(seconds, 1e-9)

@@ -1,6 +1,8 @@
 """Encodes a `RunState` as a snapshot, and computes its digest.
 
-Snapshots contain the Python field names of the state's classes.
+A *snapshot* lets a syncer or `replay` start from a recent state instead of folding the whole tape.
+It contains the Python field names of the state's classes. The *state digest* is recorded with each
+merge, so that every reader of the tape can check that it has folded the same state as the leader.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def state_digest(state: RunState) -> bytes:
     """The state digest: blake3 of canonical msgpack of integers, strings and bytes only.
 
     It covers run, next position, fence, step, versions, digests of parameters, momentum and
-    residual, open rounds with their offers, inbox cursors, changed settings, and for each learner
+    residual, open rounds with their deltas, inbox cursors, changed settings, and for each learner
     the incarnation, sequence number, penalty points, last merged steps and token outcomes.
     FragmentMerged carries the digest of the state before it. Caching the encoded rows of unchanged
     accounts costs more than it saves.
@@ -78,8 +80,8 @@ def state_digest(state: RunState) -> bytes:
         state.fence,
         state.step,
         state.versions,
-        [each.parameters.digest for each in state.fragments],
-        [b"" if each.momentum is None else each.momentum.digest for each in state.fragments],
+        [fragment.parameters.digest for fragment in state.fragments],
+        [b"" if momentum is None else momentum.digest for momentum in state.momentum],
         [_round_values(state, state.rounds[number]) for number in sorted(state.rounds)],
         list(map(_learner_values, learners)),
         [(inbox, *state.inboxes[inbox]) for inbox in sorted(state.inboxes)],
@@ -88,20 +90,29 @@ def state_digest(state: RunState) -> bytes:
         plain += (
             state.lowered_quorum,
             [state.rounds[number].lowered_quorum for number in sorted(state.rounds)],
-            [(each.id, each.marked_step, each.marks_max) for each in learners if each.marks_max],
+            [
+                (learner.id, learner.marked_step, learner.marks_max)
+                for learner in learners
+                if learner.marks_max
+            ],
         )
     # Only runs with patches have any.
-    plain += tuple(each.residual.digest for each in state.fragments if each.residual is not None)
+    plain += tuple(
+        fragment.residual.digest for fragment in state.fragments if fragment.residual is not None
+    )
     plain += tuple((change.round, change.values) for change in state.changes)
     return blake3(pack_plain(plain)).digest()
 
 
 def _round_values(state: RunState, round_: Round) -> tuple[Any, ...]:
-    """An open round has all offers of its fragment, in learner-id order as in a closed window."""
+    """What the state digest covers of a round.
+
+    An open round has all deltas of its fragment, in learner-id order as in a closed window.
+    """
     positions: Sequence[int] = round_.offers
     if not positions:
-        held = state.offers.of_fragment(round_.fragment).values()
-        positions = [offer.position for offer in sorted(held, key=_by_learner)]
+        pending = state.offers.of_fragment(round_.fragment).values()
+        positions = [delta.position for delta in sorted(pending, key=_by_learner)]
     return round_.number, round_.fragment, round_.version, round_.closed_at, positions
 
 
@@ -109,15 +120,16 @@ _by_learner = attrgetter("learner")
 
 
 def _learner_values(learner: Learner) -> tuple[Any, ...]:
-    """Unsettled tokens are open, or lost if the learner is lost."""
+    """What the state digest covers of a learner, with its tokens by fragment and outcome."""
     trained = learner.tokens_trained
-    # The first branch is a shortcut: with fewer than two spans, `counts` has all settled tokens.
-    accounts: list[tuple[int, ...]] = [
-        (account.merged_step, *account.counts, trained - account.settled_tokens)
-        if len(account.spans) < 2
-        else (account.merged_step, *account.settled_counts, trained - sum(account.settled_counts))
-        for account in learner.accounts
-    ]
+    accounts: list[tuple[int, ...]] = []
+    for account in learner.accounts:
+        if len(account.spans) < 2:  # a shortcut: `counts` then has all settled tokens
+            counts, settled = account.counts, account.settled_tokens
+        else:
+            counts = account.settled_counts
+            settled = sum(counts)
+        accounts.append((account.merged_step, *counts, trained - settled))
     # The last two counts are the lost and the open tokens, as in `Learner.token_fates`.
     if learner.status == "lost":
         accounts = [(*counts[:-2], counts[-2] + counts[-1], 0) for counts in accounts]
@@ -125,7 +137,7 @@ def _learner_values(learner: Learner) -> tuple[Any, ...]:
 
 
 def encode_state(state: RunState) -> bytes:
-    """Encodes all of the state except its opening as canonical msgpack.
+    """Encodes all of the state except the run's manifest as canonical msgpack.
 
     Fields that were added later are omitted at their default, so that older snapshots keep their
     bytes.
@@ -152,6 +164,7 @@ def decode_state(opening: Opening, payload: bytes) -> RunState:
 
 
 def _to_plain(value: Any) -> Any:
+    """Converts a part of the state to dicts and lists, without the fields that snapshots omit."""
     if isinstance(value, Value):
         return {
             name: item if type(item) in _PLAIN_TYPES else _to_plain(item)

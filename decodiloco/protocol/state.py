@@ -2,12 +2,15 @@
 
 Snapshots store the field names of these classes, so a field must not be renamed.
 
-A position is the number of an event on the tape. The first is 1, so 0 means "none". The run's
-`step` counts merges; a `learner_step` counts optimizer steps.
+A *position* is the number of an event on the tape. The first is 1, so 0 means "none". The run's
+`step` counts merges; a `learner_step` counts optimizer steps. A *round* asks the learners for
+deltas of one fragment, and collects them until its *window* closes. An *incarnation* of a learner
+lasts from one join to the next.
 
-`PendingOffers` holds the admitted offers that are not settled yet, as an immutable map by position.
-There can be a thousand offers, and each event creates a new map. Offers are grouped by fragment, so
-that adding or removing one copies only the offers of its fragment.
+A delta is *pending* from its admission until it is merged or discarded, and *waiting* while it is
+pending and in no closed window. The stored fields call deltas `offers`. There can be a thousand,
+and each event creates a new immutable map of them. They are grouped by fragment, so that adding or
+removing one copies only the deltas of its fragment.
 """
 
 from __future__ import annotations
@@ -40,9 +43,9 @@ TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are ca
 
 
 class PendingOffer(Value):
-    """An admitted offer that is neither merged nor discarded yet."""
+    """An admitted delta that is neither merged nor discarded yet."""
 
-    position: int  # of its DeltaOffered; windows and merges name an offer by it
+    position: int  # of its DeltaOffered; windows and merges name a delta by it
     learner: str
     incarnation: int  # may have ended since: the stored delta can still be merged
     round: int  # the one that it answers, and the only one whose quorum it counts for
@@ -57,24 +60,24 @@ class PendingOffer(Value):
     is_carried: bool = False  # most of its steps precede its base; see `Round.unlike`
 
 
-NO_OFFERS: Mapping[int, PendingOffer] = MappingProxyType({})
+NO_DELTAS: Mapping[int, PendingOffer] = MappingProxyType({})
 
 
 class PendingOffers(Mapping[int, PendingOffer]):
-    """Offers by position, iterated in the order of the tape."""
+    """Deltas by position, iterated in the order of the tape."""
 
     __slots__ = ("_by_fragment",)
 
-    def __init__(self, offers: Mapping[int, PendingOffer] = NO_OFFERS) -> None:
+    def __init__(self, deltas: Mapping[int, PendingOffer] = NO_DELTAS) -> None:
         self._by_fragment: dict[int, dict[int, PendingOffer]] = {}
-        for position in sorted(offers):
-            held = self._by_fragment.setdefault(offers[position].fragment, {})
-            held[position] = offers[position]
+        for position in sorted(deltas):
+            delta = deltas[position]
+            self._by_fragment.setdefault(delta.fragment, {})[position] = delta
 
     def __getitem__(self, position: int) -> PendingOffer:
-        for held in self._by_fragment.values():
-            if position in held:
-                return held[position]
+        for group in self._by_fragment.values():
+            if position in group:
+                return group[position]
         raise KeyError(position)
 
     def __iter__(self) -> Iterator[int]:
@@ -87,35 +90,36 @@ class PendingOffers(Mapping[int, PendingOffer]):
         return f"Offers({dict(self)})"
 
     def of_fragment(self, fragment: int) -> Mapping[int, PendingOffer]:
-        """The offers of one fragment, in the order of the tape. Must not be modified."""
-        return self._by_fragment.get(fragment, NO_OFFERS)
+        """The deltas of one fragment, in the order of the tape. Must not be modified."""
+        return self._by_fragment.get(fragment, NO_DELTAS)
 
-    def with_offer(self, offer: PendingOffer) -> PendingOffers:
-        """A copy with one more offer, which must be the newest."""
-        held = {**self.of_fragment(offer.fragment), offer.position: offer}
-        return _from_fragments({**self._by_fragment, offer.fragment: held})
+    def with_delta(self, delta: PendingOffer) -> PendingOffers:
+        """A copy with one more delta, which must be the newest."""
+        group = {**self.of_fragment(delta.fragment), delta.position: delta}
+        return _from_fragments({**self._by_fragment, delta.fragment: group})
 
-    def without(self, gone: Iterable[PendingOffer]) -> PendingOffers:
-        """A copy without these offers. Raises KeyError if one is missing or given twice."""
-        left = dict(self._by_fragment)
-        for offer in gone:
-            held = left[offer.fragment]
+    def without(self, removed: Iterable[PendingOffer]) -> PendingOffers:
+        """A copy without these deltas. Raises KeyError if one is missing or given twice."""
+        remaining = dict(self._by_fragment)
+        for delta in removed:
+            group = remaining[delta.fragment]
             # Earlier states share this dict, so copy it before its first change.
-            if held is self._by_fragment[offer.fragment]:
-                held = left[offer.fragment] = dict(held)
-            del held[offer.position]
-        return _from_fragments({fragment: held for fragment, held in left.items() if held})
+            if group is self._by_fragment[delta.fragment]:
+                group = remaining[delta.fragment] = dict(group)
+            del group[delta.position]
+        return _from_fragments({fragment: group for fragment, group in remaining.items() if group})
 
     @classmethod
     def __get_pydantic_core_schema__(cls, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
-        """Validates a snapshot's offers as a plain map, then builds this class from it."""
+        """Validates a snapshot's deltas as a plain map, then builds this class from it."""
         return core_schema.no_info_after_validator_function(cls, handler(dict[int, PendingOffer]))
 
 
 def _from_fragments(by_fragment: dict[int, dict[int, PendingOffer]]) -> PendingOffers:
-    made = PendingOffers.__new__(PendingOffers)
-    made._by_fragment = by_fragment
-    return made
+    """Wraps deltas that are already grouped by fragment, without copying them."""
+    deltas = PendingOffers.__new__(PendingOffers)
+    deltas._by_fragment = by_fragment
+    return deltas
 
 
 class Learner(Value):
@@ -141,10 +145,10 @@ class Learner(Value):
     step_seconds: float | None  # this and the next two are moving averages that set the pace
     upload_seconds: float | None
     fetch_seconds: float | None
-    adopted: tuple[int, ...]  # per fragment, the version in its parameters: an offer's base
-    anchor_steps: tuple[int, ...]  # per fragment, the learner step of that adoption
+    adopted: tuple[int, ...]  # per fragment, the version it applied last: the base of its deltas
+    anchor_steps: tuple[int, ...]  # per fragment, the learner step at which it applied that version
     accounts: tuple[FragmentAccount, ...]  # per fragment; they keep a token from being merged twice
-    marks: int = 0  # penalty points; see `decodiloco.protocol.rounds`
+    marks: int = 0  # penalty points; see `decodiloco.protocol.penalties`
     marked_for: str = ""  # the last reason for points, which a quarantine reports
     marked_step: int = 0  # where the last penalized stretch of work ended
     marks_max: int = 0  # the points that this stretch may lead to; 0 before the first stretch
@@ -164,9 +168,11 @@ class Learner(Value):
         """A fragment's tokens by outcome, including `open`; they add up to all trained tokens."""
         totals = cast(dict[str, int], self.accounts[fragment].totals())
         unsettled = self.tokens_trained - sum(totals.values())
-        is_lost = self.status == "lost"
-        totals["lost"] += unsettled if is_lost else 0
-        totals["open"] = 0 if is_lost else unsettled
+        if self.status == "lost":
+            totals["lost"] += unsettled
+            totals["open"] = 0
+        else:
+            totals["open"] = unsettled
         return totals
 
 
@@ -177,12 +183,12 @@ class Round(Value):
     fragment: int
     version: int  # the one that its merge will create
     since: int  # position at which it was last opened; the grace window is timed from there
-    grace_seconds_max: float  # from the opening, not from the quorum; fixed by RoundOpened
+    grace_seconds_max: float  # counted from `since`, not from the quorum; fixed by RoundOpened
     # The remaining fields are set when the window closes. The merge reads them and not the current
     # points or quorum, so later events cannot change the result of a merge that is under way.
-    offers: tuple[int, ...] = ()
-    distrusted: tuple[int, ...] = ()  # offers whose learner had too many penalty points
-    # Old offers in a window of mixed ages, from learners without a strike. They were trained from
+    offers: tuple[int, ...] = ()  # positions of the deltas in the window
+    distrusted: tuple[int, ...] = ()  # deltas whose learner had too many penalty points
+    # Old deltas in a window of mixed ages, from learners without a strike. They were trained from
     # other weights, so their direction is neither judged nor used to judge others.
     unlike: tuple[int, ...] = ()
     # The participation: the fraction of the run's throughput in this window (`participation_of`).
@@ -192,7 +198,7 @@ class Round(Value):
 
     @property
     def is_open(self) -> bool:
-        """Whether the round still accepts offers."""
+        """Whether the round still accepts deltas."""
         return self.closed_at == 0
 
 
@@ -264,9 +270,9 @@ class RetentionState(Value):
 class Timings(Value):
     """Exponential moving averages (factor 0.5) of durations; None before the first measurement."""
 
-    quorum_seconds: float | None = None  # from a round's opening to its K-th offer
+    quorum_seconds: float | None = None  # from the start of a round to its K-th delta
     merge_seconds: float | None = None
-    vain_points: int = 0  # rises with windows that time out; see `pace.TIMEOUT_POINTS`
+    vain_points: int = 0  # timeout points: rise with windows that time out; see `pace`
 
 
 class BandwidthReview(Value):
@@ -301,8 +307,8 @@ class RunState(Value):
     rounds: Mapping[int, Round] = {}  # unmerged ones, by number
     next_round: int = 1
     last_opened: int = 0  # position of the last RoundOpened; the next round is paced from there
-    offers: PendingOffers = field(default_factory=PendingOffers)  # waiting or in a closed window
-    # Position and fragment of replaced offers. The next WindowClosed of the fragment names them, so
+    offers: PendingOffers = field(default_factory=PendingOffers)  # the pending deltas
+    # Position and fragment of replaced deltas. The next WindowClosed of the fragment names them, so
     # that their learners stop tracking them.
     superseded: tuple[tuple[int, int], ...] = ()
     learners: Mapping[str, Learner] = {}
@@ -335,8 +341,8 @@ class RunState(Value):
     @property
     def config(self) -> RunConfig:
         """The initial settings with the operators' changes, but not the automatic ones."""
-        opened = self.opening.run
-        return changed_settings(opened, self.steered) if self.steered else opened
+        initial = self.opening.run
+        return changed_settings(initial, self.steered) if self.steered else initial
 
     @property
     def settings(self) -> RunConfig:
@@ -355,13 +361,16 @@ class RunState(Value):
     def merge_quorum(self, round_number: int) -> int:
         """The quorum that a round's merge needs: the one in effect when its window closed."""
         round_ = self.rounds.get(round_number)
-        return (round_.lowered_quorum if round_ else 0) or self.opening.run.quorum
+        if round_ and round_.lowered_quorum:
+            return round_.lowered_quorum
+        return self.opening.run.quorum
 
     @property
     def keep_merges(self) -> int:
         """Number of newest merges whose blobs are kept; 0 keeps all blobs."""
-        asked = self.retention.asked
-        return (self.config.retention.keep_merges or 0) if asked is None else asked
+        if self.retention.asked is not None:
+            return self.retention.asked
+        return self.config.retention.keep_merges or 0
 
     @property
     def layout(self) -> Layout:
@@ -386,13 +395,13 @@ class RunState(Value):
     @property
     def tokens(self) -> int:
         """Tokens trained by all learners, as of their last messages, and before a fork."""
-        trained = sum(each.tokens_trained for each in self.learners.values())
+        trained = sum(learner.tokens_trained for learner in self.learners.values())
         return min(TOKENS_MAX, self.opening.tokens + trained)
 
     @property
     def live_learners(self) -> tuple[Learner, ...]:
         """Learners that have joined and neither left nor were lost, in id order."""
-        live = [each for each in self.learners.values() if each.status == "live"]
+        live = [learner for learner in self.learners.values() if learner.status == "live"]
         return tuple(sorted(live, key=attrgetter("id")))
 
     def version_name(self, fragment: int, version: FragmentVersion | None = None) -> VersionName:
@@ -418,20 +427,20 @@ class RunState(Value):
         return replace(self, learners=learners, liveness_changed=changed)
 
     def waiting_offers(self, fragment: int) -> tuple[PendingOffer, ...]:
-        """Offers of a fragment that are in no closed window, one per learner, in id order."""
+        """Deltas of a fragment that are in no closed window, one per learner, in id order."""
         round_ = self.round_of(fragment)
-        closed = frozenset(round_.offers if round_ else ())
-        found = [
-            offer
-            for position, offer in self.offers.of_fragment(fragment).items()
-            if position not in closed
+        in_window = frozenset(round_.offers if round_ else ())
+        waiting = [
+            delta
+            for position, delta in self.offers.of_fragment(fragment).items()
+            if position not in in_window
         ]
-        return tuple(sorted(found, key=attrgetter("learner")))
+        return tuple(sorted(waiting, key=attrgetter("learner")))
 
     def versions_behind(self, position: int) -> int:
-        """By how many versions a pending offer's base is stale; 0 under rules that ignore it."""
-        offer = self.offers[position]
-        behind = self.fragments[offer.fragment].version - offer.base_version
+        """By how many versions a pending delta's base is stale; 0 under rules that ignore it."""
+        delta = self.offers[position]
+        behind = self.fragments[delta.fragment].version - delta.base_version
         return behind if rules_of(self.rules).discounts_stale_deltas else 0
 
     def round_of(self, fragment: int) -> Round | None:

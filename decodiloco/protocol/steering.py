@@ -3,12 +3,6 @@
 Settings of merges and of learners apply from the change's round on. The end, the quorum, strikes
 and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
 further round.
-
-`is_recorded` and `on_message` keep the sequence numbers of senders that are not learners, so that
-no message is recorded twice. Each start of an evaluator and each command of an operator is an
-incarnation with a random number. Unlike those of a learner, they have no order, and several may
-send at the same time. What a learner reports about the merged model is numbered here too, apart
-from its other messages.
 """
 
 from __future__ import annotations
@@ -22,18 +16,13 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import with_change, with_checked_values
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS, ramp_values
 from decodiloco.config.table import setting_name
-from decodiloco.protocol import bandwidth
+from decodiloco.protocol import bandwidth, senders
 from decodiloco.protocol.horizon import HISTORY_MB, with_keep_merges
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from streams.errors import ChainBroken, UsageError
 from streams.event_parts import KEPT_MAX, ChangedSetting
 from streams.events import (
-    BuffersStored,
-    EvaluationReported,
-    HardshipInjected,
-    RetentionAsked,
-    RunClosing,
     SettingsChanged,
 )
 from streams.sanitize import describe_first_error
@@ -66,19 +55,6 @@ RAMP_PREFIX = "training.ramp."
 USE_AN_EXPORT = "open a new run with the weights of `replay export`"
 USE_A_FORK = "continue in a fork: `decodiloco fork RUN --name NEW --set KEY=VALUE`"
 
-NonLearnerMessage = (
-    EvaluationReported
-    | BuffersStored
-    | HardshipInjected
-    | RetentionAsked
-    | SettingsChanged
-    | RunClosing
-)
-
-# Every operator command is a new incarnation, so the state needs a limit. It counts all senders
-# together, and the oldest entry is forgotten.
-EARLIER_INCARNATIONS_MAX = 1024
-
 
 def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChanged:
     """An operator's change with its round and the values that follow from it.
@@ -90,10 +66,12 @@ def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChange
     if state.closing is not None:
         raise UsageError(f"the run is {'closed' if state.closed else 'closing'}; {USE_A_FORK}")
     # The ramp is computed here and never taken from the sender, whose view of the run may be old.
-    asked = {each.key: each.value for each in message.values if RAMP_PREFIX not in each.key}
+    asked = {
+        setting.key: setting.value for setting in message.values if RAMP_PREFIX not in setting.key
+    }
     check_changeable(asked)
-    clock = state.step + len(state.rounds), state.tokens  # of the merge of the next round
-    values = with_implied_values(state.config, asked, *clock)
+    merges_before_next_round = state.step + len(state.rounds)
+    values = with_implied_values(state.config, asked, merges_before_next_round, state.tokens)
     # The change must be valid both without and with the automatic changes that are in force.
     for before in (state.config, state.settings):
         _check_values(state, before, values)
@@ -123,7 +101,11 @@ def check_forkable(keys: Collection[str], fixed: tuple[str, ...] = MODEL_KEYS) -
 def with_implied_values(
     run: RunConfig, asked: Mapping[str, Any], step: int, tokens: int
 ) -> dict[str, Any]:
-    """As in a config, a stated H or codec no longer adapts. A new schedule begins with a ramp."""
+    """The settings that were asked for, with those that follow from them.
+
+    As in a config, a stated H or codec no longer adapts. A new schedule begins with a ramp, from
+    the run's clock at `step` merges and `tokens`.
+    """
     implied: dict[str, Any] = {}
     if "inner_steps" in asked:
         implied["adapt.inner_steps_max"] = asked["inner_steps"]
@@ -161,13 +143,14 @@ def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
 
 
 def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
-    values = {each.key: each.value for each in event.values}
+    """Records an operator's values in `steered`, and applies those that hold at once."""
+    values = {setting.key: setting.value for setting in event.values}
     # Stored as `retain --apply` stores it, so that the default of keep_checkpoints stays.
     if values.pop(KEEP_MERGES, None) is not None:
         keep = state.settings_of(event.round).retention.keep_merges
         state = with_keep_merges(state, keep)
     return replace(
-        on_message(state, event),
+        senders.on_message(state, event),
         steered=tuple(sorted((dict(state.steered) | values).items())),
         # An operator's quorum replaces one that quarantines have lowered.
         lowered_quorum=0 if "quorum" in values else state.lowered_quorum,
@@ -175,16 +158,17 @@ def _with_operator_values(state: RunState, event: SettingsChanged) -> RunState:
 
 
 def _check_values(state: RunState, before: RunConfig, values: Mapping[str, str]) -> None:
+    """Raises UsageError if a live run cannot go from the settings `before` to these values."""
     after = with_checked_values(before, values)
     if HISTORY_MB in values and not rules_of(state.rules).rebuilds_versions:
         raise UsageError(f"a run of an earlier release has no {HISTORY_MB}; set {BUDGET}")
     if after.outer.has_auto:
         raise UsageError("`auto` is chosen when a run opens; give a number")
-    for way in ("delta", "fragment"):
-        old, new = getattr(before.codecs, way), getattr(after.codecs, way)
+    for codec in ("delta", "fragment"):
+        old, new = getattr(before.codecs, codec), getattr(after.codecs, codec)
         # Other codecs differ in what learners and the syncer carry from one version to the next.
         if old != new and {old, new} != {"q4", "q2"}:
-            raise UsageError(f"codecs.{way} can only change between q4 and q2; {USE_A_FORK}")
+            raise UsageError(f"codecs.{codec} can only change between q4 and q2; {USE_A_FORK}")
     check_pins(before, after)
     if after.end != before.end:
         check_end(after, state.step, state.tokens, "to end it now, use `decodiloco close`")
@@ -200,23 +184,3 @@ def check_pins(before: RunConfig, after: RunConfig) -> None:
             f"a run of {after.fragments} fragments can have {pins_max} pins. Export the merge or "
             "fork the run instead"
         )
-
-
-def is_recorded(state: RunState, message: NonLearnerMessage) -> bool:
-    """Whether the tape has this message, or a later one of its incarnation."""
-    newest = (message.speaker, *state.speakers.get(message.speaker, (0, 0)))
-    return any(
-        (sender, incarnation) == (message.speaker, message.life) and message.said <= number
-        for sender, incarnation, number in (newest, *state.earlier_incarnations)
-    )
-
-
-def on_message(state: RunState, event: NonLearnerMessage) -> RunState:
-    """Remembers the number of a recorded message."""
-    earlier = state.earlier_incarnations
-    incarnation, number = state.speakers.get(event.speaker, (event.life, 0))
-    if incarnation != event.life and rules_of(state.rules).remembers_earlier_senders:
-        others = (each for each in earlier if each[:2] != (event.speaker, event.life))
-        earlier = (*others, (event.speaker, incarnation, number))[-EARLIER_INCARNATIONS_MAX:]
-    speakers = {**state.speakers, event.speaker: (event.life, event.said)}
-    return replace(state, speakers=speakers, earlier_incarnations=earlier)

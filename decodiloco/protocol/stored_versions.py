@@ -1,4 +1,7 @@
-"""When a fragment's whole state is stored, and which of the stored ones last.
+"""Decides when a fragment's whole state is stored, and which of the stored ones last.
+
+From rules 6 on a merge stores only its change, and a version is rebuilt from the last one that was
+stored *whole*, with its outer momentum.
 
 With N = `store_every_versions`, version v of fragment f is due if N divides v + f, so fragments
 take turns. It is stored beside the later merges. Only the round that would make the next one due
@@ -24,6 +27,7 @@ _NONE_STORED = StoredVersions()
 
 
 def stored_of(state: RunState, fragment: int) -> StoredVersions:
+    """What the tape says about the fragment's whole versions."""
     return state.stored_versions[fragment] if state.stored_versions else _NONE_STORED
 
 
@@ -37,7 +41,10 @@ def is_newest_stored(state: RunState, fragment: int) -> bool:
 
 
 def holds_up_next_round(state: RunState, fragment: int) -> bool:
-    """Whether the next version would be due while the last one is not stored yet."""
+    """Whether the fragment's next round must wait until its due version is stored.
+
+    It must if that round would make another version due.
+    """
     if stored_of(state, fragment).due is None:
         return False
     return _is_scheduled(state, fragment, state.fragments[fragment].version + 1)
@@ -92,7 +99,9 @@ def replaced_by(state: RunState, fragment: int, version: int) -> int:
     """The stored version that this one makes needless, or 0."""
     stored = stored_of(state, fragment)
     before = stored.newest
-    if before is None or before.version >= version or not _keeps_long_history(state):
+    if before is None or before.version >= version:
+        return 0
+    if not _keeps_long_history(state):
         return 0
     is_lasting = (before.version + fragment) % _lasting_versions(state) == 0
     # Below the horizon, the deltas that would rebuild it may be deleted.
@@ -101,7 +110,10 @@ def replaced_by(state: RunState, fragment: int, version: int) -> int:
 
 
 def _keeps_long_history(state: RunState) -> bool:
-    """In a short one, the deltas back to a lasting version would take more than replacing saves."""
+    """Whether the run keeps enough merges to replace stored versions by their successors.
+
+    In a short history, the deltas back to a lasting version would take more than replacing saves.
+    """
     if not state.keep_merges or state.closed is not None:
         return False
     horizon = state.retention.horizon
@@ -112,11 +124,13 @@ def _keeps_long_history(state: RunState) -> bool:
 
 
 def _lasting_versions(state: RunState) -> int:
+    """The number of versions from one lasting version of a fragment to the next."""
     return LASTING_EVERY * state.config.store_every_versions
 
 
 def _is_scheduled(state: RunState, fragment: int, version: int) -> bool:
-    """A closing run stores nothing new, since learners are waiting for the final model."""
+    """Whether it is this version's turn to be stored whole."""
+    # A closing run stores nothing new, since learners are waiting for the final model.
     return state.closing is None and (version + fragment) % state.config.store_every_versions == 0
 
 

@@ -1,4 +1,7 @@
-"""The recipes of a run's versions from its tape, for a store that has lost their reports."""
+"""The recipes of a run's versions from its tape, for a store that has lost their reports.
+
+A *recipe* says how to recompute a version from the previous one; see `decodiloco.merge.recipe`.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +11,8 @@ from functools import cached_property
 
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.recipe import Recipe
-from decodiloco.protocol.commands import merge_order
 from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
@@ -28,6 +31,7 @@ class TapeRecipes:
 
     @cached_property
     def _recipes(self) -> dict[tuple[int, int], Recipe]:
+        """The recipe of every merge on the tape, by fragment and version."""
         recipes = {}
         state = initial_state(self._opening)
         for envelope in self._read_tape():

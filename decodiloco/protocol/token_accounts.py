@@ -1,10 +1,11 @@
 """Accounts for every token that a learner trained, per fragment.
 
-Tokens are numbered by the learner: 1, 2, 3 ... An account keeps unsettled tokens as spans and
-settled ones as totals. The outcome of a token is, in this order:
+Tokens are numbered by the learner: 1, 2, 3 ... A token is *settled* once its outcome is final. An
+account keeps unsettled tokens as *spans*, which are ranges with the same history, and settled ones
+as totals. A delta is named by its position on the tape. The outcome of a token is, in this order:
 
-- merged, if a merged offer covers it;
-- once its work was overwritten, the outcome of the last offer that covered it, or else dropped;
+- merged, if a merged delta covers it;
+- once its work was overwritten, the outcome of the last delta that covered it, or else dropped;
 - lost, if the incarnation that trained it ended;
 - open.
 """
@@ -26,14 +27,14 @@ TOKEN_OUTCOMES: tuple[TokenOutcome, ...] = (
     "dropped",
     "lost",
 )
-_OUTCOME_INDEX = {fate: place for place, fate in enumerate(TOKEN_OUTCOMES)}
+_OUTCOME_INDEX = {outcome: index for index, outcome in enumerate(TOKEN_OUTCOMES)}
 
 
 class TokenSpan(Value):
     """Tokens `begin + 1 .. end`, which share the same history.
 
-    `offer` is the position of the pending offer that covers them, or 0. `fate` is the outcome of
-    the last settled offer that covered them, and `by` its position if it is newer than the pending
+    `offer` is the position of the pending delta that covers them, or 0. `fate` is the outcome of
+    the last settled delta that covered them, and `by` its position if it is newer than the pending
     one. `gone` says how their work left the live parameters; empty if it did not.
     """
 
@@ -49,7 +50,7 @@ class TokenSpan(Value):
         """The final outcome, or None if it can still change."""
         if self.gone == "merged":
             return "merged"
-        # Work in the live parameters can be submitted again, and a pending offer can be merged.
+        # Work in the live parameters can be submitted again, and a pending delta can be merged.
         if self.gone == "" or self.offer:
             return None
         if self.gone == "died":
@@ -60,33 +61,37 @@ class TokenSpan(Value):
 class FragmentAccount(Value):
     """A learner's tokens for one fragment."""
 
-    merged_step: int = 0  # its step in the last merged offer; no offer may begin before it
+    merged_step: int = 0  # its step in the last merged delta; no delta may begin before it
     settled_tokens: int = 0  # tokens up to here are only counted, which keeps the account small
     counts: tuple[int, ...] = (0,) * len(TOKEN_OUTCOMES)  # of those, in the order of TOKEN_OUTCOMES
     spans: tuple[TokenSpan, ...] = ()  # the tokens after them, without gaps
 
-    def with_offer(self, begin: int, end: int, position: int) -> FragmentAccount:
-        """Records an admitted offer at `position` that covers tokens begin + 1 .. end."""
+    def with_delta(self, begin: int, end: int, position: int) -> FragmentAccount:
+        """Records an admitted delta at `position` that covers tokens begin + 1 .. end."""
         if begin == self._last_known_token and begin < end:  # the common case: only new tokens
             return replace(self, spans=(*self.spans, TokenSpan(begin, end, position)))
         return self._update_spans(begin, end, lambda span: replace(span, offer=position))
 
     def with_refusal(self, begin: int, end: int, position: int) -> FragmentAccount:
-        """Records a refused offer; a pending offer for the same tokens can still be merged."""
+        """Records a refused delta; a pending delta for the same tokens can still be merged."""
         return self._update_spans(
             begin, end, lambda span: replace(span, fate="refused", by=position if span.offer else 0)
         )
 
-    def settle(self, offer: int, fate: TokenOutcome, learner_step: int = 0) -> FragmentAccount:
-        """Settles a pending offer as merged, left out or superseded."""
-        step = max(self.merged_step, learner_step) if fate == "merged" else self.merged_step
-        if fate == "merged" and len(self.spans) == 1 and self.spans[0].offer == offer:
-            return self._settle_up_to("merged", self.spans[0].end, step)
-        return self._compact([_settle_span(span, offer, fate) for span in self.spans], step)
+    def settle(
+        self, position: int, outcome: TokenOutcome, learner_step: int = 0
+    ) -> FragmentAccount:
+        """Settles the pending delta at `position` as merged, left out or superseded."""
+        step = self.merged_step
+        if outcome == "merged":
+            step = max(step, learner_step)
+            if len(self.spans) == 1 and self.spans[0].offer == position:  # the common case
+                return self._settle_up_to("merged", self.spans[0].end, step)
+        return self._compact([_settle_span(span, position, outcome) for span in self.spans], step)
 
-    def with_adoption(self, tokens: int) -> FragmentAccount:
+    def with_overwrite(self, tokens: int) -> FragmentAccount:
         """Records that a merged version overwrote all work up to this token."""
-        if not self.spans and tokens > self.settled_tokens:  # the common case: no offer
+        if not self.spans and tokens > self.settled_tokens:  # the common case: no delta
             return self._settle_up_to("dropped", tokens, self.merged_step)
         return self._update_spans(
             self.settled_tokens,
@@ -101,15 +106,15 @@ class FragmentAccount(Value):
             trained,
             lambda span: span if span.gone else replace(span, gone="died"),
         )
-        # A refused offer can reach beyond `trained`, and the next incarnation uses those token
+        # A refused delta can reach beyond `trained`, and the next incarnation uses those token
         # numbers again.
         kept = [span for span in account.spans if span.end <= trained]
         return account._compact(kept, account.merged_step)
 
     def last_taken_token(self, merging: Collection[int]) -> int:
-        """The last token that is settled, merged, or in one of the `merging` offers.
+        """The last token that is settled, merged, or in one of the `merging` deltas.
 
-        A valid offer begins after it, so that no token is merged twice.
+        A valid delta begins after it, so that no token is merged twice.
         """
         ends = [span.end for span in self.spans if span.gone == "merged" or span.offer in merging]
         return max(self.settled_tokens, *ends) if ends else self.settled_tokens
@@ -132,23 +137,24 @@ class FragmentAccount(Value):
         """The last token that is settled or in a span."""
         return self.spans[-1].end if self.spans else self.settled_tokens
 
-    def _settle_up_to(self, fate: TokenOutcome, end: int, merged_step: int) -> FragmentAccount:
+    def _settle_up_to(self, outcome: TokenOutcome, end: int, merged_step: int) -> FragmentAccount:
         """Settles all unsettled tokens up to `end` with this outcome."""
         counts = list(self.counts)
-        counts[_OUTCOME_INDEX[fate]] += end - self.settled_tokens
+        counts[_OUTCOME_INDEX[outcome]] += end - self.settled_tokens
         return FragmentAccount(merged_step, end, tuple(counts), ())
 
-    def _update_spans(self, begin: int, end: int, paint: SpanUpdate) -> FragmentAccount:
+    def _update_spans(self, begin: int, end: int, update: SpanUpdate) -> FragmentAccount:
+        """Applies `update` to the tokens begin + 1 .. end, except the settled and merged ones."""
         begin = max(begin, self.settled_tokens)
         if end <= begin:
             return self
 
-        def painted(span: TokenSpan) -> TokenSpan:
+        def updated(span: TokenSpan) -> TokenSpan:
             inside = begin <= span.begin and span.end <= end
-            return paint(span) if inside and span.gone != "merged" else span
+            return update(span) if inside and span.gone != "merged" else span
 
         return self._compact(
-            [painted(span) for span in self._split_at(begin, end)], self.merged_step
+            [updated(span) for span in self._split_at(begin, end)], self.merged_step
         )
 
     def _split_at(self, begin: int, end: int) -> Iterator[TokenSpan]:
@@ -165,9 +171,11 @@ class FragmentAccount(Value):
         done = 0
         while done < len(spans) and spans[done].settled_outcome is not None:
             done += 1
-        counts, settled_tokens = self.counts, self.settled_tokens
+        counts = self.counts
+        settled_tokens = self.settled_tokens
         if done:
-            counts, settled_tokens = _add_counts(counts, spans[:done]), spans[done - 1].end
+            counts = _add_counts(counts, spans[:done])
+            settled_tokens = spans[done - 1].end
         rest = _join_equal_spans(spans[done:])
         assert not rest or rest[0].begin == settled_tokens, "an account has a gap"
         return FragmentAccount(merged_step, settled_tokens, counts, rest)
@@ -182,16 +190,18 @@ def _add_counts(counts: Iterable[int], settled: Iterable[TokenSpan]) -> tuple[in
     return tuple(sums)
 
 
-def _settle_span(span: TokenSpan, offer: int, fate: TokenOutcome) -> TokenSpan:
-    if span.offer != offer:
+def _settle_span(span: TokenSpan, position: int, outcome: TokenOutcome) -> TokenSpan:
+    """The span after the delta at `position` was settled; unchanged if that does not cover it."""
+    if span.offer != position:
         return span
-    if fate == "merged":
+    if outcome == "merged":
         return replace(span, offer=0, gone="merged")
-    # The last offer decides the outcome, and a refused one may be newer than the one settled here.
-    return replace(span, offer=0, fate=fate if offer > span.by else span.fate, by=0)
+    # The last delta decides the outcome, and a refused one may be newer than the one settled here.
+    return replace(span, offer=0, fate=outcome if position > span.by else span.fate, by=0)
 
 
 def _split_span(span: TokenSpan, borders: tuple[int, ...]) -> Iterator[TokenSpan]:
+    """The pieces of a span, cut at those of the ascending `borders` that lie inside it."""
     for border in borders:
         if span.begin < border < span.end:
             yield replace(span, end=border)
@@ -200,6 +210,7 @@ def _split_span(span: TokenSpan, borders: tuple[int, ...]) -> Iterator[TokenSpan
 
 
 def _join_equal_spans(spans: list[TokenSpan]) -> tuple[TokenSpan, ...]:
+    """Joins adjacent spans that have the same history."""
     if len(spans) < 2:
         return tuple(spans)
     kept: list[TokenSpan] = []

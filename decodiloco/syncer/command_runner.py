@@ -35,9 +35,9 @@ from decodiloco.protocol.commands import (
     StoreSnapshot,
     StoreVersion,
     SweepStore,
-    merge_order,
 )
 from decodiloco.protocol.draft_events import EventDraft
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import is_newest_stored

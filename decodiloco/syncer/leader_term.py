@@ -27,12 +27,8 @@ from decodiloco.protocol.commands import (
     StoreVersion,
     pending_commands,
 )
-from decodiloco.protocol.draft_events import (
-    EventDraft,
-    InvalidMessageCounter,
-    TapeWriter,
-    plan_batch,
-)
+from decodiloco.protocol.draft_events import EventDraft, TapeWriter, plan_batch
+from decodiloco.protocol.invalid_messages import InvalidMessageCounter
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import is_newest_stored, stored_of
 from decodiloco.store.run.sweep import UploadCleaner

@@ -30,7 +30,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.merge.order import StoredMerge
 from decodiloco.merge.patch import RESIDUAL_CODEC
-from decodiloco.protocol.offer_gates import payload_bytes
+from decodiloco.protocol.delta_checks import payload_bytes
 from decodiloco.protocol.state import Round
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.run.opening import Opening

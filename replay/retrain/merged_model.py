@@ -14,7 +14,7 @@ from decodiloco.learner.tensors.anchors import Arrays
 from decodiloco.merge.fragment import merge_fragment
 from decodiloco.merge.order import AbandonedMerge, Contribution, MergedFragment, MergeOrder
 from decodiloco.merge.versions import VersionReader
-from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.state import RunState
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobReader, Part, check_range

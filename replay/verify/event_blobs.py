@@ -12,7 +12,7 @@ from decodiloco.merge.gates import CORRUPT, MISSING
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.order import MergeOrder
 from decodiloco.merge.versions import VersionReader
-from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of

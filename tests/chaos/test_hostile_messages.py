@@ -16,7 +16,7 @@ import pytest
 
 from decodiloco.fragments.schedule import fragment_of_round
 from decodiloco.merge.report import decode_report
-from decodiloco.protocol.draft_events import INVALID_MESSAGES_SECONDS
+from decodiloco.protocol.invalid_messages import INVALID_MESSAGES_SECONDS
 from decodiloco.store.blobs import read_small
 from decodiloco.store.keys import key_of_offer, report_key
 from streams.codec import decode_message, encode_event

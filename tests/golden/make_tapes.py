@@ -27,7 +27,7 @@ from decodiloco.connect.close import close_run
 from decodiloco.connect.run_connection import resolve_run
 from decodiloco.merger.request import encode_order
 from decodiloco.process.progress import ignore_progress
-from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RULES_VERSION
 from replay.state.checked_fold import fold_checked

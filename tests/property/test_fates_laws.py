@@ -46,7 +46,7 @@ class AccountPair:
         if refused:
             self.account = self.account.with_refusal(begin, end, self.position)
         else:
-            self.account = self.account.with_offer(begin, end, self.position)
+            self.account = self.account.with_delta(begin, end, self.position)
         for token in self.tokens[begin:end]:
             if not any(fate == "merged" for _, fate in token.covered):
                 token.covered.append((self.position, "refused" if refused else None))
@@ -67,7 +67,7 @@ class AccountPair:
             ]
 
     def adopt(self) -> None:
-        self.account = self.account.with_adoption(len(self.tokens))
+        self.account = self.account.with_overwrite(len(self.tokens))
         for token in self.tokens:
             token.gone = token.gone or "overwritten"
         self.anchor = len(self.tokens)

@@ -25,9 +25,9 @@ from decodiloco.learner.checkpoint.format import NESTING_MAX, NOTES_BYTES_MAX
 from decodiloco.learner.ranks import wire
 from decodiloco.learner.ranks.wire import MESSAGE_BYTES_MAX
 from decodiloco.operate.keys import KeyRequest, make_keys
-from decodiloco.protocol import offer_gates
+from decodiloco.protocol import delta_checks
 from decodiloco.protocol.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
-from decodiloco.protocol.draft_events import INVALID_MESSAGES_SECONDS, SUBJECTS_MAX
+from decodiloco.protocol.invalid_messages import INVALID_MESSAGES_SECONDS, SUBJECTS_MAX
 from decodiloco.session.data_order import STATE_BYTES_MAX
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import KEY_BYTES_MAX, SMALL_BYTES_MAX, checked_key, read_small
@@ -251,8 +251,8 @@ LIMITS: tuple[Limit, ...] = (
           "SENDERS_MAX", "has heard 1024 speakers", _senders),
     Limit("a heartbeat", HEARTBEAT_BYTES_MAX, "bytes", "HEARTBEAT_BYTES_MAX", "ignored",
           _heartbeat),
-    Limit("a delta, beyond its fragment's elements", offer_gates.HEADER_BYTES_MAX, "bytes",
-          "offer_gates.HEADER_BYTES_MAX", "^size ", _offer_bytes),
+    Limit("a delta, beyond its fragment's elements", delta_checks.HEADER_BYTES_MAX, "bytes",
+          "delta_checks.HEADER_BYTES_MAX", "^size ", _offer_bytes),
     Limit("the header of a blob of tensors", HEADER_BYTES_MAX, "bytes", "HEADER_BYTES_MAX",
           "a header of", _header_bytes, LENGTH_BYTES),
     Limit("tensors in a blob", TENSORS_MAX, "", "TENSORS_MAX", "too many tensors", _tensors),

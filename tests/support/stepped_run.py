@@ -32,11 +32,11 @@ from decodiloco.protocol.commands import (
     MergeFragment,
     OpenRound,
     StoreVersion,
-    merge_order,
     pending_commands,
 )
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.state import RULES_VERSION, RunState
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobStore

@@ -7,7 +7,7 @@ from decodiloco.connect import tape_check
 from decodiloco.health.waits import DenialLimit
 from decodiloco.merge import limits
 from decodiloco.merge.limits import WindowNorms
-from decodiloco.protocol import commands, offer_gates, rounds
+from decodiloco.protocol import commands, delta_checks, penalties
 from decodiloco.syncer import leader_term, service
 from streams.errors import TransientError
 from tests.simulation.bugs.registry import after, around, bug, constant
@@ -75,15 +75,15 @@ def loss_is_judged():
     """Gates: an offer whose loss is NaN is refused under rules 2."""
 
     def wrong(state, *rest):
-        return offer_gates._check_loss(replace(state, rules=1), *rest)
+        return delta_checks._check_loss(replace(state, rules=1), *rest)
 
-    yield offer_gates, "GATES", (*offer_gates.GATES, wrong)
+    yield delta_checks, "CHECKS", (*delta_checks.CHECKS, wrong)
 
 
 @bug("state as told", reference_fold=False)
 def same_work_struck_again():
     """Strikes: each offer of one bad stretch is another strike."""
-    yield constant(rounds, "_is_new_stretch", True)
+    yield constant(penalties, "_is_new_stretch", True)
 
 
 @bug(STRIKES, reference_fold=False)

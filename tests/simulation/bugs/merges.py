@@ -9,9 +9,8 @@ from decodiloco.merge import direction, gates, merge_pass, tensor_compiled
 from decodiloco.merge.order import MergedFragment
 from decodiloco.merger import request as merge_request
 from decodiloco.merger import service as jobs
-from decodiloco.protocol import commands, draft_events, machine, rounds
-from decodiloco.protocol import commands as merge_inputs
-from decodiloco.protocol.rounds import STRIKE_POINTS
+from decodiloco.protocol import commands, draft_events, machine, merge_input, rounds
+from decodiloco.protocol.penalties import STRIKE_POINTS
 from tests.simulation.bugs.registry import after, around, bug, constant, given
 
 WRONG_RESULT = "merged from these bytes"
@@ -24,7 +23,7 @@ def weight_of_steps():
     def wrong(contribution, state, round_, offer):
         return replace(contribution(state, round_, offer), tokens=offer.learner_step)
 
-    yield around(merge_inputs, "_contribution", wrong)
+    yield around(merge_input, "_contribution", wrong)
 
 
 @bug(WRONG_RESULT)
@@ -131,4 +130,4 @@ def one_takes_the_batch():
 @bug("stale verdicts are rare", faults=(), rules_min=5)
 def ages_are_ignored():
     """The direction gate lets deltas outvote one of another age."""
-    yield constant(rounds, "_unlike_offers", ())
+    yield constant(rounds, "_unlike_deltas", ())

@@ -5,15 +5,19 @@ from dataclasses import replace
 from decodiloco.learner.machine import commands, outbox, rounds
 from decodiloco.learner.machine import rounds as versions
 from decodiloco.learner.machine.state import FragmentCopy
-from decodiloco.protocol import admission, draft_events, machine, offer_gates
+from decodiloco.protocol import admission, delta_checks, draft_events, machine
 from decodiloco.protocol.admission import Admitted
 from decodiloco.syncer import follower
 from tests.simulation.bugs.registry import after, around, bug, constant, given, updated
 
 
-def without_gates(*names):
-    removed = [getattr(offer_gates, f"_check_{name}") for name in names]
-    return offer_gates, "GATES", tuple(gate for gate in offer_gates.GATES if gate not in removed)
+def without_checks(*names):
+    removed = [getattr(delta_checks, f"_check_{name}") for name in names]
+    return (
+        delta_checks,
+        "CHECKS",
+        tuple(check for check in delta_checks.CHECKS if check not in removed),
+    )
 
 
 def joins_with(**fields):
@@ -31,7 +35,7 @@ def without_cursors(state):
 @bug("steps once")
 def no_overlap_gate():
     """Learners offer merged work again, and it is admitted."""
-    yield without_gates("overlap")
+    yield without_checks("overlap")
     yield constant(commands, "_is_free", True)
     yield constant(rounds, "_overlaps", False)
 
@@ -79,13 +83,13 @@ def any_incarnation_sends():
 @bug("base is real")
 def staleness_unchecked():
     """An offer may be any number of versions behind."""
-    yield without_gates("staleness")
+    yield without_checks("staleness")
 
 
 @bug("base is real", rules_min=3)
 def staleness_unexplained():
     """Every offer gets the allowance of the slowest line, whatever its learner's times."""
-    yield given(offer_gates, "staleness_limit", "delay_seconds", lambda _: 1e9)
+    yield given(delta_checks, "staleness_limit", "delay_seconds", lambda _: 1e9)
 
 
 @bug("offers well formed", rules_min=3)
@@ -129,7 +133,7 @@ def a_token_too_many():
     """Learners offer one token more than they trained, and admission does not count."""
     tokens = property(lambda copy: copy.tokens_trained - copy.base.tokens_trained + 1)
     yield FragmentCopy, "tokens", tokens
-    yield without_gates("counters", "adoptions", "held_adoptions", "overlap")
+    yield without_checks("counters", "applied_versions", "held_versions", "overlap")
 
 
 @bug("letters once", reference_fold=False)
@@ -160,8 +164,8 @@ def adopts_backwards():
         return replace(state, adoptions=tuple(old))
 
     yield after(versions, "on_versions_applied", change)
-    yield without_gates("adoptions", "base")
-    yield constant(offer_gates, "_check_adoptions", None)  # a leave is checked by it too
+    yield without_checks("applied_versions", "base")
+    yield constant(delta_checks, "_check_applied_versions", None)  # a leave is checked by it too
 
 
 @bug("residuals once")

@@ -75,7 +75,7 @@ def fates_twice():
 def overwritten_too_late():
     """An adoption overwrites all work except its last token."""
     yield around(
-        FragmentAccount, "with_adoption", lambda adopt, self, n: adopt(self, max(0, n - 1))
+        FragmentAccount, "with_overwrite", lambda adopt, self, n: adopt(self, max(0, n - 1))
     )
 
 

@@ -9,10 +9,10 @@ from decodiloco.merge.order import StoredMerge
 from decodiloco.protocol import (
     bandwidth,
     commands,
+    delta_checks,
     draft_events,
-    offer_gates,
-    offers,
     pace,
+    pending_deltas,
     quorum,
     rounds,
 )
@@ -81,8 +81,8 @@ def refused_counts():
             return WindowDecision("later", "grace ended", 0, decision.missed)
         return decision
 
-    yield around(offer_gates, "refusal_reason", refuse_round_three)
-    yield around(offers, "on_delta_refused", remember)
+    yield around(delta_checks, "refusal_reason", refuse_round_three)
+    yield around(pending_deltas, "on_delta_refused", remember)
     yield around(commands, "decide_window", wrong)
 
 
@@ -96,7 +96,7 @@ def contribution_merged_twice():
         state = settle(state, fates)
         return replace(state, offers=PendingOffers({**state.offers, **merged}))
 
-    yield around(offers, "settle_offers", wrong)
+    yield around(pending_deltas, "settle_deltas", wrong)
 
 
 @bug("window by position")
@@ -150,7 +150,9 @@ def abandoned_forgets():
         fragment = state.rounds[event.round].fragment
         state = fold(state, event)
         waiting = state.waiting_offers(fragment)
-        return offers.settle_offers(state, [(offer.position, "left_out") for offer in waiting])
+        return pending_deltas.settle_deltas(
+            state, [(offer.position, "left_out") for offer in waiting]
+        )
 
     yield around(rounds, "on_merge_abandoned", wrong)
 
@@ -158,7 +160,7 @@ def abandoned_forgets():
 @bug("state as told")
 def superseded_stays():
     """An older offer of the same learner keeps waiting."""
-    yield offers, "supersede_offers", lambda state, *_: state
+    yield pending_deltas, "supersede_deltas", lambda state, *_: state
 
 
 @bug("closed as it stood")

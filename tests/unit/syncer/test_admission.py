@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage, admit
-from decodiloco.protocol.offer_gates import payload_bytes
+from decodiloco.protocol.delta_checks import payload_bytes
 from streams.envelope import Source
 from streams.inbox import InboxMessage
 from tests.support.builders import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from decodiloco.protocol.commands import merge_order
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.shares import EXPECTED_VERSIONS_MAX, participation_of
 from streams.value import replace
 from tests.support.syncer_driver import with_learners

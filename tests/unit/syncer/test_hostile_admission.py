@@ -11,13 +11,11 @@ from decodiloco.merge.order import AbandonedMerge
 from decodiloco.protocol import admission
 from decodiloco.protocol.admission import Admitted, InvalidMessage
 from decodiloco.protocol.commands import MergeFragment
-from decodiloco.protocol.draft_events import (
+from decodiloco.protocol.draft_events import LEFT_OUT_MAX, SUPERSEDED_MAX, from_merge
+from decodiloco.protocol.invalid_messages import (
     INVALID_MESSAGES_SECONDS,
-    LEFT_OUT_MAX,
     SUBJECTS_MAX,
-    SUPERSEDED_MAX,
     InvalidMessageCounter,
-    from_merge,
 )
 from decodiloco.protocol.pace import pace_of
 from decodiloco.protocol.state import TOKENS_MAX

@@ -19,9 +19,10 @@ from decodiloco.protocol.bandwidth import (
     fit_line,
     model_bytes,
 )
-from decodiloco.protocol.commands import ChangeSettings, CloseWindow, merge_order
+from decodiloco.protocol.commands import ChangeSettings, CloseWindow
 from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
 from decodiloco.protocol.machine import fold, initial_state
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.pace import pace_of
 from replay.errors import Differs
 from replay.goodput.synthetic_cluster import SyntheticCluster, SyntheticLine

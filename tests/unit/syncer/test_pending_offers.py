@@ -26,7 +26,7 @@ def test_pending_offers_match_a_dict(steps):
         before.append((offers, dict(plain)))
         if adds or not plain:
             plain[position] = offer(position, fragment)
-            offers = offers.with_offer(plain[position])
+            offers = offers.with_delta(plain[position])
         else:
             removed = [each for each in plain.values() if each.fragment <= fragment]
             plain = {key: each for key, each in plain.items() if each not in removed}

@@ -8,8 +8,9 @@ import pytest
 
 from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.admission import Ignored
-from decodiloco.protocol.commands import CloseWindow, DeclareLost, merge_order
-from decodiloco.protocol.rounds import STRIKE_POINTS
+from decodiloco.protocol.commands import CloseWindow, DeclareLost
+from decodiloco.protocol.merge_input import merge_order
+from decodiloco.protocol.penalties import STRIKE_POINTS
 from decodiloco.protocol.state import PendingOffers
 from replay.errors import InvariantBroken
 from replay.invariants.ledger import Ledger

@@ -9,8 +9,9 @@ import pytest
 
 from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.monitor.status.describe import describe
-from decodiloco.protocol.commands import ChangeQuorum, merge_order
+from decodiloco.protocol.commands import ChangeQuorum
 from decodiloco.protocol.draft_events import MeasuredWaits, from_timed_command
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from replay.diff.comparison import field_changes
 from replay.errors import Differs, InvariantBroken

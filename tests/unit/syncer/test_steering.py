@@ -8,7 +8,8 @@ from decodiloco.config.changes import as_text, parse_assignments
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.errors import ConfigInvalid
 from decodiloco.protocol.admission import Admitted, Ignored, InvalidMessage
-from decodiloco.protocol.commands import BeginClosing, CloseWindow, merge_order
+from decodiloco.protocol.commands import BeginClosing, CloseWindow
+from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged

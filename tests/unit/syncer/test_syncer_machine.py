@@ -11,7 +11,7 @@ import pytest
 from decodiloco.protocol.commands import CloseRun, CloseWindow
 from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.machine import fold, initial_state
-from decodiloco.protocol.offers import UNREPORTED_MAX
+from decodiloco.protocol.pending_deltas import UNREPORTED_MAX
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
 from streams.codec import make_envelope
 from streams.envelope import Source
