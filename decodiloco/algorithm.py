@@ -108,7 +108,9 @@ def token_weight(delta: Delta, version: int, paper: bool) -> float:
 
 
 def radial_directional(deltas: Tensor, w: Tensor, paper: bool) -> Tensor:
-    """The mean direction, at the mean length (section D.2). At scale: decodiloco/merge/plan.py.
+    """The mean direction, at the mean length (section D.2).
+
+    At scale: decodiloco/merge/radial_directional.py.
 
     `deltas` are stacked, and Σ w = 1. They are nearly orthogonal, so their plain mean would shrink
     like 1 / √M. The paper averages unit vectors; our default lets a longer delta count for more.

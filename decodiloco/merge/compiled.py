@@ -34,7 +34,7 @@ def sum_tile(
     """
     whole = len(out) // BLOCK_ELEMENTS * BLOCK_ELEMENTS
     if whole:
-        addresses = np.array([each.ctypes.data for each in parts], np.uint64)
+        addresses = np.array([part.ctypes.data for part in parts], np.uint64)
         sum_blocks(addresses, parts[0].itemsize, scales, unit_scales, momentum, out, table)
     if whole < len(out):
         rests = np.array([part[whole:] for part in parts])

@@ -21,7 +21,7 @@ DEFAULT_THREADS_MAX = 16
 
 
 def merge_threads(here: HereConfig) -> int:
-    """Each merge may use all cores, since it often is the only one."""
+    """The threads of one merge: by default all cores, since it often is the only one running."""
     is_stated = "threads" in here.model_fields_set
     return here.threads if is_stated else min(usable_cores(), DEFAULT_THREADS_MAX)
 
@@ -61,6 +61,7 @@ class ComputeSlots:
             raise asyncio.CancelledError
 
     def _acquire(self) -> None:
+        """Takes a free slot, or waits until one is handed over, in the order of arrival."""
         with self._lock:
             if self._free:
                 self._free -= 1
@@ -70,6 +71,7 @@ class ComputeSlots:
         self._wait(turn, None)
 
     def _release(self) -> None:
+        """Hands the slot to the job that has waited longest, or else frees it."""
         with self._lock:
             if self._queue:
                 self._queue.popleft().set_result(None)

@@ -1,4 +1,4 @@
-"""Which delta points elsewhere than the others: mean cosines, and the verdict from them.
+"""Finds the delta that points elsewhere than the others, from mean cosines (its *agreement*).
 
 Every learner counts once, whatever its weight: otherwise one that reports many tokens would set the
 direction that all are compared with. Over the whole fragment, for n deltas Δ_m:
@@ -33,7 +33,8 @@ from decodiloco.exact import (
     ordered_sum,
     to_float32,
 )
-from decodiloco.merge.plan import COHORT_SIZE_MIN, NORM_MIN
+from decodiloco.merge.plan import COHORT_SIZE_MIN
+from decodiloco.merge.radial_directional import NORM_MIN
 from streams.value import Value
 
 COHORT_COSINE_MIN = 0.1  # if the others agree less, they show no common direction
@@ -89,7 +90,8 @@ class DirectionSummer:
     def add_tile(self, parts: Sequence[Floats], momentum: Floats | None) -> None:
         """Add the same tile of every delta, and of the momentum if it takes part."""
         size = len(parts[0])
-        total, scratch = self._sum[:size], self._scratch
+        total = self._sum[:size]
+        scratch = self._scratch
         for index, (part, scale) in enumerate(zip(parts, self._unit_scales, strict=True)):
             if index == 0:
                 np.multiply(part, scale, out=total, dtype=np.float64)
@@ -155,8 +157,8 @@ def compute_agreements(
         return (None,) * len(owns)
     pairs_of_others = (count - 1) * (count - 2) / 2
     return tuple(
-        Agreement(own / (count - 1), (pairs - own) / pairs_of_others) if counts else None
-        for own, counts in zip(owns, has_direction, strict=True)
+        Agreement(own / (count - 1), (pairs - own) / pairs_of_others) if is_compared else None
+        for own, is_compared in zip(owns, has_direction, strict=True)
     )
 
 
@@ -169,16 +171,17 @@ def find_outlier(
     `elements` numbers. Of several, the one with the least `own` is returned. `limits` has one value
     per delta; if the momentum is the outlier, no delta is.
     """
-    least = _cohort_cosine_min(len(agreements) > len(limits), elements)
+    has_momentum = len(agreements) > len(limits)
+    rest_min = _cohort_cosine_min(has_momentum, elements)
     with_momentum = (*limits, max(limits))
     outliers = [
         (agreement.own, index)
         for index, (agreement, limit) in enumerate(zip(agreements, with_momentum, strict=False))
-        if agreement is not None
-        and agreement.rest >= least
-        and agreement.own < limit * agreement.rest
+        if agreement is not None and _stands_out(agreement, limit, rest_min)
     ]
-    index = min(outliers)[1] if outliers else len(limits)
+    if not outliers:
+        return None
+    _, index = min(outliers)
     return index if index < len(limits) else None
 
 
@@ -186,14 +189,18 @@ def find_suspects(
     agreements: Sequence[Agreement | None], deltas: int, elements: int
 ) -> tuple[int, ...]:
     """The indices of deltas that agree with the others no more than random ones would."""
-    least = _cohort_cosine_min(len(agreements) > deltas, elements)
+    has_momentum = len(agreements) > deltas
+    rest_min = _cohort_cosine_min(has_momentum, elements)
     return tuple(
         index
         for index, agreement in enumerate(agreements[:deltas])
-        if agreement is not None
-        and agreement.rest >= least
-        and agreement.own < SUSPECT_FRACTION * agreement.rest
+        if agreement is not None and _stands_out(agreement, SUSPECT_FRACTION, rest_min)
     )
+
+
+def _stands_out(agreement: Agreement, limit: float, rest_min: float) -> bool:
+    """Whether the others have a common direction, and this vector has less than `limit` of it."""
+    return agreement.rest >= rest_min and agreement.own < limit * agreement.rest
 
 
 def is_exclusion_allowed(deltas: int, left_out: int, with_momentum: bool) -> bool:
@@ -202,5 +209,6 @@ def is_exclusion_allowed(deltas: int, left_out: int, with_momentum: bool) -> boo
 
 
 def _cohort_cosine_min(with_momentum: bool, elements: int) -> float:
+    """The least mean cosine at which the other vectors count as having a common direction."""
     least = max(COHORT_COSINE_MIN, CHANCE_DEVIATIONS / math.sqrt(elements))
     return max(MOMENTUM_COSINE_MIN, least) if with_momentum else least

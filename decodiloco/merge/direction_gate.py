@@ -1,4 +1,8 @@
-"""Which deltas of a window are suspect for their direction, and which one is left out.
+"""Decides which deltas of a merge are suspect for their direction, and which one is left out.
+
+A delta's *agreement* (`decodiloco.merge.direction`) is its mean cosine with the others (`own`), and
+theirs among each other (`rest`). A *suspect* delta agrees no more than a random one would. It is
+merged, but counts against its learner, which becomes *distrusted* after too many of them.
 
 `looks_trained` tells a trained delta from a random one without comparing it with any other. The
 gradient of a matrix is a sum of outer products, and a few of them dominate. So the signs of its
@@ -34,7 +38,8 @@ USUAL_LENGTH_MAX = 3.0
 
 # A matrix with a shorter side has too few signs to show a pattern. Rows are compared in pairs, so
 # the cost grows with the square of their number.
-SIDE_MIN, ROWS_MAX = 4, 64
+SIDE_MIN = 4
+ROWS_MAX = 64
 # To look trained, the signs must be correlated this much more than random ones. In a large matrix
 # even a negligible pattern would exceed chance.
 EXCESS_MIN = 0.25
@@ -43,13 +48,13 @@ CHANCE_DEVIATIONS = 6.0
 
 
 class DirectionVerdict(Value):
-    """The indices of the suspect deltas (`doubted`), and of the one to exclude.
+    """The indices of the suspect deltas, and of the one to exclude.
 
     Only the worst outlier is named: it lowers the agreement of all others, which are judged again.
     """
 
     agreements: Sequence[Agreement | None] = ()
-    doubted: tuple[int, ...] = ()
+    suspects: tuple[int, ...] = ()
     outlier: int | None = None
 
 
@@ -59,29 +64,37 @@ def judge_directions(
     agreements: Sequence[Agreement | None],
     looks_trained: Callable[[int], bool],
 ) -> DirectionVerdict:
-    """A delta is excluded if it opposes the others, or if it is both suspect and distrusted."""
-    if (tolerance := order.settings.direction) is None:
+    """Names the suspect deltas, and the one to exclude.
+
+    A delta is excluded if it opposes the others, or if it is both suspect and distrusted.
+    """
+    tolerance = order.settings.direction
+    if tolerance is None:
         return DirectionVerdict(agreements)
-    offers = limits.work.contributions
-    doubted = list(direction.find_suspects(agreements, len(offers), order.elements))
-    thresholds = [SUSPECT_FRACTION if offer.distrusted else -tolerance for offer in offers]
-    for at, agreement in enumerate(agreements):
-        if agreement is None or at not in doubted or not rules_of(order.rules).compares_like_work:
-            continue
-        # A delta that does not oppose the others is cleared if there is an innocent explanation:
-        # sparse deltas may have no element in common, or its learner has different data. A
-        # threshold of -inf means that it cannot be the outlier.
-        if agreement.own >= -tolerance * agreement.rest and (
-            not limits.activity.is_dense
-            or (_is_only_orthogonal(limits, at, agreement) and looks_trained(at))
-        ):
-            doubted.remove(at)
-            thresholds[at] = -math.inf
-        elif not (offers[at].distrusted or _is_harmful(order, agreement)):
+    contributions = limits.work.contributions
+    suspects = list(direction.find_suspects(agreements, len(contributions), order.elements))
+    # A delta is an outlier if own < threshold · rest, so one with -inf cannot be.
+    thresholds = [SUSPECT_FRACTION if delta.distrusted else -tolerance for delta in contributions]
+
+    def has_innocent_cause(index: int, agreement: Agreement) -> bool:
+        """Sparse deltas may have no element in common, or its learner has different data."""
+        if not limits.activity.is_dense:
+            return True
+        return _is_only_orthogonal(limits, index, agreement) and looks_trained(index)
+
+    reviewed = tuple(suspects) if rules_of(order.rules).compares_like_work else ()
+    for index in reviewed:
+        agreement = agreements[index]
+        assert agreement is not None, "a suspect delta was compared"
+        is_tolerated = agreement.own >= -tolerance * agreement.rest
+        if is_tolerated and has_innocent_cause(index, agreement):
+            suspects.remove(index)
+            thresholds[index] = -math.inf
+        elif not (contributions[index].distrusted or _is_harmful(order, agreement)):
             # It stays suspect, so only repeated evidence gets it excluded.
-            thresholds[at] = -math.inf
+            thresholds[index] = -math.inf
     outlier = direction.find_outlier(agreements, thresholds, order.elements)
-    return DirectionVerdict(agreements, tuple(doubted), outlier)
+    return DirectionVerdict(agreements, tuple(suspects), outlier)
 
 
 def _is_harmful(order: MergeOrder, agreement: Agreement) -> bool:
@@ -90,29 +103,32 @@ def _is_harmful(order: MergeOrder, agreement: Agreement) -> bool:
     Vectors alone never are: the gains of a norm rise or fall together, like a single number.
     """
     chance = 2 * direction.CHANCE_DEVIATIONS / math.sqrt(order.elements)
-    has_matrix = any(len(each.shape) > 1 for each in order.tensors)
+    has_matrix = any(len(tensor.shape) > 1 for tensor in order.tensors)
     return has_matrix and agreement.rest - agreement.own > HARMFUL_GAP + chance
 
 
-def _is_only_orthogonal(limits: WindowLimits, at: int, agreement: Agreement) -> bool:
+def _is_only_orthogonal(limits: WindowLimits, index: int, agreement: Agreement) -> bool:
     """Whether the delta is normal apart from being orthogonal, as with different training data."""
     return (
         agreement.own >= ORTHOGONAL_COSINE_MIN
-        and not limits.work.contributions[at].distrusted
-        and limits.activity.whole[at] > 0
-        and limits.window.norms[at] <= USUAL_LENGTH_MAX * limits.window.references()[at]
-        and limits.window.steps[at] <= USUAL_LENGTH_MAX * median(limits.window.steps)
+        and not limits.work.contributions[index].distrusted
+        and limits.activity.whole[index] > 0
+        and limits.window.norms[index] <= USUAL_LENGTH_MAX * limits.window.references()[index]
+        and limits.window.steps[index] <= USUAL_LENGTH_MAX * median(limits.window.steps)
     )
 
 
 def sampled_matrix(tensors: Sequence[LayoutTensor]) -> LayoutTensor | None:
-    """The matrix that stands for the fragment; a hidden one, since it has no unused rows."""
+    """The matrix to test with `looks_trained`: the largest, and a hidden one if there is any.
+
+    A hidden matrix has no unused rows.
+    """
     matrices = [
-        each
-        for each in tensors
-        if SIDE_MIN <= _columns(each) <= min(each.elements, TILE_ELEMENTS) // SIDE_MIN
+        tensor
+        for tensor in tensors
+        if SIDE_MIN <= _columns(tensor) <= min(tensor.elements, TILE_ELEMENTS) // SIDE_MIN
     ]
-    return max(matrices, key=lambda each: (each.is_hidden, each.elements), default=None)
+    return max(matrices, key=lambda tensor: (tensor.is_hidden, tensor.elements), default=None)
 
 
 def looks_trained(tensor: LayoutTensor, first_tile: Floats) -> bool:
@@ -123,7 +139,8 @@ def looks_trained(tensor: LayoutTensor, first_tile: Floats) -> bool:
     rows = rows[:: math.ceil(len(rows) / ROWS_MAX)]
     signs = np.sign(rows).astype(np.float64)
     pairs = np.triu_indices(len(signs), 1)
-    products, overlaps = (signs @ signs.T)[pairs], (abs(signs) @ abs(signs).T)[pairs]
+    products = (signs @ signs.T)[pairs]
+    overlaps = (abs(signs) @ abs(signs).T)[pairs]
     bias = signs.sum() / max(1, np.count_nonzero(signs))  # a common offset is no pattern
     products -= np.rint(bias * bias * overlaps)
     # With random signs, a squared product has the mean n and a variance below 2 n², for overlap n.

@@ -1,7 +1,8 @@
 """Merges stored deltas into the next version of a fragment.
 
-The result depends only on the order and the blobs that it names: it has the same bytes on any
-machine and with any number of threads. Nothing here writes to the store.
+The *order* (`MergeOrder`) names the deltas, the previous version and the settings. The result
+depends only on it and its blobs: it has the same bytes on any machine and with any number of
+threads. Nothing here writes to the store.
 """
 
 from __future__ import annotations
@@ -67,8 +68,9 @@ def merge_fragment(
     with ReadAheadPool(store) as read_pool:
         while len(deltas) - len(outliers) >= order.quorum:
             attempt = MergePass(order, previous, _without(deltas, outliers), read_pool, allocate)
-            outliers |= (found := attempt.find_extreme_norms())
-            if found:
+            too_long = attempt.find_extreme_norms()
+            if too_long:
+                outliers |= too_long
                 continue
             try:
                 tensors = attempt.run(threads)
@@ -77,14 +79,16 @@ def merge_fragment(
                 deltas = _without(deltas, error.reasons)
                 outliers = {}  # compare again without the unfit delta
                 continue
-            outliers |= (found := attempt.find_misdirected(len(outliers)))
-            if not found:
+            misdirected = attempt.find_misdirected(len(outliers))
+            if not misdirected:
                 return attempt.build_result(tensors, _left_out(unfit | outliers))
+            outliers |= misdirected
     return AbandonedMerge(_left_out(unfit | outliers))
 
 
 def _check_order(order: MergeOrder) -> None:
-    learners = [offer.learner for offer in order.contributions]
+    """Asserts that the order is consistent, and sorted as the order of the sums requires."""
+    learners = [contribution.learner for contribution in order.contributions]
     assert learners == sorted(set(learners)), (
         "contributions must be sorted by learner id, each once"
     )
@@ -100,10 +104,12 @@ def _check_order(order: MergeOrder) -> None:
 def _open_previous(
     order: MergeOrder, store: BlobReader, retrying: RetryingStore
 ) -> PreviousVersion:
-    run, fragment, version = order.run, order.fragment, order.version - 1
+    """Opens the version that the merge starts from. Raises BlobCorrupt if it has other tensors."""
+    fragment = order.fragment
 
     def opened(key_of: Callable[[str, int, int, Manifest], str], manifest: Manifest) -> TensorBlob:
-        return open_tensors(retrying, key_of(run, fragment, version, manifest), manifest)
+        key = key_of(order.run, fragment, order.version - 1, manifest)
+        return open_tensors(retrying, key, manifest)
 
     parameters = opened(global_key, order.parameters)
     momentum = opened(outer_key, order.momentum) if order.momentum else None
@@ -115,7 +121,7 @@ def _open_previous(
             raise BlobCorrupt(f"blob {blob.key} does not hold the tensors of fragment {fragment}")
     report = None
     if order.report is not None and order.report_round is not None:
-        key = report_key(run, order.report_round, order.report)
+        key = report_key(order.run, order.report_round, order.report)
         report = decode_report(read_small(store, key, order.report))
     return PreviousVersion(parameters, momentum, report, residual)
 
@@ -126,19 +132,21 @@ def _open_deltas(
     """The deltas whose headers pass, and the reasons why others do not; both by position."""
     opened: dict[int, TensorBlob] = {}
     reasons: dict[int, str] = {}
-    for offer in order.contributions:
-        reason = gates.check_codec(offer.manifest.codec, order.settings.delta_codec)
+    for contribution in order.contributions:
+        reason = gates.check_codec(contribution.manifest.codec, order.settings.delta_codec)
         if reason is None:
             try:
-                blob = open_tensors(retrying, offer.key, offer.manifest, will_read_all=True)
+                blob = open_tensors(
+                    retrying, contribution.key, contribution.manifest, will_read_all=True
+                )
             except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
                 reason = gates.read_failure_reason(error)
             else:
                 reason = gates.check_header(blob, order.tensors)
         if reason is None:
-            opened[offer.position] = blob
+            opened[contribution.position] = blob
         else:
-            reasons[offer.position] = reason
+            reasons[contribution.position] = reason
     return opened, reasons
 
 
@@ -179,6 +187,7 @@ class RetryingStore:
                     raise
 
     def _sleep_within_limit(self, pause_seconds: float) -> bool:
+        """Pauses for as much of this time as is left; returns False if none is."""
         with self._lock:
             granted_seconds = min(pause_seconds, self._left_seconds)
             self._left_seconds -= granted_seconds

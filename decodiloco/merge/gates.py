@@ -33,13 +33,13 @@ STORE_REASONS = (MISSING, UNREACHABLE, CORRUPT)
 
 
 def check_codec(codec: str, wanted: str) -> str | None:
-    """The delta has the run's codec. Between q4 and q2 a run may change while it is under way."""
+    """Checks that the delta has the run's codec; between q4 and q2 that may just have changed."""
     is_usable = codec == wanted or {codec, wanted} == {"q4", "q2"}
     return None if is_usable else format_reason("wrong codec", f"{codec}, not {wanted}")
 
 
 def check_header(delta: TensorBlob, tensors: Sequence[LayoutTensor]) -> str | None:
-    """The delta has the fragment's tensors in their shapes, with finite norms up to NORM_MAX."""
+    """Checks that the delta has the fragment's tensors and shapes, with norms up to NORM_MAX."""
     wanted = tuple(tensor.name for tensor in tensors)
     if delta.names != wanted:
         return format_reason("wrong tensors", _describe_difference(delta.names, wanted))
@@ -58,7 +58,7 @@ def check_header(delta: TensorBlob, tensors: Sequence[LayoutTensor]) -> str | No
 
 
 def check_squares(name: str, in_header: float, computed: float) -> str | None:
-    """The tensor is finite, and its sum of squares is the one in the header."""
+    """Checks that the tensor is finite, and that its sum of squares is the one in the header."""
     if not math.isfinite(computed):
         return format_reason(NOT_FINITE, name)
     if in_header != computed:
@@ -68,7 +68,7 @@ def check_squares(name: str, in_header: float, computed: float) -> str | None:
 
 
 def check_norm(step_norm: float, median: float, ratio_max: float) -> str | None:
-    """The delta's norm per inner step is at most `ratio_max` medians; median 0 is unknown."""
+    """Checks that the norm per inner step is at most `ratio_max` medians; median 0 is unknown."""
     if median == 0.0 or step_norm <= ratio_max * median:
         return None
     return format_reason(EXTREME_NORM, f"{step_norm:.3g} a step; the median is {median:.3g}")
@@ -81,6 +81,7 @@ def direction_reason(agreement: Agreement) -> str:
 
 
 def read_failure_reason(error: BlobMissing | BlobCorrupt | StoreUnreachable) -> str:
+    """Why a delta is left out that could not be read: one of STORE_REASONS."""
     match error:
         case BlobMissing():
             return MISSING
@@ -97,6 +98,7 @@ def format_reason(kind: str, detail: str = "") -> str:
 
 
 def _describe_difference(names: tuple[str, ...], wanted: tuple[str, ...]) -> str:
+    """Says, by one example, how a delta's tensor names differ from the fragment's."""
     strange = sorted(set(names) - set(wanted))
     absent = sorted(set(wanted) - set(names))
     if strange:

@@ -10,8 +10,9 @@ lines per row prefetched 1.0 to 2.2; a whole block prefetched 1.1 to 1.25 (16 fl
 lanes of all sixteen rows 1.0 to 1.5. Streaming stores were not tried: they need whole cache lines,
 and tensors begin anywhere in a blob.
 
-`round_scaled` and `invert` are the loops of the exact matrix arithmetic of `outer_steps.isotropic`
-in compiled code, with the same bits.
+(A patch in this sense has nothing to do with `decodiloco.merge.patch`, whose loops are `to_step`
+and `to_version`.) `round_scaled` and `invert` are the loops of `outer_steps.exact_matrices`. Every
+kernel gives the same bits as the numpy code that it names.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ LINE_BYTES = 64  # one cache line, which is what a prefetch loads
 _PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA = 0, 2, 1  # arguments of `llvm.prefetch`
 
 _INT64, _INT32 = ir.IntType(64), ir.IntType(32)
-_ADDRESS_BYTES, _FLOAT64_BYTES, _FLOAT32_BYTES = 8, 8, 4
+_ADDRESS_BYTES = 8
+_FLOAT64_BYTES = 8
+_FLOAT32_BYTES = 4
 
 
 def input_array(item: Any) -> Any:
@@ -57,7 +60,9 @@ class _VectorBuilder:
     """Emits LLVM code on vectors of `lanes` float32 or float64 values."""
 
     def __init__(self, context, builder, lanes):
-        self.context, self.builder, self.lanes = context, builder, lanes
+        self.context = context
+        self.builder = builder
+        self.lanes = lanes
         self.float32 = ir.VectorType(ir.FloatType(), lanes)
         self.float64 = ir.VectorType(ir.DoubleType(), lanes)
 
@@ -100,6 +105,7 @@ class _VectorBuilder:
         return self.builder.fptrunc(vector, self.float32)
 
     def broadcast(self, scalar):
+        """A vector with this value in every lane."""
         kind = ir.VectorType(scalar.type, self.lanes)
         first = self.builder.insert_element(kind(ir.Undefined), scalar, _INT32(0))
         zeros = ir.VectorType(_INT32, self.lanes)([0] * self.lanes)
@@ -148,10 +154,14 @@ class _PatchBuilder(_VectorBuilder):
 
     def __init__(self, context, builder, addresses, item, first):
         super().__init__(context, builder, LANES)
-        self.addresses, self.count = self.address_of(*addresses), self.length_of(*addresses)
-        self.item, self.item_bytes, self.first = item, item.bitwidth // 8, first
+        self.addresses = self.address_of(*addresses)
+        self.count = self.length_of(*addresses)
+        self.item = item
+        self.item_bytes = item.bitwidth // 8
+        self.first = first
 
     def delta_address(self, index):
+        """The address of the first element of delta `index`."""
         at = self.offset(self.addresses, index, _ADDRESS_BYTES)
         return self.load(at, _INT64, _ADDRESS_BYTES)
 
@@ -165,14 +175,16 @@ class _PatchBuilder(_VectorBuilder):
 
 @intrinsic
 def _weighted_sum(typing, addresses, item, first, ahead, scales, out, own, lanes, odd):
-    """out = Σ scales_m x_m, rounded once; own, lanes: sums of out² and of each x_m² over the rows.
+    """Writes one patch of out = Σ scales_m x_m, rounded once.
 
-    With `lanes` None, the x_m² are left out and nothing is prefetched.
+    It adds the patch's out² to the column sums in `own`, and each x_m² to those in `lanes`, and
+    prefetches from element `ahead` on. With `lanes` None it does neither of the last two.
     """
     signature = types.none(addresses, item, first, ahead, scales, out, own, lanes, odd)
 
     def code(context, builder, signature, arguments):
-        kinds, (_, _, first, ahead, *_, odd) = signature.args, arguments
+        kinds = signature.args
+        _, _, first, ahead, *_, odd = arguments
         v = _PatchBuilder(context, builder, (kinds[0], arguments[0]), item, first)
         scales, out, own = (v.address_of(kinds[n], arguments[n]) for n in (4, 5, 6))
         lanes = None if kinds[7] == types.none else v.address_of(kinds[7], arguments[7])
@@ -210,11 +222,12 @@ def _weighted_sum(typing, addresses, item, first, ahead, scales, out, own, lanes
 
 @intrinsic
 def _dot_products(typing, addresses, item, first, y, lanes, odd):
-    """lanes: the sum of x_m y over the rows, for each m."""
+    """Adds the products x_m y of one patch to the column sums in `lanes`, for each delta m."""
     signature = types.none(addresses, item, first, y, lanes, odd)
 
     def code(context, builder, signature, arguments):
-        kinds, (_, _, first, _, _, odd) = signature.args, arguments
+        kinds = signature.args
+        _, _, first, _, _, odd = arguments
         v = _PatchBuilder(context, builder, (kinds[0], arguments[0]), item, first)
         y, lanes = (v.address_of(kinds[n], arguments[n]) for n in (3, 4))
         y_rows = [
@@ -233,7 +246,7 @@ def _dot_products(typing, addresses, item, first, y, lanes, odd):
 
 @njit(**JIT_OPTIONS)
 def _reduce_lanes(lanes):
-    """The remaining levels of a block's tree, over a power of two."""
+    """Sums a power of two of values by halving, in place: the last levels of a block's tree."""
     half = len(lanes) // 2
     while half:
         upper = lanes[half:]  # an index that might be negative would not be vectorized
@@ -250,25 +263,31 @@ def _sum_typed_blocks(addresses, item, scales, unit_scales, momentum, out, table
     While the even rows of a block are summed, its odd rows are prefetched in sequence, and then
     the even rows of the next block: reading distant rows side by side is slow.
     """
-    count, float32 = len(addresses), np.float32(0)
-    unit_sum, lanes = np.empty(BLOCK_ELEMENTS, np.float32), np.empty((table.shape[1], ROW_ELEMENTS))
+    count = len(addresses)
+    float32 = np.float32(0)  # only its type is used
+    unit_sum = np.empty(BLOCK_ELEMENTS, np.float32)
+    lanes = np.empty((table.shape[1], ROW_ELEMENTS))  # the column sums of each entry of `table`
     momentum_address = np.full(1, momentum.ctypes.data, np.uint64)
     for block in range(len(out) // BLOCK_ELEMENTS):
         start = block * BLOCK_ELEMENTS
         for odd in range(2):
             for at in range(0, ROW_ELEMENTS, LANES):
                 within = odd * ROW_ELEMENTS + at
-                first, done = start + within, at // LANES * PATCH_ELEMENTS
+                first = start + within
+                done = at // LANES * PATCH_ELEMENTS
                 ahead = start + (BLOCK_ELEMENTS if odd else ROW_ELEMENTS)
                 ahead += done // ROW_ELEMENTS * PATCH_STRIDE + done % ROW_ELEMENTS
-                g, own = out[first:], lanes[count:, at:]
+                g = out[first:]
+                own = lanes[count:, at:]
                 _weighted_sum(addresses, item, first, ahead, scales, g, own, lanes[:, at:], odd)
                 if len(unit_scales):  # S, <S, S> and <x_m, S>: see `direction.DirectionSummer`
-                    s, own = unit_sum[within:], lanes[count + 1 :, at:]
+                    s = unit_sum[within:]
+                    own = lanes[count + 1 :, at:]
                     _weighted_sum(addresses, item, first, 0, unit_scales, s, own, None, odd)
                     _dot_products(addresses, item, first, s, own[1:], odd)
                 if len(momentum):
-                    h, own = momentum[first:], lanes[2 * count + 2 :, at:]
+                    h = momentum[first:]
+                    own = lanes[2 * count + 2 :, at:]
                     _dot_products(momentum_address, float32, first, h, own, odd)
                     _dot_products(addresses, item, first, h, own[1:], odd)
         for column in range(table.shape[1]):
@@ -291,6 +310,7 @@ def sum_blocks(addresses, item_bytes, scales, unit_scales, momentum, out, table)
 
 @njit(**JIT_OPTIONS)
 def _short_dot(x, y, lanes):
+    """<x, y> of less than a block, summed as a tree in the scratch array `lanes`."""
     for at in range(len(x)):
         lanes[at] = np.float64(x[at]) * y[at]
     lanes[len(x) :] = 0.0
@@ -299,6 +319,7 @@ def _short_dot(x, y, lanes):
 
 @njit(**JIT_OPTIONS)
 def _short_sum(parts, scales, out, lanes):
+    """Writes out = Σ scales_m parts_m for less than a block, and returns ‖out‖²."""
     lanes[:] = -0.0
     for index in range(len(parts)):
         for at in range(len(out)):
@@ -311,7 +332,8 @@ def _short_sum(parts, scales, out, lanes):
 @compile_cached([types.none(types.float32[:, ::1], *_SUMMED, types.float64[::1])])
 def sum_short_block(parts, scales, unit_scales, momentum, out, row):
     """`compiled.sum_tile` for less than a block. Most tensors are far less: biases and gains."""
-    count, unit_sum = len(parts), np.empty_like(out)
+    count = len(parts)
+    unit_sum = np.empty_like(out)
     lanes = np.empty(1 << math.frexp(len(out) - 1.0)[1])  # the next power of two
     row[count] = _short_sum(parts, scales, out, lanes)
     if len(unit_scales):
@@ -327,7 +349,9 @@ def sum_short_block(parts, scales, unit_scales, momentum, out, row):
 
 
 def _make_step(lanes):
-    """The outer step on elements [first, last), `lanes` at a time; 0, or NaN if not all is finite.
+    """Makes a kernel for the outer step on elements [first, last), `lanes` at a time.
+
+    The kernel returns 0, or NaN if a new parameter is not finite.
 
     b' = f32(μ b + g), d = f32(g + μ b'), θ' = f32(θ - η d); see `outer.outer_step_tile`.
     """
@@ -342,7 +366,8 @@ def _make_step(lanes):
             v = _VectorBuilder(context, builder, lanes)
             first, last, *arrays, factor, rate, decay = arguments
             starts = [v.address_of(*pair) for pair in zip(signature.args[2:6], arrays, strict=True)]
-            factor, mu = v.broadcast(factor), v.broadcast(decay)
+            factor = v.broadcast(factor)
+            mu = v.broadcast(decay)
             minus_lr = v.broadcast(builder.fneg(rate))
             check = cgutils.alloca_once_value(builder, v.float32([0.0] * lanes))
             with cgutils.for_range_slice(builder, first, last, _INT64(lanes)) as (i, _):
@@ -359,8 +384,8 @@ def _make_step(lanes):
                 builder.store(builder.fadd(builder.load(check), zero_or_nan), check)
             total = ir.FloatType()(0.0)
             for lane in range(lanes):
-                one = builder.extract_element(builder.load(check), _INT32(lane))
-                total = builder.fadd(total, one)
+                lane_check = builder.extract_element(builder.load(check), _INT32(lane))
+                total = builder.fadd(total, lane_check)
             return total
 
         return signature, code
@@ -368,7 +393,8 @@ def _make_step(lanes):
     return step
 
 
-_step_lanes, _step_one = _make_step(LANES), _make_step(1)
+_step_lanes = _make_step(LANES)
+_step_one = _make_step(1)
 
 _STEP_ELEMENTS = [
     types.boolean(
@@ -380,7 +406,7 @@ _STEP_ELEMENTS = [
 
 @compile_cached(_STEP_ELEMENTS)
 def step_elements(parameter, momentum, gradient, stepped, factor, rate, decay):
-    """`compiled.step_tile`: whether all new parameters are finite."""
+    """Takes the outer step of `compiled.step_tile`; returns whether all parameters are finite."""
     count = len(parameter)
     whole = count - count % LANES
     arrays = parameter, momentum, gradient, stepped
@@ -392,9 +418,9 @@ def step_elements(parameter, momentum, gradient, stepped, factor, rate, decay):
 _TILES = output_array(types.float32), FLOAT32_INPUT
 
 
-@compile_cached([types.none(*_TILES, each) for each in (input_array(types.uint16), types.none)])
+@compile_cached([types.none(*_TILES, kind) for kind in (input_array(types.uint16), types.none)])
 def to_step(tile, before, residual):
-    """See `patch.to_step`."""
+    """Replaces the stepped parameters by their change plus the residual, as `patch.to_step`."""
     for at in range(len(tile)):
         step = tile[at] - before[at]
         if residual is not None:
@@ -404,22 +430,30 @@ def to_step(tile, before, residual):
 
 @compile_cached([types.boolean(*_TILES, FLOAT32_INPUT, output_array(types.uint16))])
 def to_version(tile, before, decoded, lost):
-    """A residual that is NaN is not rounded as by `to_bf16`, but then V' is not finite either."""
+    """Replaces the change by the new version, and writes the residual, as `patch.to_version`.
+
+    A residual that is NaN is not rounded as by `to_bf16`, but then V' is not finite either.
+    """
     is_finite = True
     for at in range(len(tile)):
         bits = np.float32(tile[at] - decoded[at]).view(np.uint32)
         version = before[at] + decoded[at]
         # Rounds to bf16, half to even: the lowest bit that is kept breaks the tie.
-        lost[at], tile[at] = np.uint32(bits + 0x7FFF + (bits >> 16 & 1)) >> 16, version
+        lost[at] = np.uint32(bits + 0x7FFF + (bits >> 16 & 1)) >> 16
+        tile[at] = version
         is_finite &= abs(version) < np.float32(np.inf)
     return is_finite
 
 
 @compile_cached([f"float64(float{n}[::1], int{n}[::1], int64, float64[::1])" for n in (32, 64)])
 def round_scaled(values, patterns, bits, out):
-    """See `isotropic.to_integers`; returns the unit. `patterns` are the bits of `values`."""
+    """Rounds to integers as `exact_matrices.to_integers`, and returns their unit.
+
+    `patterns` are the bits of `values`.
+    """
     # Without their signs, the patterns are ordered like the magnitudes, and LLVM vectorizes them.
-    largest, unsigned = 0, np.iinfo(patterns.dtype).max
+    largest = 0
+    unsigned = np.iinfo(patterns.dtype).max
     for index in range(len(patterns)):
         largest = max(largest, patterns[index] & unsigned)
     _, exponent = math.frexp(np.full(1, largest, patterns.dtype).view(values.dtype)[0])
@@ -431,15 +465,20 @@ def round_scaled(values, patterns, bits, out):
 
 @compile_cached(["none(float64[:, ::1])"])
 def invert(table: Doubles) -> None:
-    """In place. Without fast-math, a product and a difference are never fused."""
+    """Inverts a matrix in place, as `exact_matrices.inverse`.
+
+    Without fast-math, a product and a difference are never fused.
+    """
     size = len(table)
     row = np.empty(size)
     for index in range(size):
-        pivot, table[index, index] = table[index, index], 1.0
+        pivot = table[index, index]
+        table[index, index] = 1.0
         for column in range(size):
             row[column] = table[index, column] / pivot
         for other in range(size):
-            factor, table[other, index] = table[other, index], 0.0
+            factor = table[other, index]
+            table[other, index] = 0.0
             for column in range(size):
                 table[other, column] -= factor * row[column]
         for column in range(size):

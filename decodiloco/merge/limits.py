@@ -1,20 +1,19 @@
-"""What a window's deltas are clipped to, and what its report keeps for the next window.
+"""Decides what a window's deltas are clipped to, and what its report keeps for the next window.
 
-`WindowNorms` holds what the length of a whole delta is compared with: its window and the last
-versions. Norms are per inner step. docs/explanation/gates.md has the rules as a table.
+A *window* is the set of deltas in one merge. `WindowLimits` gives each tensor its `Clipping`.
+`WindowNorms` holds what the length of a whole delta is compared with: the other deltas, and the
+*history* of the last versions. Its norms are per inner step, and a delta is named by its index.
 
-`WindowActivity` says how much of each delta comes from gradients. The *activity* of a tensor or of
-a whole delta is √(fraction of elements with a gradient), times the offer's `low_rate`. Other things
-equal, the norm is proportional to it. It is 0 (*idle*) for weight decay alone and for an inner
-momentum that is decaying, and always 1 under rules 1 to 3. Idle deltas must not set the limits, or
-the first real update of a rarely used expert would be clipped away.
+Three or more deltas are a *cohort*, whose median is the reference. A smaller window relies on the
+other delta, the history, or the size of the parameters. It is *early* until the history is full. A
+delta without gradients is *idle* (`decodiloco.merge.activity`), and is no reference for the others.
+docs/explanation/gates.md has the rules as a table.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import math
-import operator
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -22,16 +21,17 @@ from statistics import median_low
 
 from decodiloco.exact import TILE_ELEMENTS, ordered_sum, square_sum
 from decodiloco.fragments.layout import LayoutTensor
+from decodiloco.merge.activity import measure_activity
 from decodiloco.merge.order import Contribution, MergeOrder
 from decodiloco.merge.outer_steps.interface import MergeWindow
 from decodiloco.merge.plan import (
     COHORT_SIZE_MIN,
     HISTORY_VERSIONS,
-    WORKING_FRACTION,
     Clipping,
     MergePlan,
     median,
 )
+from decodiloco.merge.radial_directional import WORKING_FRACTION
 from decodiloco.merge.report import Report, TensorReport, append_median, append_version
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.tensors import TensorBlob
@@ -58,19 +58,9 @@ WAKING_SCALE_FRACTION = 0.02
 # times the usual steps are credited.
 STRETCH_STEPS_MAX = 32
 
-# Activities that differ by more than this factor are not compared: the difference alone would take
-# up most of the room that `norm_clip` leaves.
-UNEVEN_RATIO = 1.5
-# A tensor is idle if it has moved less than in 4.1 average steps of its learner's last delta, as
-# when only the inner momentum still moves it. This is tested from 8 steps on, since a delta of
-# fewer steps may be that short with gradients too.
-FADING_STEPS, FADING_STEPS_MIN = 4.1, 8
-# Deltas with a smaller fraction of active elements may have none in common, and be orthogonal.
-DENSE_FRACTION = 0.75
-
 
 class WindowLimits:
-    """The limits of one window.
+    """The limits of one window: how each tensor is clipped, and what the report records of it.
 
     `lengths` are the norms of the whole deltas. `report` and `parameters` belong to the previous
     version.
@@ -79,34 +69,37 @@ class WindowLimits:
     def __init__(
         self,
         order: MergeOrder,
-        offers: Sequence[Contribution],
+        contributions: Sequence[Contribution],
         deltas: Sequence[TensorBlob],
         lengths: Sequence[float],
         report: Report | None,
         parameters: TensorBlob,
     ) -> None:
-        self._order, self._last = order, report or Report(0, order.fragment, 0, (), ())
-        self._tensors = {each.name: each for each in self._last.tensors}
-        self._is_like_work = rules_of(order.rules).compares_like_work
-        self.activity = measure_activity(order, offers, deltas, self._last)
-        steps = [offer.inner_steps for offer in offers]
+        self._order = order
+        self._last = report or Report(0, order.fragment, 0, (), ())
+        self._tensors = {tensor.name: tensor for tensor in self._last.tensors}
+        self._compares_like_work = rules_of(order.rules).compares_like_work
+        self.activity = measure_activity(order, contributions, deltas, self._last)
+        steps = [contribution.inner_steps for contribution in contributions]
         self.window = measure_window(order, lengths, steps, self.activity.whole, report, parameters)
         usual_steps = median(self._last.window_steps)
-        self.work = MergeWindow(order.version, offers, order.attendance, usual_steps)
-        self._unclipped = Clipping(None, votes="working" if self._is_like_work else "equal")
-        if offers[0].is_weighed_by_length:
+        self.work = MergeWindow(order.version, contributions, order.attendance, usual_steps)
+        self._unclipped = Clipping(None, votes="working" if self._compares_like_work else "equal")
+        if contributions[0].is_weighed_by_length:
             # The lower median, so that of two deltas the diverged one does not set the limit.
-            far = FAR_RATIO * median_low([each for each in lengths if each] or [1.0])
-            fades_min = tuple(far / max(far, each) for each in lengths)
+            far = FAR_RATIO * median_low([length for length in lengths if length] or [1.0])
+            fades_min = tuple(far / max(far, length) for length in lengths)
             self._unclipped = Clipping(None, votes="by length", fades_min=fades_min)
 
     def clipping(self, tensor: LayoutTensor, squares: Sequence[float]) -> Clipping:
-        norm_clip, window = self._order.settings.norm_clip, self.window
+        """How this tensor is clipped, given its sum of squares in each delta."""
+        norm_clip = self._order.settings.norm_clip
+        window = self.window
         median_min = window.piece_median_min(tensor, self._order.tensors)
         # The median of mostly idle tensors would clip away the ones that are trained. So the active
         # ones set the limit; if they are too few for a median, only whole deltas are clipped.
         if self.activity.is_uneven(tensor.name) or not window.peers:
-            norms = [math.sqrt(squares[at]) for at in self.activity.busiest(tensor.name)]
+            norms = [math.sqrt(squares[index]) for index in self.activity.busiest(tensor.name)]
             if len(norms) < COHORT_SIZE_MIN or not window.peers:
                 return replace(self._unclipped, early_clips=window.uneven_clips(norm_clip))
             median_min = max(median_min, median(norms))
@@ -122,8 +115,10 @@ class WindowLimits:
     def tensor_report(
         self, tensor: LayoutTensor, plan: MergePlan, factor: float, norm: float
     ) -> TensorReport:
-        name, clipped_versions = tensor.name, 0
-        is_counted = self._is_like_work and any(self.activity.tensors[name])
+        """The report of a merged tensor, with the history that its next merge needs."""
+        name = tensor.name
+        clipped_versions = 0
+        is_counted = self._compares_like_work and any(self.activity.tensors[name])
         if is_counted and plan.kept_fraction < KEPT_FRACTION_MIN:
             clipped_versions = 1 + (self._tensors[name].clipped_versions if self._tensors else 0)
         return TensorReport(
@@ -141,10 +136,12 @@ class WindowLimits:
         )
 
     def with_history(self, report: Report) -> Report:
-        last, norm_clip = self._last, self._order.settings.norm_clip
+        """The report with the history of whole deltas, extended by this window."""
+        last = self._last
+        norm_clip = self._order.settings.norm_clip
         norms, peak = self.window.next_history(norm_clip, last.step_norms, self.activity.is_waking)
         report = replace(report, step_norms=norms, peak_step_norm=peak)
-        if not self._is_like_work:
+        if not self._compares_like_work:
             return report
         return replace(
             report,
@@ -195,22 +192,26 @@ class WindowNorms:
         """For each delta, the norm that it may exceed `norm_extreme` times; 0 if unknown."""
         count = len(self.norms)
         if self._is_cohort:
-            found = [self._median] * count
+            references = [self._median] * count
         elif not rules_of(self.rules).guards_small_windows:
-            found = [0.0 if self._is_early else median(self.history)] * count
+            references = [0.0 if self._is_early else median(self.history)] * count
         else:
-            found = [self._reference(index) for index in range(count)]
-        return tuple(max(each, REFERENCE_PEAK_FRACTION * self.peak) for each in found)
+            references = [self._reference(index) for index in range(count)]
+        return tuple(
+            max(reference, REFERENCE_PEAK_FRACTION * self.peak) for reference in references
+        )
 
     def early_clips(self, norm_clip: float | None) -> tuple[float, ...]:
-        """Factors for whole deltas while tensors have no limit of their own; otherwise none."""
-        is_guarded = len(self.norms) >= COHORT_SIZE_MIN or not self._is_early
-        if not rules_of(self.rules).guards_small_windows or norm_clip is None or is_guarded:
+        """Clips for whole deltas while tensors have no limit of their own; otherwise empty."""
+        if norm_clip is None or not rules_of(self.rules).guards_small_windows:
+            return ()
+        tensors_have_limits = len(self.norms) >= COHORT_SIZE_MIN or not self._is_early
+        if tensors_have_limits:
             return ()
         return self._whole_clips(norm_clip, 0.0)
 
     def uneven_clips(self, norm_clip: float | None) -> tuple[float, ...]:
-        """Factors for whole deltas, for tensors whose usual norm is that of idle ones.
+        """Clips for whole deltas, for use in tensors whose usual norm is that of idle ones.
 
         A tensor that becomes active may move as fast as the fragment once did, though the rest has
         converged.
@@ -226,13 +227,14 @@ class WindowNorms:
             return ()
         usual = max(1.0, median(past_steps))
         if len(self.steps) >= COHORT_SIZE_MIN:
-            usual = max(median(self.steps), usual if not self._is_early else 0.0)
-        ratios = (min(STRETCH_STEPS_MAX, max(1.0, each / usual)) for each in self.steps)
+            usual = max(median(self.steps), 0.0 if self._is_early else usual)
+        ratios = (min(STRETCH_STEPS_MAX, max(1.0, steps / usual)) for steps in self.steps)
         return tuple(math.sqrt(ratio * math.sqrt(ratio)) for ratio in ratios)
 
     def piece_median_min(self, piece: LayoutTensor, tensors: Sequence[LayoutTensor]) -> float:
-        """The norm of a piece whose rows all move as much as the fragment's whole tensors.
+        """The least median norm for a piece of a tensor that is split by rows; 0 for other tensors.
 
+        It is the piece's norm if all its rows move as much as the fragment's whole tensors.
         Rows of an embedding or of experts may be used by one learner only. The median of such a
         piece is the others' weight decay, and clipping to it would erase what that one has learnt.
         """
@@ -252,8 +254,8 @@ class WindowNorms:
         """
         clips = self.uneven_clips(norm_clip) if is_waking else self.early_clips(norm_clip)
         clips = clips or (1.0,) * len(self.norms)
-        kept = [self.norms[at] * clips[at] for at in self.peers] or [0.0]
-        newest = min(max(kept), median([norm * clips[at] for at, norm in self.peers.items()]))
+        kept = [self.norms[index] * clips[index] for index in self.peers] or [0.0]
+        newest = min(max(kept), median([norm * clips[index] for index, norm in self.peers.items()]))
         history = append_version(stored, newest)
         peak = max(self.peak, min(kept)) if is_waking else self.peak
         if not rules_of(self.rules).tracks_peak_norm or len(history) < COHORT_SIZE_MIN:
@@ -283,14 +285,17 @@ class WindowNorms:
         return tuple(filter(None, self.history)) if is_filtered else self.history
 
     def _other(self, index: int) -> int | None:
-        """The delta that this one is compared with, if there is no cohort."""
-        others = [at for at, norm in self.peers.items() if at != index and norm]
-        return max(others, key=self.peers.__getitem__, default=None) if self.norms[index] else None
+        """The index of the longest other peer, with which a delta is compared without a cohort."""
+        if not self.norms[index]:
+            return None
+        others = [peer for peer, norm in self.peers.items() if peer != index and norm]
+        return max(others, key=self.peers.__getitem__, default=None)
 
     def _whole_clips(self, norm_clip: float, reference_min: float) -> tuple[float, ...]:
+        """For each delta, the factor that shortens it to `norm_clip` times its reference."""
         limits = (
-            norm_clip * max(reference_min, self._clip_reference(at))
-            for at in range(len(self.norms))
+            norm_clip * max(reference_min, self._clip_reference(index))
+            for index in range(len(self.norms))
         )
         return tuple(
             limit / norm if 0.0 < limit < norm else 1.0
@@ -299,12 +304,15 @@ class WindowNorms:
 
     def _reference(self, index: int) -> float:
         """The reference for excluding a delta, in a window that is too small for a median."""
-        if (at := self._other(index)) is not None:
+        other = self._other(index)
+        if other is not None:
             # Of two deltas, the one with more steps may be further into its warm-up.
-            other = self.peers[at] * max(1.0, self.steps[index] / self.steps[at])
-            return max(other, median(self.history))
-        # All that it could be compared with is idle, which leaves the size of the parameters.
-        if not self._past and (self.history or len(self.peers) < len(self.norms)):
+            other_norm = self.peers[other] * max(1.0, self.steps[index] / self.steps[other])
+            return max(other_norm, median(self.history))
+        # If all that it could be compared with is idle, only the size of the parameters is left.
+        has_idle_delta = len(self.peers) < len(self.norms)
+        is_after_idle = not self._past and (bool(self.history) or has_idle_delta)
+        if is_after_idle:
             return WAKING_SCALE_FRACTION * self.scale / self.steps[index]
         return self._within_scale(index, self._expected_alone(index))
 
@@ -312,16 +320,17 @@ class WindowNorms:
         """The norm per step that a whole delta may exceed `norm_clip` times."""
         if self._is_cohort:
             return max(self._median, median(self.history))
-        if (at := self._other(index)) is None:
+        other = self._other(index)
+        if other is None:
             return self._within_scale(index, WARM_UP_GROWTH * self._expected_alone(index))
         # Many steps partly cancel, so the delta with fewer steps may be as long in total.
-        other = self.peers[at] * max(1.0, self.steps[at] / self.steps[index])
-        return max(other, median(self.history))
+        other_norm = self.peers[other] * max(1.0, self.steps[other] / self.steps[index])
+        return max(other_norm, median(self.history))
 
     def _within_scale(self, index: int, expected: float) -> float:
-        return min(
-            (each for each in (expected, self.scale / self.steps[index]) if each), default=0.0
-        )
+        """The lesser of `expected` and the parameters' size per step; 0 stands for unknown."""
+        bounds = (expected, self.scale / self.steps[index])
+        return min((bound for bound in bounds if bound), default=0.0)
 
     def _expected_alone(self, index: int) -> float:
         """The norm per step that the history predicts for a single delta.
@@ -342,25 +351,34 @@ def measure_window(
     report: Report | None,
     parameters: TensorBlob,
 ) -> WindowNorms:
-    """The window of deltas with these whole norms. `report` and `parameters` precede the merge.
+    """What deltas of these whole norms are compared with; `report` and `parameters` precede them.
 
     Parameters may start at zero, so they count as at least 1 per element. They are read only for a
     delta that is longer than that.
     """
     norms = tuple(length / count for length, count in zip(lengths, steps, strict=True))
-    history, highest = report.step_norms if report else (), max(activities)
+    history = report.step_norms if report else ()
+    highest = max(activities)
     # A real gradient may shrink all of a few elements, and so look idle. Such a delta would be
     # excluded if it were compared with an unscaled history of nearly idle ones.
     if not highest and rules_of(order.rules).allows_for_hidden_work:
         highest = 1.0
-    if report and report.activities:
-        past = zip(history, report.activities, strict=True)
-        history = tuple(each and norm * max(1.0, highest / each) for norm, each in past)
+    # Reports of rules 1 to 3 have no activities, and their history is used as it is.
+    past_activities = report.activities if report else ()
+    if past_activities:
+        past = zip(history, past_activities, strict=True)
+        history = tuple(
+            norm * max(1.0, highest / activity) if activity else 0.0 for norm, activity in past
+        )
     window = WindowNorms(
         order.rules,
         norms,
         tuple(steps),
-        peers={at: norms[at] * (highest / each) for at, each in enumerate(activities) if each},
+        peers={
+            index: norms[index] * (highest / activity)
+            for index, activity in enumerate(activities)
+            if activity
+        },
         history=history,
         peak=report.peak_step_norm if report else 0.0,
     )
@@ -372,83 +390,3 @@ def measure_window(
         for tile in parameters.iter_elements(name, TILE_ELEMENTS)
     )
     return dataclasses.replace(window, scale=math.sqrt(max(squares, order.elements)))
-
-
-@dataclass(frozen=True, slots=True)
-class WindowActivity:
-    """One value for each delta: of the `whole`, and of each tensor.
-
-    `past` is each tensor's lowest value in each of the last versions.
-    """
-
-    whole: tuple[float, ...]
-    tensors: Mapping[str, tuple[float, ...]]
-    past: Mapping[str, tuple[float, ...]]
-    is_dense: bool
-
-    def is_uneven(self, name: str) -> bool:
-        """Whether this tensor is far more active in one delta than in another, or a recent one."""
-        now = self.tensors[name]
-        return UNEVEN_RATIO * min((*now, *self.past.get(name, ()))) < max(now)
-
-    def busiest(self, name: str) -> list[int]:
-        """The indices of the deltas in which this tensor is about as active as in any."""
-        least = max(self.tensors[name]) / UNEVEN_RATIO
-        return [at for at, each in enumerate(self.tensors[name]) if each >= least]
-
-    @property
-    def is_waking(self) -> bool:
-        """Whether all active tensors are uneven, as when gradients resume after an idle period."""
-        working = [name for name, now in self.tensors.items() if any(now)]
-        return bool(working) and all(map(self.is_uneven, working))
-
-    def next_past(self, name: str) -> tuple[float, ...]:
-        past = append_version(self.past.get(name, ()), min(self.tensors[name]))
-        # A tensor that is always fully active needs no entry, which keeps reports small.
-        return past if min(past) < 1 else ()
-
-
-def measure_activity(
-    order: MergeOrder, offers: Sequence[Contribution], deltas: Sequence[TensorBlob], last: Report
-) -> WindowActivity:
-    """From the offers, the headers of their deltas, and the last report."""
-    if not rules_of(order.rules).compares_like_work:
-        ones = (1.0,) * len(offers)
-        return WindowActivity(ones, {each.name: ones for each in order.tensors}, {}, True)
-
-    places = {each.learner: at for at, each in enumerate(last.contributors)}
-    counts = [
-        _active_counts(delta, offer.inner_steps, last, places.get(offer.learner))
-        for offer, delta in zip(offers, deltas, strict=True)
-    ]
-
-    def activities(active: Sequence[int], elements: int) -> tuple[float, ...]:
-        pairs = zip(offers, active, strict=True)
-        return tuple(offer.low_rate * math.sqrt(count / max(1, elements)) for offer, count in pairs)
-
-    tensors = {
-        t.name: activities([each[t.name] for each in counts], t.elements) for t in order.tensors
-    }
-    totals = [sum(each.values()) for each in counts]
-    past = {each.name: each.activities for each in last.tensors}
-    # Rounding to bf16 keeps most of a hidden matrix in place, but the same part on every learner.
-    matrices = [t for t in order.tensors if t.is_hidden and len(t.shape) == 2]
-    rounded = [sum(t.elements - each[t.name] for t in matrices if each[t.name]) for each in counts]
-    is_dense = median(list(map(operator.add, totals, rounded))) > DENSE_FRACTION * order.elements
-    return WindowActivity(activities(totals, order.elements), tensors, past, is_dense)
-
-
-def _active_counts(delta: TensorBlob, steps: int, last: Report, at: int | None) -> dict[str, int]:
-    """The active elements by tensor, from the header; 0 where only the inner momentum moves it.
-
-    `at` is the learner's index among the contributors of the last merge.
-    """
-    counts = {name: delta.active_elements(name) for name in delta.names}
-    if at is None or steps < FADING_STEPS_MIN:
-        return counts
-    length = math.sqrt(ordered_sum(each.norms[at] * each.norms[at] for each in last.tensors))
-    fraction = FADING_STEPS * last.contributors[at].step_norm / length if length else 0.0
-    for each in last.tensors:
-        if math.sqrt(delta.squares(each.name) or 0.0) < fraction * each.norms[at] * each.clips[at]:
-            counts[each.name] = 0
-    return counts

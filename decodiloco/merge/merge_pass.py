@@ -1,6 +1,9 @@
 """One pass over a fragment with a fixed set of deltas: sums, comparison of directions, outer step.
 
-The pass reports unfit deltas; `decodiloco.merge.fragment` decides whether another pass follows.
+The pass reports *unfit* deltas, which cannot be read or contradict their headers, and outliers in
+norm or direction; `decodiloco.merge.fragment` decides whether another pass follows. It names a
+delta by its position on the tape, and internally by its index in the order of learner ids.
+
 Norms come from the deltas' headers, so that clipping is planned before any element is read, and are
 checked while the elements are summed. Directions are known only at the end, so the result is
 computed on the assumption that all deltas pass, and discarded if one does not.
@@ -28,6 +31,7 @@ from decodiloco.merge.direction_gate import (
     looks_trained,
     sampled_matrix,
 )
+from decodiloco.merge.geometric_median import gram_matrix
 from decodiloco.merge.limits import WindowLimits
 from decodiloco.merge.order import MergedFragment, MergeOrder
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate, stored_name
@@ -39,7 +43,6 @@ from decodiloco.merge.plan import (
     MergePlan,
     SquareSums,
     compute_factor_and_norm,
-    gram_matrix,
     plan_merge,
 )
 from decodiloco.merge.read_ahead import ReadAheadPool, chunks_ahead_per_blob
@@ -125,69 +128,80 @@ class MergePass:
         self._previous = previous
         self._read_pool = read_pool
         # In the order of learner ids, which fixes the order of every float sum.
-        self._offers = [offer for offer in order.contributions if offer.position in deltas]
-        self._deltas = [deltas[offer.position] for offer in self._offers]
-        self._weights = [offer.weight for offer in self._offers]
+        self._contributions = [
+            contribution for contribution in order.contributions if contribution.position in deltas
+        ]
+        self._deltas = [deltas[contribution.position] for contribution in self._contributions]
+        self._weights = [contribution.weight for contribution in self._contributions]
         self._squares = [_delta_squares(delta) for delta in self._deltas]
         norms = [math.sqrt(squares) for squares in self._squares]
         self._limits = WindowLimits(
-            order, self._offers, self._deltas, norms, previous.report, previous.parameters
+            order, self._contributions, self._deltas, norms, previous.report, previous.parameters
         )
         self._window = self._limits.window
         # A norm of 0 keeps a delta out of the comparison of directions, but not out of the merge.
-        working = [
-            norm if self._window.has_direction(at) and not self._offers[at].is_unlike else 0.0
-            for at, norm in enumerate(norms)
+        compared_norms = [
+            norm if self._has_comparable_direction(index) else 0.0
+            for index, norm in enumerate(norms)
         ]
-        self._unit_scales = direction.unit_scales(working)
-        is_small = len(self._deltas) < COHORT_SIZE_MIN
+        self._unit_scales = direction.unit_scales(compared_norms)
         self._is_momentum_compared = (
             rules_of(order.rules).compares_pair_with_momentum
             and len(self._deltas) == 2
             and previous.momentum is not None
         )
         # Of two vectors that disagree, neither is the outlier; at convergence all are noise.
+        has_enough_vectors = self._is_momentum_compared or len(self._deltas) >= COHORT_SIZE_MIN
         self._is_direction_compared = (
             order.settings.direction is not None
             and not self._window.is_converged
-            and (self._is_momentum_compared or not is_small)
+            and has_enough_vectors
         )
         self._verdict = DirectionVerdict()
+        # The blobs of the new version.
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
         self._parameters = BlobBuilder(shapes, LOSSLESS, partial(allocate, "parameters"))
         self._step = outer_step_named(order.settings.step)
         state = self._step.state_shapes(order.tensors)
         self._state = BlobBuilder(state, LOSSLESS, partial(allocate, "momentum"))
         self._patch: PatchBlobs | None = None
-        if (codec := order.settings.fragment_codec) != LOSSLESS:
+        codec = order.settings.fragment_codec
+        if codec != LOSSLESS:
             has_checksum = rules_of(order.rules).checksums_patches
             patch = BlobBuilder(shapes, codec, partial(allocate, "patch"), has_checksum)
-            self._patch = patch, BlobBuilder(shapes, RESIDUAL_CODEC, partial(allocate, "residual"))
+            residual = BlobBuilder(shapes, RESIDUAL_CODEC, partial(allocate, "residual"))
+            self._patch = patch, residual
 
     def find_extreme_norms(self) -> dict[int, str]:
-        """Deltas whose norm per inner step is extreme, by position, as their headers have it."""
+        """Why to leave out deltas whose headers show an extreme norm per step, by position."""
         ratio_max = self._order.settings.norm_extreme
         # A settled order repeats a recorded merge, whose verdicts must not change.
         if ratio_max is None or self._order.settled:
             return {}
-        norms, references = self._window.norms, self._window.references()
-        return {
-            offer.position: reason
-            for offer, norm, middle in zip(self._offers, norms, references, strict=True)
-            if (reason := gates.check_norm(norm, middle, ratio_max)) is not None
-        }
+        reasons = {}
+        for contribution, norm, reference in zip(
+            self._contributions, self._window.norms, self._window.references(), strict=True
+        ):
+            reason = gates.check_norm(norm, reference, ratio_max)
+            if reason is not None:
+                reasons[contribution.position] = reason
+        return reasons
 
     def find_misdirected(self, left_out: int) -> dict[int, str]:
-        """The one delta, by position, that points elsewhere than the others, after `run`."""
+        """Why to leave out the one delta that points elsewhere than the others, by position.
+
+        Call it after `run`. `left_out` counts the outliers of earlier passes.
+        """
         index = self._verdict.outlier
-        is_allowed = direction.is_exclusion_allowed(
+        if index is None or self._order.settled:
+            return {}
+        if not direction.is_exclusion_allowed(
             len(self._deltas), left_out, self._is_momentum_compared
-        )
-        if index is None or self._order.settled or not is_allowed:
+        ):
             return {}
         outlier = self._verdict.agreements[index]
         assert outlier is not None
-        return {self._offers[index].position: gates.direction_reason(outlier)}
+        return {self._contributions[index].position: gates.direction_reason(outlier)}
 
     def run(self, threads: int) -> list[TensorResult]:
         """Merge all tensors in order. Raises UnfitDeltas for the first tensor that has some."""
@@ -197,12 +211,19 @@ class MergePass:
         )
         return tensors
 
+    def _has_comparable_direction(self, index: int) -> bool:
+        """Whether a delta is neither idle nor of another age than the rest of its window."""
+        return self._window.has_direction(index) and not self._contributions[index].is_unlike
+
     def _looks_trained(self, index: int) -> bool:
-        if (matrix := sampled_matrix(self._order.tensors)) is None:
+        """Whether the first tile of a sample matrix of this delta shows the pattern of training."""
+        matrix = sampled_matrix(self._order.tensors)
+        if matrix is None:
             return False
         return looks_trained(matrix, next(self._tile_streams(matrix.name, self._deltas)[index]))
 
     def _merge_tensors(self, threads: int) -> list[TensorResult]:
+        """Merges one tensor after the other; `threads` work on the tiles of each."""
         inputs = self._open_inputs()
         # Each thread has its own floating-point mode, so each runs the self-test.
         pool = ThreadPoolExecutor(threads, "merge", check_this_thread, (self._step,))
@@ -218,46 +239,50 @@ class MergePass:
         """The blobs of the new version, after `run`."""
         order = self._order
         assert len(tensors) == len(order.tensors), "a version has every tensor of its fragment"
-        agreements, doubted = self._verdict.agreements, self._verdict.doubted
-        contributors, reports = self._contributors(agreements), tuple(t.report for t in tensors)
+        contributors = self._contributors(self._verdict.agreements)
+        reports = tuple(tensor.report for tensor in tensors)
         report = Report(order.round, order.fragment, order.version, contributors, reports)
-        patch, residual = [each.build() for each in self._patch] if self._patch else (None, None)
+        patch = residual = None
+        if self._patch:
+            patch, residual = (builder.build() for builder in self._patch)
         if rules_of(order.rules).rebuilds_versions:
-            recipe = encode_recipe(order, self._offers, patch.manifest if patch else None)
+            recipe = encode_recipe(order, self._contributions, patch.manifest if patch else None)
             report = replace(report, recipe=recipe)
         payload, manifest = encode_report(self._limits.with_history(report))
         return MergedFragment(
-            tuple(offer.position for offer in self._offers),
+            tuple(contribution.position for contribution in self._contributions),
             left_out,
             self._parameters.build(),
             self._state.build(),
             PreparedBlob((payload,), manifest),
             _total_norm([tensor.report.outer_gradient_norm for tensor in tensors]),
-            tuple(self._offers[index].position for index in doubted),
+            tuple(self._contributions[index].position for index in self._verdict.suspects),
             patch,
             residual,
             clipping_remark(report),
         )
 
     def _contributors(self, agreements: Sequence[Agreement | None]) -> tuple[Contributor, ...]:
+        """The report's entry for each merged delta."""
         # The momentum, if it was compared, has the last agreement and is no contributor.
-        assert 0 <= len(agreements) - len(self._offers) <= 1
+        assert 0 <= len(agreements) - len(self._contributions) <= 1
         weights = normalize_weights(self._weights)
         return tuple(
             Contributor(
-                offer.position,
-                offer.learner,
+                contribution.position,
+                contribution.learner,
                 weight,
                 norm,
                 None if agreement is None else agreement.own,
                 None if agreement is None else agreement.rest,
             )
-            for offer, weight, norm, agreement in zip(
-                self._offers, weights, self._window.norms, agreements, strict=False
+            for contribution, weight, norm, agreement in zip(
+                self._contributions, weights, self._window.norms, agreements, strict=False
             )
         )
 
     def _agreements(self, tensors: Sequence[TensorResult]) -> tuple[Agreement | None, ...]:
+        """The agreement of each delta with the others over all tensors; None if not compared."""
         sums = [tensor.direction_sums for tensor in tensors if tensor.direction_sums is not None]
         if not sums:
             return (None,) * len(self._deltas)
@@ -265,10 +290,12 @@ class MergePass:
         return direction.compute_agreements(fragment_sums, self._unit_scales, self._squares)
 
     def _open_inputs(self) -> PassInputs:
+        """Starts reading ahead in every blob that the pass reads."""
         # The deltas share the read-ahead with the parameters and the state.
         chunks = chunks_ahead_per_blob(len(self._deltas) + 1 + len(self._step.state))
         read_ahead = partial(self._read_pool.read_ahead, chunks=chunks)
-        deltas, momentum = [read_ahead(delta) for delta in self._deltas], self._previous.momentum
+        deltas = [read_ahead(delta) for delta in self._deltas]
+        momentum = self._previous.momentum
         is_compared = self._is_direction_compared and self._is_momentum_compared
         compared_momentum = read_ahead(momentum) if is_compared and momentum else None
         state = {name: momentum and read_ahead(momentum) for name in self._step.state}
@@ -279,7 +306,7 @@ class MergePass:
     def _merge_tensor(
         self, tensor: LayoutTensor, inputs: PassInputs, executor: TileExecutor
     ) -> TensorResult:
-        """Plan from the headers' sums of squares, sum, verify the headers, take the outer step."""
+        """Merges one tensor: plans from the headers, sums, verifies the headers, and steps."""
         name = tensor.name
         squares = [_header_squares(delta, name) for delta in self._deltas]
         gram = None
@@ -307,6 +334,7 @@ class MergePass:
         mean_share: float,
         executor: TileExecutor,
     ) -> None:
+        """Applies the outer step to a tensor whose outer gradient is `factor` times its sum."""
         settings = self._order.settings
         names = {state: stored_name(state, tensor.name) for state in self._step.state}
         parameter, new_parameter = self._parameter_of(tensor.name, inputs)
@@ -317,7 +345,9 @@ class MergePass:
             parameter=parameter,
             state={state: _tiles_of(inputs.state[state], name) for state, name in names.items()},
             new_parameter=new_parameter,
-            new_state={key: self._state.tensor(at, key == MOMENTUM) for key, at in names.items()},
+            new_state={
+                state: self._state.tensor(name, state == MOMENTUM) for state, name in names.items()
+            },
             factor=factor,
             mean_share=mean_share,
             has_kernels=check_this_thread(self._step),
@@ -343,6 +373,7 @@ class MergePass:
         out: TensorBuffer,
         executor: TileExecutor,
     ) -> tuple[SquareSums, DirectionSums | None]:
+        """Writes the planned sum of a tensor's deltas to `out`; returns what the pass measured."""
         unit_scales = self._unit_scales if self._is_direction_compared else ()
         momentum = _tiles_of(inputs.compared_momentum, name)
         # The kernels compute weighted sums only, and may still be loading; numpy has the same bits.
@@ -357,17 +388,23 @@ class MergePass:
         return [(_to_floats(tile()) for tile in tiles) for tiles in self._undecoded(name, deltas)]
 
     def _undecoded(self, name: str, deltas: Sequence[TensorBlob]) -> list[Iterator[UndecodedTile]]:
-        pairs = zip(self._offers, deltas, strict=True)
-        return [_undecoded_tiles(offer.position, delta, name) for offer, delta in pairs]
+        """The tiles of a tensor as functions that decode them, one iterator per delta."""
+        pairs = zip(self._contributions, deltas, strict=True)
+        return [
+            _undecoded_tiles(contribution.position, delta, name) for contribution, delta in pairs
+        ]
 
     def _check_squares(
         self, name: str, in_headers: Sequence[float], computed: Sequence[float]
     ) -> None:
-        reasons = {
-            offer.position: reason
-            for offer, squares, found in zip(self._offers, in_headers, computed, strict=True)
-            if (reason := gates.check_squares(name, squares, found)) is not None
-        }
+        """Raises UnfitDeltas for deltas whose sum of squares in this tensor is not as claimed."""
+        reasons = {}
+        for contribution, claimed, actual in zip(
+            self._contributions, in_headers, computed, strict=True
+        ):
+            reason = gates.check_squares(name, claimed, actual)
+            if reason is not None:
+                reasons[contribution.position] = reason
         if reasons:
             raise UnfitDeltas(reasons)
 
@@ -398,11 +435,12 @@ def _to_floats(tile: Any) -> Floats:
 
 
 def _undecoded_tiles(position: int, delta: TensorBlob, name: str) -> Iterator[UndecodedTile]:
-    """Tiles that are read now, and decoded by the thread that calls them.
+    """Reads the tiles of a delta's tensor, and yields for each a function that decodes it.
 
     Only that call raises UnfitDeltas, so which delta fails first does not depend on the threads.
     """
-    codec, elements = tensor_codec(delta.codec, delta.shape(name)), math.prod(delta.shape(name))
+    codec = tensor_codec(delta.codec, delta.shape(name))
+    elements = math.prod(delta.shape(name))
 
     def decoded(raw: Part | ReadError, count: int) -> EncodedElements:
         if not isinstance(raw, ReadError):
@@ -420,7 +458,9 @@ def _undecoded_tiles(position: int, delta: TensorBlob, name: str) -> Iterator[Un
         try:
             # After a failed read the delta is excluded, so its other tiles are not requested.
             if not isinstance(raw, ReadError):
-                raw = delta.view_bytes(name, *(encoded_bytes(at, codec) for at in (first, last)))
+                raw = delta.view_bytes(
+                    name, encoded_bytes(first, codec), encoded_bytes(last, codec)
+                )
         except (BlobMissing, BlobCorrupt, StoreUnreachable) as error:
             raw = error.with_traceback(None)  # a cycle would keep the pass's buffers
         yield partial(decoded, raw, last - first)

@@ -19,7 +19,7 @@ from streams.codec import pack
 
 
 def model_digest(layout: Layout, tensors: Iterable[tuple[str, npt.NDArray[np.float32]]]) -> bytes:
-    """Equal digests mean equal live tensors, bit for bit.
+    """The digest of a model; equal digests mean equal live tensors, bit for bit.
 
     The digest is the blake3 over the tensors sorted by name, each as canonical msgpack of (name,
     dtype, shape, blake3 of its little-endian elements cast to `dtype`). `tensors` yields each of

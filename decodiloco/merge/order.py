@@ -1,4 +1,9 @@
-"""The input and the results of a fragment's merge, as values."""
+"""The input of a fragment's merge, its *order*, and the results, as values.
+
+`decodiloco.protocol.merge_input` makes the order from the state, and `decodiloco.merge.fragment`
+carries it out. A *manifest* has the size and digest of a blob. A version consists of the blobs
+`parameters`, `momentum` and `report`, and with a compressing codec also of `patch` and `residual`.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +54,7 @@ class VersionName:
 
     @property
     def weights_blob(self) -> tuple[str, Manifest]:
+        """Key and manifest of the weights."""
         return global_key(self.run, self.fragment, self.version, self.parameters), self.parameters
 
     @property
@@ -72,7 +78,7 @@ class VersionName:
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """An admitted offer: its position on the tape, its counts, and the key of its delta.
+    """An admitted delta: its position on the tape, its counts, and the key of its delta.
 
     If `distrusted`, the learner's incarnation has submitted so many suspect deltas that one with a
     random direction is left out.
@@ -177,6 +183,7 @@ class MergeOrder:
         return stored_names(is_whole, has_patch=self.settings.fragment_codec != LOSSLESS)
 
     def useful_threads(self, threads: int) -> int:
+        """How many of these threads are worth starting for a fragment of this size."""
         return min(threads, 1 + self.elements // THREAD_ELEMENTS_MIN)
 
 
@@ -184,7 +191,7 @@ class MergeOrder:
 class MergedFragment:
     """The next version of a fragment, ready to be stored.
 
-    `contributions` are the positions of the merged offers. `doubted` are the suspect ones among
+    `contributions` are the positions of the merged deltas. `doubted` are the suspect ones among
     them, whose direction may be random.
     """
 
@@ -202,7 +209,7 @@ class MergedFragment:
     def blobs(
         self, order: MergeOrder, names: Sequence[str] = VERSION_BLOBS
     ) -> list[tuple[str, Sequence[Part]]]:
-        """Key and parts of those of these blobs that exist."""
+        """Key and contents of each of the named blobs that this version has."""
         made = version_blobs(order.run, order.fragment, order.version, order.round, self.manifests)
         return [(made[name][0], getattr(self, name).parts) for name in names if name in made]
 
@@ -211,6 +218,7 @@ class MergedFragment:
         return self.blobs(order, ("parameters", "momentum", "report", "residual"))
 
     def name(self, order: MergeOrder) -> VersionName:
+        """The name of the version that this merge of `order` has made."""
         return order.base.after(order.round, self.manifests)
 
     @property

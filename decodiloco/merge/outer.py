@@ -27,13 +27,14 @@ def outer_step(
         raise ValueError("parameter, momentum and outer gradient must be float32 and of one shape")
     p, b, g = (np.ascontiguousarray(array).reshape(-1) for array in arrays)
     if not kernel_loading.are_ready():
-        stepped, moved = outer_step_tile(p, b, g, lr, mu)
-        return stepped.reshape(parameter.shape), moved.reshape(parameter.shape)
+        stepped, new_momentum = outer_step_tile(p, b, g, lr, mu)
+        return stepped.reshape(parameter.shape), new_momentum.reshape(parameter.shape)
     from decodiloco.merge.compiled import step_tile  # loads the kernels
 
-    stepped, moved = np.empty_like(p), g.copy()
-    step_tile(p, b, moved, 1.0, (to_float32(lr), to_float32(mu)), stepped)
-    return stepped.reshape(parameter.shape), moved.reshape(parameter.shape)
+    stepped = np.empty_like(p)
+    new_momentum = g.copy()  # the kernel writes the new momentum over the gradient
+    step_tile(p, b, new_momentum, 1.0, (to_float32(lr), to_float32(mu)), stepped)
+    return stepped.reshape(parameter.shape), new_momentum.reshape(parameter.shape)
 
 
 def outer_step_tile(
@@ -47,7 +48,8 @@ def outer_step_tile(
 
     Products of two float32 values are exact in float64, so fused or not, the bits are the same.
     """
-    rate, decay = to_float32(lr), to_float32(mu)
+    rate = to_float32(lr)
+    decay = to_float32(mu)
     gradient = outer_gradient.astype(np.float64)
     if momentum is None:
         new_momentum = outer_gradient.astype(np.float32)  # a copy

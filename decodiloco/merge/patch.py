@@ -42,31 +42,40 @@ class PatchedTensor:
         self._version = version
         self._blobs = blobs
         self._before: dict[int, tuple[Floats, Bits | None]] = {}  # V and r of tiles under way
-        self._to_step, self._to_version = to_step, to_version
+        self._to_step = to_step
+        self._to_version = to_version
         if has_kernels:
             from decodiloco.merge import kernels
 
-            self._to_step, self._to_version = kernels.to_step, kernels.to_version
+            self._to_step = kernels.to_step
+            self._to_version = kernels.to_version
 
     def stepping_from(
         self, parameter: Iterator[Floats], residual: Iterator[Bits] | None
     ) -> Iterator[Floats]:
         """Passes the tiles of V on to the outer step, and keeps each until its θ' is known."""
         for index, tile in enumerate(parameter):
-            self._before[index * TILE_ELEMENTS] = tile, None if residual is None else next(residual)
+            tile_residual = None if residual is None else next(residual)
+            self._before[index * TILE_ELEMENTS] = tile, tile_residual
             yield tile
 
     def reserve(self, start: int, stop: int) -> Floats:
         return self._version.reserve(start, stop)
 
     def finalize(self, start: int, tile: Floats) -> None:
-        """Threads may call this for different tiles. `tile` is overwritten."""
-        name, (patches, residuals) = self._name, self._blobs
+        """Turns a tile of θ' into its patch, residual and V', and stores all three.
+
+        Threads may call this for different tiles. `tile` is overwritten.
+        """
+        name = self._name
+        patches, residuals = self._blobs
         before, residual = self._before.pop(start)
-        codec, lost = patches.codec_of(name), np.empty(len(tile), np.uint16)
+        codec = patches.codec_of(name)
+        lost = np.empty(len(tile), np.uint16)
         with np.errstate(all="ignore"):
             self._to_step(tile, before, residual)
-            patches.write(name, start, encoded := encoded_view(tile, codec))
+            encoded = encoded_view(tile, codec)
+            patches.write(name, start, encoded)
             is_finite = self._to_version(tile, before, decode(encoded, codec, len(tile)), lost)
         assert is_finite, "parameters are not finite after the outer step"
         if patches.checksums is not None:
@@ -94,7 +103,10 @@ def apply_patches(
     expected: Manifest,
     allocate: Allocate = allocate_buffer,
 ) -> PreparedBlob:
-    """((V + C(x1)) + C(x2)) ..., in one pass. Raises BlobCorrupt unless that gives `expected`."""
+    """Adds patches to a version in one pass: ((V + C(x1)) + C(x2)) ...
+
+    Raises BlobCorrupt unless the result is `expected`.
+    """
     shapes = {name: base.shape(name) for name in base.names}
     for patch in patches:
         if {name: patch.shape(name) for name in patch.names} != shapes:

@@ -24,6 +24,7 @@ while the deltas of a tensor are summed.
 
 
 def chunks_ahead_per_blob(blobs: int) -> int:
+    """How many chunks each of so many blobs may read ahead."""
     return max(1, READ_AHEAD_CHUNKS // blobs)
 
 
@@ -50,6 +51,7 @@ class ReadAheadPool:
         return blob.with_chunk_source(_ReadAhead(blob, self, chunks).read_chunk)
 
     def submit_chunk(self, blob: TensorBlob, index: int) -> Future[memoryview]:
+        """Starts reading one chunk of a blob in another thread."""
         return self._pool.submit(blob.read_chunk, index, self._store)
 
 
@@ -68,7 +70,8 @@ class _ReadAhead:
         """Return one checked chunk and submit those after it."""
         while self._pending and self._pending[0][0] < index:
             self._pending.popleft()
-        if not self._pending or self._pending[0][0] > index:  # not read in sequence
+        is_in_sequence = bool(self._pending) and self._pending[0][0] == index
+        if not is_in_sequence:
             self._pending.clear()
             self._submit_from(index + 1)
             return self._blob.read_chunk(index)

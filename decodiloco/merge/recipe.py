@@ -34,10 +34,13 @@ _ORDER = TypeAdapter(MergeOrder)
 def encode_recipe(
     order: MergeOrder, merged: Sequence[Contribution], patch: Manifest | None
 ) -> dict[str, Any]:
-    """The stored form. It omits the run's name, so equal merges of two runs have equal reports."""
+    """The recipe of a merge, in the form that its report stores.
+
+    It omits the run's name, so equal merges of two runs have equal reports.
+    """
     settings = order.settings
     return {
-        "contributions": [_plain_contribution(order.run, each) for each in merged],
+        "contributions": [_plain_contribution(order.run, delta) for delta in merged],
         "parameters": _plain_manifest(order.parameters),
         "momentum": _plain_manifest(order.momentum),
         "residual": _plain_manifest(order.residual),
@@ -62,7 +65,9 @@ def encode_recipe(
 def decode_recipe(version: VersionName, plain: Any) -> Recipe:
     """The recipe in the report of this version. Raises BlobCorrupt."""
     try:
-        deltas = [{**x, "key": f"{version.run}/{x['key']}"} for x in plain["contributions"]]
+        deltas = [
+            {**delta, "key": f"{version.run}/{delta['key']}"} for delta in plain["contributions"]
+        ]
         order = {
             **plain,
             "run": version.run,
@@ -84,6 +89,7 @@ def decode_recipe(version: VersionName, plain: Any) -> Recipe:
 
 
 def _plain_contribution(run: str, delta: Contribution) -> dict[str, Any]:
+    """The stored form of a merged delta, with its key relative to the run."""
     return {
         "position": delta.position,
         "learner": delta.learner,
@@ -105,5 +111,5 @@ def _plain_manifest(manifest: Manifest | None) -> dict[str, Any] | None:
 
 
 def _optional_float(value: float | None) -> float | None:
-    """1 and 1.0 have different bytes, and a recipe must have the same ones after decoding."""
+    """The value as a float: 1 and 1.0 have different bytes, and a recipe must keep its bytes."""
     return None if value is None else float(value)

@@ -33,7 +33,7 @@ _OPTIONAL_FIELDS = (
 
 
 class Contributor(Value):
-    """A merged delta: the offer's position, the learner, and the normalized weight.
+    """A merged delta: the delta's position, the learner, and the normalized weight.
 
     `step_norm` is the delta's norm per inner step; for `own` and `rest` see
     `decodiloco.merge.direction.Agreement` (None: not computed).
@@ -70,10 +70,12 @@ class TensorReport(Value):
 
 
 class Report(Value):
-    """The report of one merge. `step_norms` has the median of the contributors' `step_norm` in each
-    of the last versions, this one last. `peak_step_norm` is the largest median that `step_norms`
-    ever had; under rules 1 it is 0 and not stored. From rules 4 on, `activities` and `steps` have
-    the highest activity and the median steps of the deltas behind each of `step_norms`.
+    """The report of one merge.
+
+    `step_norms` has the median of the contributors' `step_norm` in each of the last versions, this
+    one last. `peak_step_norm` is the largest median that `step_norms` ever had; under rules 1 it is
+    0 and not stored. From rules 4 on, `activities` and `steps` have the highest activity and the
+    median steps of the deltas behind each of `step_norms`.
     """
 
     round: int
@@ -94,7 +96,7 @@ class Report(Value):
 
 
 def clipping_remark(report: Report) -> str:
-    """Names the tensor that has lost most of its movement for longest, if that has lasted."""
+    """A warning about the tensor that has been clipped hard for longest; empty if none for long."""
     worst = max(report.tensors, key=lambda tensor: tensor.clipped_versions)
     if worst.clipped_versions < CLIPPED_VERSIONS_MIN:
         return ""
@@ -122,8 +124,8 @@ def append_version(history: tuple[float, ...], newest: float) -> tuple[float, ..
 def encode_report(report: Report) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of all bytes."""
     table = _fields(report)
-    table["contributors"] = [_fields(each) for each in report.contributors]
-    table["tensors"] = [_fields(each) for each in report.tensors]
+    table["contributors"] = [_fields(contributor) for contributor in report.contributors]
+    table["tensors"] = [_fields(tensor) for tensor in report.tensors]
     payload = pack_plain({"schema": SCHEMA, **table})
     assert len(payload) <= REPORT_BYTES_MAX, f"a report of {len(payload)} bytes"
     return payload, manifest_of(payload)
@@ -145,5 +147,6 @@ def decode_report(payload: bytes) -> Report:
 
 
 def _fields(part: Report | Contributor | TensorReport) -> dict[str, Any]:
+    """The fields to store: all except the optional ones that are empty."""
     values = vars(part).items()
     return {name: value for name, value in values if value or name not in _OPTIONAL_FIELDS}

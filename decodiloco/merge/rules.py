@@ -10,6 +10,7 @@ import numpy as np
 
 from decodiloco.exact import Floats
 from decodiloco.merge import tensor_compiled, tensor_numpy
+from decodiloco.merge.geometric_median import gram_matrix
 from decodiloco.merge.outer import rescale
 from decodiloco.merge.plan import (
     NORM_MAX,
@@ -18,7 +19,6 @@ from decodiloco.merge.plan import (
     Rule,
     SquareSums,
     compute_factor_and_norm,
-    gram_matrix,
     plan_merge,
 )
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
@@ -57,8 +57,8 @@ def merge_tensor(
     """Merge the deltas Δ_m of one tensor into its outer gradient.
 
     - mean: Σ w_m Δ_m / Σ w_m
-    - radial: radial-directional averaging, see `decodiloco.merge.plan`
-    - trimmed, median: see `decodiloco.merge.tensor_numpy` and `decodiloco.merge.plan`
+    - radial: radial-directional averaging (RDA), see `decodiloco.merge.radial_directional`
+    - trimmed, median: see `decodiloco.merge.tensor_numpy` and `decodiloco.merge.geometric_median`
 
     A single delta is returned unchanged, to the bit. A zero or cancelled direction gives zeros.
 
@@ -85,12 +85,15 @@ def merge_tensor(
     if plan.is_trimmed or plan.scales != plain.scales:
         sums = _sum_arrays(flat, plan, gradient)
     factor, _ = compute_factor_and_norm(plan, sums)
-    return (gradient if factor == 1.0 else rescale(gradient, factor)).reshape(deltas[0].shape)
+    if factor != 1.0:
+        rescale(gradient, factor)
+    return gradient.reshape(deltas[0].shape)
 
 
 def _sum_arrays(flat: Sequence[Floats], plan: MergePlan, gradient: Floats) -> SquareSums:
-    """One pass into `gradient`, through the kernels wherever the syncer uses them."""
-    streams, out = [split_tiles(delta) for delta in flat], ArrayBuffer(gradient)
+    """Writes the planned sum to `gradient`, through the kernels wherever the syncer uses them."""
+    streams = [split_tiles(delta) for delta in flat]
+    out = ArrayBuffer(gradient)
     if plan.is_trimmed or not kernel_loading.are_ready():
         sums, _ = tensor_numpy.sum_deltas(streams, plan, out)
     else:
@@ -99,6 +102,7 @@ def _sum_arrays(flat: Sequence[Floats], plan: MergePlan, gradient: Floats) -> Sq
 
 
 def _flatten_checked(deltas: Sequence[Floats]) -> list[Floats]:
+    """The deltas as flat arrays. Raises ValueError unless they are float32 and of one shape."""
     if not deltas:
         raise ValueError("deltas must not be empty")
     shape = deltas[0].shape

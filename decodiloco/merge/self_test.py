@@ -43,8 +43,9 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
 
     Tapes record the digest of `self_test`, which therefore cannot cover further steps.
     """
-    hasher, manifest = blake3(), Manifest(bytes=1, digest=bytes(32), codec="q4")
-    offers = [Contribution(n, f"l{n}", 900 * n, 20 + n, "", manifest) for n in (1, 2)]
+    hasher = blake3()
+    manifest = Manifest(bytes=1, digest=bytes(32), codec="q4")
+    contributions = [Contribution(n, f"l{n}", 900 * n, 20 + n, "", manifest) for n in (1, 2)]
     for shape in ((70, 150), (77,)):
         tensor = LayoutTensor(
             name="w",
@@ -58,7 +59,7 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
         results = [_test_values(size, 1, 118).copy() for _ in range(1 + len(step.state))]
         update = TensorUpdate(
             tensor=tensor,
-            window=MergeWindow(2, offers, attendance=0.75, usual_steps=20),
+            window=MergeWindow(2, contributions, attendance=0.75, usual_steps=20),
             settings=step.settings,
             parameter=split_tiles(_test_values(size, 7, 122)),
             state={name: split_tiles(np.abs(_test_values(size, 8, 110))) for name in step.state},
@@ -68,7 +69,8 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
         )
         step.apply(update)
         hasher.update(np.array(results, "<f4").tobytes())
-    if (answer := hasher.hexdigest(16)) != step.known_answer:
+    answer = hasher.hexdigest(16)
+    if answer != step.known_answer:
         raise Disagreement(
             f"the outer step {step.name} gave {answer} in its self-test, and its known answer is "
             f"{step.known_answer!r}. If its code is unchanged, this machine computes differently: "
@@ -77,6 +79,7 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
 
 
 def _test_merge_digest() -> bytes:
+    """The digest of three merges and outer steps on fixed values, some of them subnormal."""
     # Two whole blocks and a short one, since the kernels treat these differently.
     size = 2 * BLOCK_ELEMENTS + 77
     deltas = [

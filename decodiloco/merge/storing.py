@@ -1,4 +1,4 @@
-"""What merges write to the store: their patch and report at once, and a whole version on request.
+"""Writes what merges make to the store: patch and report at once, a whole version on request.
 
 Both are idempotent: every call, on any machine, stores the same bytes under the same keys.
 """
@@ -52,6 +52,7 @@ def merge_and_store(
     with ExitStack() as staged:
 
         def allocate(name: str, nbytes: int) -> ByteBuffer:
+            """A buffer for a blob of the new version: in the cache, in memory or in the store."""
             if name not in order.stored_names:
                 return cache.allocate(order.base, nbytes)
             if not isinstance(store, LocalStore) or nbytes <= STAGED_BYTES_MIN:
@@ -80,7 +81,10 @@ def merge_and_store(
 def open_base(
     order: MergeOrder, versions: VersionReader, sleep: Callable[[float], None]
 ) -> BlobReader:
-    """The version that a merge starts from. Waits for blobs that the store does not show yet."""
+    """A reader for the version that a merge starts from, which is rebuilt if need be.
+
+    It waits up to `fetch_seconds_max` for blobs that the store does not show yet.
+    """
     if not rules_of(order.rules).rebuilds_versions:
         return versions.held(order.base) or versions.store
     left_seconds = order.settings.fetch_seconds_max

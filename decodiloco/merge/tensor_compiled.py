@@ -46,29 +46,33 @@ def sum_deltas(
 
     assert not plan.is_trimmed
     assert momentum is None or len(unit_scales) > 0
-    count, elements = len(deltas), out.elements
-    columns = (count + 1) * (1 + (len(unit_scales) > 0) + (momentum is not None))
-    table = np.empty((-(-elements // BLOCK_ELEMENTS), columns))
-    scales, units = np.array(plan.scales), np.array(unit_scales, np.float64)
+    count = len(deltas)
+    elements = out.elements
+    # The table has a row for each block; `compiled.sum_tile` explains its groups of columns.
+    groups = 1 + (len(unit_scales) > 0) + (momentum is not None)
+    table = np.empty((-(-elements // BLOCK_ELEMENTS), (count + 1) * groups))
+    scales = np.array(plan.scales)
+    units = np.array(unit_scales, np.float64)
 
-    def sum_from(start: int, parts: Sequence[Tile], moving: Floats) -> None:
+    def sum_from(start: int, parts: Sequence[Tile], momentum_tile: Floats) -> None:
         tile = out.reserve(start, min(start + TILE_ELEMENTS, elements))
         rows = table[start // BLOCK_ELEMENTS : (start + TILE_ELEMENTS) // BLOCK_ELEMENTS]
         decoded = [part() if callable(part) else part for part in parts]
-        sum_tile(decoded, scales, units, moving, tile, rows)
+        sum_tile(decoded, scales, units, momentum_tile, tile, rows)
         out.commit(start, tile)
 
     for start in range(0, elements, TILE_ELEMENTS):
         parts = [next(delta) for delta in deltas]
-        moving = _NO_MOMENTUM if momentum is None else next(momentum)
-        executor.submit(partial(sum_from, start, parts, moving))
+        momentum_tile = _NO_MOMENTUM if momentum is None else next(momentum)
+        executor.submit(partial(sum_from, start, parts, momentum_tile))
     executor.wait()
     with np.errstate(all="ignore"):  # NaN and infinity show in the sums of squares
         totals = (tree_sums(table) + 0.0).tolist()  # + 0.0 turns -0.0 into 0.0
     sums = SquareSums(totals[count], tuple(totals[:count]))
     if not unit_scales:
         return sums, None
-    with_sum, with_momentum = totals[count + 1 : 2 * count + 2], totals[2 * count + 2 :]
+    with_sum = totals[count + 1 : 2 * count + 2]
+    with_momentum = totals[2 * count + 2 :]
     return sums, DirectionSums(
         tuple(with_sum[1:]),
         with_sum[0],
@@ -107,10 +111,12 @@ def _step_tile(
     factor: float,
     rates: tuple[float, float],
 ) -> None:
+    """Takes the outer step on the elements in `span`, from the parameter and momentum `before`."""
     from decodiloco.merge.compiled import step_tile
 
     parameter, momentum = buffers
-    stepped, gradient = parameter.reserve(*span), momentum.read(*span)
+    stepped = parameter.reserve(*span)
+    gradient = momentum.read(*span)
     is_finite = step_tile(*before, gradient, factor, rates, stepped)
     assert is_finite, "parameters are not finite after the outer step"
     parameter.finalize(span[0], stepped)

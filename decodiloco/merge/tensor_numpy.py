@@ -39,12 +39,13 @@ def sum_deltas(
     (one per delta) the deltas' directions are compared, too: with each other and with `momentum`.
     """
     elements = out.elements
-    weighted: WeightedSum | TrimmedSum = (
-        TrimmedSum(plan.scales, plan.clips)
-        if plan.is_trimmed
-        else WeightedSum(plan.scales, elements)
-    )
-    result_squares, delta_squares = SquareSum(), [SquareSum() for _ in deltas]
+    weighted: WeightedSum | TrimmedSum
+    if plan.is_trimmed:
+        weighted = TrimmedSum(plan.scales, plan.clips)
+    else:
+        weighted = WeightedSum(plan.scales, elements)
+    result_squares = SquareSum()
+    delta_squares = [SquareSum() for _ in deltas]
     direction = None
     if unit_scales:
         direction = DirectionSummer(unit_scales, elements, momentum is not None)
@@ -57,7 +58,7 @@ def sum_deltas(
                 direction.add_tile(parts, None if momentum is None else next(momentum))
             result_squares.add(tile)
             out.commit(start, tile)
-    sums = SquareSums(result_squares.total(), tuple(each.total() for each in delta_squares))
+    sums = SquareSums(result_squares.total(), tuple(squares.total() for squares in delta_squares))
     return sums, None if direction is None else direction.total()
 
 
@@ -72,7 +73,8 @@ def apply_outer_step(
     new_parameter, new_momentum = buffers
     for start in range(0, new_parameter.elements, TILE_ELEMENTS):
         stop = min(start + TILE_ELEMENTS, new_parameter.elements)
-        gradient, stepped = new_momentum.read(start, stop), new_parameter.reserve(start, stop)
+        gradient = new_momentum.read(start, stop)
+        stepped = new_parameter.reserve(start, stop)
         before = None if momentum is None else next(momentum)
         stepped[...], gradient[...] = outer_step_tile(
             next(parameter), before, rescale(gradient, factor), *rates
@@ -120,6 +122,7 @@ class TrimmedSum:
             out[columns] = self._trimmed_mean([part[columns] for part in parts])
 
     def _trimmed_mean(self, parts: Sequence[Floats]) -> Floats:
+        """The result for a range of coordinates; zero where the middle values have no weight."""
         table = np.array(
             [
                 part if clip == 1.0 else np.multiply(part, clip, dtype=np.float64)

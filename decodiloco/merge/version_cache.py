@@ -41,7 +41,7 @@ class HeldBlobs:
 
 
 class HeldVersion(Value):
-    """Unless it `is_whole`, the blobs have only the weights."""
+    """A version in the cache. Unless it `is_whole`, the blobs have only the weights."""
 
     name: VersionName
     blobs: HeldBlobs
@@ -49,8 +49,9 @@ class HeldVersion(Value):
 
 
 class VersionCache:
-    """Thread-safe. Files go to `folder`, or to TMPDIR.
+    """The version that this process holds of each fragment; thread-safe.
 
+    Files go to `folder`, or to TMPDIR.
     Fragments are merged in turn, so evicting the least recently used would never hit. Those that
     fit into `memory_bytes_max` first keep their place instead.
     """
@@ -67,13 +68,14 @@ class VersionCache:
 
     @classmethod
     def of(cls, here: HereConfig, folder: Path) -> VersionCache:
+        """A cache of the size that this machine's settings give."""
         return cls(None if here.cache_mb == "auto" else here.cache_mb * 10**6, folder)
 
     def get(self, fragment: int) -> HeldVersion | None:
         return self._held.get(fragment)
 
     def keep(self, held: HeldVersion) -> None:
-        """Replaces the version of this fragment."""
+        """Replaces the version of this fragment, and drops fragments that are far behind it."""
         self._held[held.name.fragment] = held
         for fragment, other in self._held.copy().items():
             if other.name.version < held.name.version - VERSIONS_BEHIND_MAX:
@@ -86,7 +88,7 @@ class VersionCache:
 
     def reserve_memory(self, version: VersionName) -> bool:
         """Gives the version's fragment a place in memory; returns whether it has one."""
-        size_bytes = STATE_BYTES_PER_ELEMENT * sum(each.elements for each in version.tensors)
+        size_bytes = STATE_BYTES_PER_ELEMENT * sum(tensor.elements for tensor in version.tensors)
         with self._lock:
             if sum(self._memory_bytes.values()) + size_bytes <= self.memory_bytes_max:
                 self._memory_bytes[version.fragment] = size_bytes

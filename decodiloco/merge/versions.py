@@ -1,7 +1,8 @@
 """Gives any version of a fragment, whether the store has it or not.
 
-Deltas are the record, and stored versions are a cache. The reader follows the recipes back to the
-nearest version that it holds or finds in the store, and then goes forward again:
+Deltas are the record, and stored versions are a cache. A version's *recipe* names the previous
+version, the deltas and the patch that made it (`decodiloco.merge.recipe`). The reader follows the
+recipes back to the nearest version that it holds or finds in the store, and then goes forward:
 
     weights         add the patches; where one is unusable, merge instead
     whole state     merge the deltas again
@@ -47,7 +48,7 @@ PATCHES_AT_ONCE = 8  # each holds a chunk of 8 MiB while it is read
 
 
 class VersionReader:
-    """Thread-safe; different fragments are rebuilt in parallel.
+    """Reads or rebuilds versions. It is thread-safe, and rebuilds different fragments in parallel.
 
     `recipes` is asked where a report has none: it is lost, or of rules 1 to 5. All methods raise
     VersionLost for a version that cannot be rebuilt, and the store's transient errors.
@@ -104,22 +105,25 @@ class VersionReader:
         return earlier
 
     def held(self, version: VersionName, is_whole: bool = True) -> HeldBlobs | None:
-        """The version, if this process holds it."""
+        """The version, if this process holds it: whole, or with `is_whole` False its weights."""
         held = self.cache.get(version.fragment)
         if held is None or held.name != version:
             return None
-        return held.blobs if held.is_whole or not is_whole else None
+        if is_whole and not held.is_whole:
+            return None
+        return held.blobs
 
     def close(self) -> None:
         """Ends the rebuilds that are under way after their current merge."""
         self._is_closed = True
 
     def _turn(self, fragment: int) -> ComputeSlots:
-        """A second caller waits for a rebuild of the same fragment, and then continues from it."""
+        """The lock of a fragment: a second caller waits for a rebuild, and continues from it."""
         with self._lock:
             return self._turns[fragment]
 
     def _patch(self, wanted: VersionName) -> HeldBlobs:
+        """Rebuilds the weights by adding patches to the nearest available version."""
         steps: list[tuple[VersionName, str, Manifest]] = []
         base = wanted
         while (blobs := self._find(base, is_whole=False, will_be_read=bool(steps))) is None:
@@ -143,12 +147,13 @@ class VersionReader:
         return blobs
 
     def _recompute(self, wanted: VersionName) -> HeldBlobs:
+        """Rebuilds the whole state by repeating the merges since the nearest available version."""
         steps: list[Step] = []
         base = wanted
         while (blobs := self._find(base, is_whole=True)) is None:
             recipe = self._recipe_of(base, wanted)
             try:  # now, since the reports of deleted merges lead back to the start of the run
-                self._require((each.key, each.manifest) for each in recipe.order.contributions)
+                self._require((delta.key, delta.manifest) for delta in recipe.order.contributions)
             except (BlobMissing, BlobCorrupt) as error:
                 raise _lost(wanted, base, str(error)) from None
             steps.append((base, recipe))
@@ -161,6 +166,7 @@ class VersionReader:
     def _merge_again(
         self, order: MergeOrder, base: HeldBlobs, version: VersionName, wanted: VersionName
     ) -> HeldBlobs:
+        """Repeats the merge that made `version`, on the way to `wanted`, and checks its digests."""
         if self._is_closed:
             raise StoreUnreachable(f"{wanted} is no longer needed")
         merged = merge_fragment(
@@ -173,7 +179,9 @@ class VersionReader:
         for unusable in merged.left_out:
             if unusable.reason.startswith(UNREACHABLE):
                 raise StoreUnreachable(f"cannot rebuild {wanted}: {unusable.reason}")
-            key = next(x.key for x in order.contributions if x.position == unusable.position)
+            key = next(
+                delta.key for delta in order.contributions if delta.position == unusable.position
+            )
             raise _lost(wanted, version, f"blob {key} is damaged ({unusable.reason})")
         assert isinstance(merged, MergedFragment), "only an excluded delta can cost the quorum"
         if merged.name(order) != version:
@@ -190,7 +198,8 @@ class VersionReader:
 
         With `will_be_read`, the caller notices damage by itself.
         """
-        if (held := self.held(version, is_whole)) is not None:
+        held = self.held(version, is_whole)
+        if held is not None:
             return held
         blobs = version.state_blobs if is_whole else (version.weights_blob,)
         # Without a recipe, nothing could replace a damaged blob, and its reader names it.
@@ -211,6 +220,7 @@ class VersionReader:
         return HeldBlobs(self.store)
 
     def _recipe_of(self, version: VersionName, wanted: VersionName) -> Recipe:
+        """The recipe from the version's report, or else from `recipes`. Raises VersionLost."""
         causes = []
         if version.report and rules_of(version.rules).rebuilds_versions:
             try:
@@ -230,6 +240,7 @@ class VersionReader:
         return read_small(self.store, report_key(version.run, version.round, report), report)
 
     def _require(self, blobs: Iterable[tuple[str, Manifest]]) -> None:
+        """Raises BlobMissing or BlobCorrupt unless the store has these blobs in full length."""
         for key, manifest in blobs:
             size_bytes = self.store.size(key)
             if size_bytes is None:
@@ -238,7 +249,7 @@ class VersionReader:
                 raise BlobCorrupt(f"blob {key} has {size_bytes} bytes of {manifest.bytes}")
 
     def _keep_unless_older(self, rebuilt: HeldVersion) -> None:
-        """A version that is rebuilt to be stored must not displace the base of the next merge."""
+        """Caches a rebuilt version, unless that would displace the base of the next merge."""
         held = self.cache.get(rebuilt.name.fragment)
         if held is None or held.name.version <= rebuilt.name.version:
             self.cache.keep(rebuilt)
@@ -261,6 +272,7 @@ def rebuilding_threads() -> int:
 
 
 def _lost(wanted: VersionName, first: VersionName, why: str) -> VersionLost:
+    """The error for a version that cannot be rebuilt, because `first` cannot."""
     error = VersionLost(f"run {wanted.run}: {wanted} cannot be rebuilt: {why}")
     error.fragment = first.fragment
     error.version = first.version

@@ -1,4 +1,8 @@
-"""What an outer step is, and what a merge gives it for each tensor."""
+"""What an outer step is, and what a merge gives it for each tensor.
+
+The *outer step* is the optimizer that applies the merged deltas, the *outer gradient*, to the
+previous version of a fragment. H is the usual number of inner steps in a delta.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +45,12 @@ class OuterStep:
     """The float32 arrays that it keeps for each tensor, in its shape. They include MOMENTUM."""
 
     def state_shapes(self, tensors: Sequence[LayoutTensor]) -> dict[str, tuple[int, ...]]:
-        """The arrays in the blob that events call `momentum`."""
-        return {stored_name(each, t.name): t.shape for each in self.state for t in tensors}
+        """Name and shape of each array in the blob that events call `momentum`."""
+        return {
+            stored_name(state, tensor.name): tensor.shape
+            for state in self.state
+            for tensor in tensors
+        }
 
 
 def stored_name(state: str, tensor: str) -> str:
@@ -58,7 +66,7 @@ class MergeWindow:
     """The version that the step makes, from 1."""
 
     contributions: Sequence[Contribution]
-    """The merged offers, with their learners, steps, tokens and staleness."""
+    """The merged deltas, with their learners, steps, tokens and staleness."""
 
     attendance: float = 1.0
     """The participation: the fraction of the run's throughput that these learners provide."""
@@ -69,24 +77,28 @@ class MergeWindow:
     @cached_property
     def steps(self) -> float:
         """The mean steps of all learners; one that is absent counts with none."""
-        return self.attendance * self._mean([each.inner_steps for each in self.contributions])
+        return self.attendance * self._mean([delta.inner_steps for delta in self.contributions])
 
     @property
     def work(self) -> float:
-        """1 if all learners bring H steps; 0.5 if half of them do, or all bring half as many."""
+        """The window's work relative to the usual one.
+
+        It is 1 if all learners bring H steps; 0.5 if half of them do, or all bring half as many.
+        """
         usual = max(self.contributions[0].cycle_steps, self.usual_steps)
         return self.steps / usual if usual else self.attendance
 
     @cached_property
     def cooldown(self) -> float:
-        """The weighted mean of the factors on the outer learning rate that the offers ask for."""
-        return self._mean([each.cooldown for each in self.contributions])
+        """The weighted mean of the factors on the outer learning rate that the deltas ask for."""
+        return self._mean([delta.cooldown for delta in self.contributions])
 
     def _mean(self, values: Sequence[float]) -> float:
+        """The mean of one value per delta, with the deltas' weights, rounded once."""
         # Usually all values are equal, which saves the slow exact fractions.
         if min(values) == max(values):
             return float(values[0])
-        weights = [each.weight for each in self.contributions]
+        weights = [delta.weight for delta in self.contributions]
         return float(sum(map(mul, weights, map(Fraction, values))) / sum(weights))
 
 
@@ -108,7 +120,10 @@ class TensorUpdate:
 
     @property
     def delta_sum(self) -> TensorBuffer:
-        """Times `factor`, the outer gradient. The new momentum replaces it, to save a buffer."""
+        """The sum that gives the outer gradient when multiplied by `factor`.
+
+        It is in the buffer of the new momentum, which replaces it.
+        """
         return self.new_state[MOMENTUM]
 
     def tiles(self) -> Iterator[tuple[Floats, Floats, dict[str, Floats]]]:

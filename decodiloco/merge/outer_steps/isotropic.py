@@ -16,10 +16,7 @@ After an outage, deltas hold so many steps that extrapolating them would oversho
 has k > 1.25 times the usual work, only the fraction √(1.25 / k) is treated like this, and the rest
 is averaged. docs/explanation/outer-step.md explains the constants.
 
-`product` and `inverse` give the same bits on any CPU, BLAS and number of threads. A BLAS adds in an
-order of its own. Integers in float64 are exact up to 2^53, so the order does not matter if both
-factors are rounded to integers that are small enough. The numpy code is the definition;
-`has_kernels` takes compiled loops with the same bits.
+A *strip* is a range of rows. `exact_matrices` makes the products independent of the machine.
 """
 
 from __future__ import annotations
@@ -33,6 +30,7 @@ from itertools import chain, pairwise
 import numpy as np
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats, to_float32, tree_sum
+from decodiloco.merge.outer_steps.exact_matrices import inverse, product, to_integers
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
 from decodiloco.merge.outer_steps.nesterov import WORK_SLACK, gradient_scale, step_by_work
 
@@ -42,7 +40,8 @@ EPSILON = 1 / 64
 FLOOR = 1.6
 # t rises once the cosine of gradient and momentum exceeds COSINE_MIN. That indicates a low inner
 # learning rate, at which the steep directions are useful; at a well-tuned one it is below 0.1.
-COSINE_MIN, FLOOR_PER_COSINE = 0.25, 3.0
+COSINE_MIN = 0.25
+FLOOR_PER_COSINE = 3.0
 # p is scaled by 1 - 16 / (rows · version), since LoRA's thin factors overshoot if flattened early.
 WARMUP_ROWS = 16
 # Below this `band` a strip has a low rank, and flattening would only amplify noise. With q4, a
@@ -62,7 +61,6 @@ STACKED_COLUMNS_MIN = 32
 STRIP_BITS = 18  # a sum of 2^17 products of two such integers is exact
 WEIGHT_BITS = 28  # a sum of 2^7 products of such a weight and a strip's integer is exact
 
-FLOAT64_BITS = 53  # float64 holds integers of this many bits exactly
 PANEL_COLUMNS = 1024  # of a product at a time, so that its result stays in the cache
 
 
@@ -79,23 +77,26 @@ class Flattening:
 
 
 def _apply(update: TensorUpdate) -> None:
+    """Flattens the outer gradient of a hidden matrix, or scales any other; then takes the step."""
     stacked, rows, columns = as_matrices(update.tensor.shape)
     scale = update.settings["plain_scale"]
     stepped = math.sqrt(min(1.0, WORK_SLACK / update.window.work))
     averaged = (1 - stepped) * AVERAGED_SCALE * update.mean_share
     # The mean is over all learners, since the absent ones will bring the same progress again.
     averaged *= update.window.attendance / gradient_scale(update.window)
-    if update.tensor.is_hidden and rows > 1 and 1 < columns <= COLUMNS_MAX:
+    is_matrix = rows > 1 and columns > 1
+    if update.tensor.is_hidden and is_matrix and columns <= COLUMNS_MAX:
         cosine = 0.0
-        if (momentum := update.state[MOMENTUM]) is not None:
+        momentum = update.state[MOMENTUM]
+        if momentum is not None:
             tile = next(momentum)  # it can be read only once, so the first tile stands for all
             update = replace(update, state={MOMENTUM: chain([tile], momentum)})
             cosine = _sampled_cosine(update.delta_sum.read(0, len(tile)), tile)
-        how = Flattening(
+        flattening = Flattening(
             update.window.version, cosine, scale, update.has_kernels, stepped, averaged
         )
         for first, stop in _strips(stacked, rows, columns):
-            update.executor.submit(partial(_flatten_rows, update, first, stop, columns, how))
+            update.executor.submit(partial(_flatten_rows, update, first, stop, columns, flattening))
         update.executor.wait()
     else:
         update = replace(update, factor=to_float32(update.factor * (stepped * scale + averaged)))
@@ -110,16 +111,17 @@ ISOTROPIC = OuterStep(
 )
 
 
-def flatten_spectrum(strip: Floats, how: Flattening) -> None:
+def flatten_spectrum(strip: Floats, flattening: Flattening) -> None:
     """Replaces X by w(G) X. Rows and columns of zeros stay zeros."""
     if strip.shape[0] > strip.shape[1]:
         strip = strip.T  # the same function of X, from the smaller Gram matrix
     assert strip.shape[0] <= 2**7 and strip.shape[1] <= 2**17
-    integers, unit = to_integers(strip, STRIP_BITS, how.has_kernels)
+    integers, unit = to_integers(strip, STRIP_BITS, flattening.has_kernels)
     gram = integers @ integers.T
-    if mean := tree_sum(gram.diagonal()) / len(gram):
-        weights = _weights(gram / mean, how)
-        weights, weight_unit = to_integers(weights, WEIGHT_BITS, how.has_kernels)
+    mean = tree_sum(gram.diagonal()) / len(gram)
+    if mean:  # a strip of zeros stays as it is
+        weights = _weights(gram / mean, flattening)
+        weights, weight_unit = to_integers(weights, WEIGHT_BITS, flattening.has_kernels)
         weights *= unit * weight_unit  # the units are powers of two
         for first in range(0, strip.shape[1], PANEL_COLUMNS):
             panel = slice(first, first + PANEL_COLUMNS)
@@ -127,24 +129,29 @@ def flatten_spectrum(strip: Floats, how: Flattening) -> None:
         strip += np.float32(0)  # the sign of a sum of zeros depends on the BLAS
 
 
-def _weights(gram: Doubles, how: Flattening) -> Doubles:
+def _weights(gram: Doubles, flattening: Flattening) -> Doubles:
+    """The matrix stepped · w(G) + averaged, for G = `gram`; p is `flattened_fraction`."""
     identity = np.eye(len(gram))
-    resolvent = inverse(gram + EPSILON * identity, how.has_kernels)
+    resolvent = inverse(gram + EPSILON * identity, flattening.has_kernels)
     passed = identity - EPSILON * resolvent  # λ / (λ + ε); its powers follow
-    squared = product(passed, passed, how.has_kernels)
-    falling = product(squared, resolvent, how.has_kernels)  # f(λ) - t
+    squared = product(passed, passed, flattening.has_kernels)
+    falling = product(squared, resolvent, flattening.has_kernels)  # f(λ) - t
     cubed = squared - EPSILON * falling
-    sixth = product(cubed, cubed, how.has_kernels)
+    sixth = product(cubed, cubed, flattening.has_kernels)
     # λ¹⁴ / (λ + ε)¹⁵ peaks between the quantization noise and the mean, where a low rank has
     # nothing.
-    band = _mean_of_product(product(sixth, falling, how.has_kernels), sixth)
-    share = min(1.0, max(0.0, band / LOW_RANK_BAND - 1))
-    share *= max(0.0, 1 - WARMUP_ROWS / (len(gram) * how.version))
-    floor = FLOOR / math.sqrt(len(gram)) + FLOOR_PER_COSINE * max(0.0, how.cosine - COSINE_MIN)
+    band = _mean_of_product(product(sixth, falling, flattening.has_kernels), sixth)
+    flattened_fraction = min(1.0, max(0.0, band / LOW_RANK_BAND - 1))
+    flattened_fraction *= max(0.0, 1 - WARMUP_ROWS / (len(gram) * flattening.version))
+    floor = FLOOR / math.sqrt(len(gram)) + FLOOR_PER_COSINE * max(
+        0.0, flattening.cosine - COSINE_MIN
+    )
     flat = falling + floor * identity
     growth = math.sqrt(_mean_of_product(cubed + floor * gram, flat))
-    plain = how.stepped * (1 - share) * how.plain_scale + how.averaged
-    return flat * (how.stepped * share / max(1.0, growth)) + identity * plain
+    plain = (
+        flattening.stepped * (1 - flattened_fraction) * flattening.plain_scale + flattening.averaged
+    )
+    return flat * (flattening.stepped * flattened_fraction / max(1.0, growth)) + identity * plain
 
 
 def _mean_of_product(left: Doubles, right: Doubles) -> float:
@@ -153,6 +160,7 @@ def _mean_of_product(left: Doubles, right: Doubles) -> float:
 
 
 def _sampled_cosine(first: Floats, second: Floats) -> float:
+    """The cosine of two vectors, estimated from about one block of evenly spaced elements."""
     stride = len(first) // BLOCK_ELEMENTS | 1  # odd, to meet every column of a power of two
     left, right = first[::stride].astype(np.float64), second[::stride].astype(np.float64)
     norms = math.sqrt(tree_sum(left * left) * tree_sum(right * right))
@@ -160,64 +168,26 @@ def _sampled_cosine(first: Floats, second: Floats) -> float:
 
 
 def _flatten_rows(
-    update: TensorUpdate, first: int, stop: int, columns: int, how: Flattening
+    update: TensorUpdate, first: int, stop: int, columns: int, flattening: Flattening
 ) -> None:
+    """Flattens the strip of rows [first, stop) of the summed deltas, in place."""
     flat = update.delta_sum.read(first * columns, stop * columns)
-    flatten_spectrum(flat.reshape(-1, columns), how)
+    flatten_spectrum(flat.reshape(-1, columns), flattening)
     update.delta_sum.commit(first * columns, flat)
 
 
 def as_matrices(shape: tuple[int, ...]) -> tuple[int, int, int]:
-    """Count, rows and columns. Each expert is a matrix; each output of a convolution is a row."""
+    """A tensor's shape as a stack of matrices: count, rows and columns.
+
+    Each expert is a matrix; each output of a convolution is a row.
+    """
     if len(shape) == 3 and shape[2] >= STACKED_COLUMNS_MIN:
         return shape
     return 1, math.prod(shape[:1]), math.prod(shape[1:])
 
 
 def _strips(stacked: int, rows: int, columns: int) -> Iterator[tuple[int, int]]:
-    """Even ranges of rows. The Gram matrix of few columns is small however many rows they have."""
+    """First and stop row of each strip; they are about equal, and none spans two matrices."""
+    # The Gram matrix of few columns is small however many rows they have.
     count = max(1, rows // (STRIP_ROWS if columns >= 2 * STRIP_ROWS else NARROW_ROWS))
     return pairwise(index * rows // count for index in range(stacked * count + 1))
-
-
-def to_integers(
-    matrix: Floats | Doubles, bits: int, has_kernels: bool = False
-) -> tuple[Doubles, float]:
-    """Integers of at most 2^bits, and the power of two that is their unit."""
-    integers = np.empty_like(matrix, np.float64)
-    if has_kernels:
-        from decodiloco.merge.kernels import round_scaled
-
-        flat = matrix.ravel("K")
-        return integers, round_scaled(
-            flat, flat.view(f"i{flat.itemsize}"), bits, integers.ravel("K")
-        )
-    _, exponent = math.frexp(max(float(matrix.max()), -float(matrix.min())))
-    factor = math.ldexp(1.0, bits - exponent)
-    np.rint(np.multiply(matrix, factor, integers, dtype=np.float64), out=integers)
-    return integers, 1 / factor
-
-
-def product(left: Doubles, right: Doubles, has_kernels: bool = False) -> Doubles:
-    """The exact product of both after rounding: to 23 bits if each sum has 33 to 128 terms."""
-    bits = (FLOAT64_BITS - (len(right) - 1).bit_length()) // 2
-    left, left_unit = to_integers(left, bits, has_kernels)
-    right, right_unit = to_integers(right, bits, has_kernels)
-    return (left @ right) * (left_unit * right_unit) + 0.0  # a BLAS may give either zero
-
-
-def inverse(matrix: Doubles, has_kernels: bool = False) -> Doubles:
-    """Inverts by elementwise Gauss-Jordan steps. A positive definite matrix needs no pivoting."""
-    table = matrix.copy()
-    if has_kernels:
-        from decodiloco.merge.kernels import invert
-
-        invert(table)
-        return table
-    for index in range(len(table)):
-        column = table[:, index].copy()
-        table[:, index], table[index, index] = 0.0, 1.0
-        row = table[index] / column[index]
-        table -= column[:, None] * row
-        table[index] = row
-    return table

@@ -29,6 +29,7 @@ SPENT_MIN = 2.0**-40
 
 
 def _apply(update: TensorUpdate) -> None:
+    """Takes the plain Nesterov step, in compiled code if that is loaded."""
     before = update.parameter, update.state[MOMENTUM]
     buffers = update.new_parameter, update.delta_sum
     rates = update.settings["lr"], update.settings["momentum"]
@@ -53,14 +54,20 @@ def gradient_scale(window: MergeWindow) -> float:
 
 def step_by_work(update: TensorUpdate) -> None:
     """Takes the step of the formula above, with the kernels of the plain Nesterov step."""
-    window, momentum = update.window, update.state[MOMENTUM]
-    lr, mu = update.settings["lr"] * window.cooldown, update.settings["momentum"]
-    kept, spent = 1 - window.work * (1 - mu), max(SPENT_MIN, window.work * mu * mu)
+    window = update.window
+    momentum = update.state[MOMENTUM]
+    lr = update.settings["lr"] * window.cooldown
+    mu = update.settings["momentum"]
+    kept = 1 - window.work * (1 - mu)
+    spent = max(SPENT_MIN, window.work * mu * mu)
+    is_partial = window.work < 1 and kept > spent
     # The plain step with momentum `ahead`, on `multiple` times b, keeps `kept` of b and moves the
     # parameters by η `spent` b. So a partial window needs no kernel of its own.
-    if window.work < 1 and momentum is not None and kept > spent:
+    if is_partial and momentum is not None:
         ahead = spent / (kept * (1 + mu) - spent)
-        lr, mu, multiple = lr * (1 + mu) / (1 + ahead), ahead, np.float32(kept / ahead)
+        lr = lr * (1 + mu) / (1 + ahead)
+        mu = ahead
+        multiple = np.float32(kept / ahead)
         momentum = (multiple * tile for tile in momentum)
     factor = to_float32(update.factor * gradient_scale(window))
     settings = {"lr": lr, "momentum": mu}

@@ -12,11 +12,12 @@ OUTER_STEPS = [nesterov.NESTEROV, isotropic.ISOTROPIC]
 
 # A high momentum lengthens the step. A config that sets one but no `lr` gets a lower default for
 # it.
-HIGH_MOMENTUM_MIN, HIGH_MOMENTUM_LR_MAX = 0.8, 0.4
+HIGH_MOMENTUM_MIN = 0.8
+HIGH_MOMENTUM_LR_MAX = 0.4
 
 
 def outer_step_named(name: str) -> OuterStep:
-    """Raises ConfigInvalid if this build has no such step."""
+    """The outer step of this name. Raises ConfigInvalid if this build has none."""
     for step in OUTER_STEPS:
         if step.name == name:
             return step
@@ -30,9 +31,12 @@ def outer_step_named(name: str) -> OuterStep:
 def with_chosen_outer(run: RunConfig) -> RunConfig:
     """The settings with a step and all its values in `run.outer`. Raises ConfigInvalid."""
     run = with_chosen_step(run)
-    given, options = run.outer, dict(outer_step_named(run.outer.method).settings)
-    lr, momentum = options.pop("lr"), options.pop("momentum")
-    if unknown := sorted(given.options.keys() - options.keys()):
+    given = run.outer
+    options = dict(outer_step_named(given.method).settings)
+    lr = options.pop("lr")
+    momentum = options.pop("momentum")
+    unknown = sorted(given.options.keys() - options.keys())
+    if unknown:
         raise ConfigInvalid(
             f"run.outer.options.{unknown[0]} is no option of the outer step {given.method}, which "
             f"has {', '.join(options) or 'none'}"
@@ -40,8 +44,10 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
     if given.momentum != "auto":
         momentum = given.momentum
         # A steady step is lr / (1 - momentum) times the gradient.
-        lr = min(lr, HIGH_MOMENTUM_LR_MAX) if momentum >= HIGH_MOMENTUM_MIN else lr
-    lr = lr if given.lr == "auto" else given.lr
+        if momentum >= HIGH_MOMENTUM_MIN:
+            lr = min(lr, HIGH_MOMENTUM_LR_MAX)
+    if given.lr != "auto":
+        lr = given.lr
     values = {"lr": lr, "momentum": momentum, "options": options | given.options}
     return run.model_copy(update={"outer": given.model_copy(update=values)})
 

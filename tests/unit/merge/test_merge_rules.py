@@ -9,7 +9,8 @@ import pytest
 import decodiloco.merge
 from decodiloco.exact import square_sum
 from decodiloco.merge import merge_tensor, token_weight
-from decodiloco.merge.plan import NORM_MIN, Clipping, median, plan_merge
+from decodiloco.merge.plan import Clipping, median, plan_merge
+from decodiloco.merge.radial_directional import NORM_MIN
 from tests.support.merge_orders import numbers
 
 
