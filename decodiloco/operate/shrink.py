@@ -37,9 +37,10 @@ from decodiloco.store.blobs import put_small
 from decodiloco.store.keys import manifests_of, snapshot_key
 from decodiloco.store.run.retention import OlderStates, RetainedVersions, positions_kept
 from decodiloco.store.run.sweep import read_blob_events
-from decodiloco.syncer.follower import catch_up, read_snapshot
+from decodiloco.syncer.follower import catch_up
 from decodiloco.syncer.retention_jobs import RetentionJobs
 from decodiloco.syncer.service import fingerprint
+from decodiloco.syncer.stored_states import read_snapshot
 from streams.address import strip_credentials
 from streams.errors import Failure, TransientError, UsageError
 from streams.events import (

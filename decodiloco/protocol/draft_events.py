@@ -135,10 +135,10 @@ def from_merge(
 
     def decide(state: RunState) -> Event | None:
         round_ = state.rounds.get(command.round)
-        is_same_window = round_ is not None and round_.closed_at == command.closed_at
-        if not is_same_window or state.closed is not None:
+        if round_ is None or state.closed is not None:
             return None
-        assert round_ is not None
+        if round_.closed_at != command.closed_at:  # the result is of an earlier window
+            return None
         if isinstance(result, AbandonedMerge) or len(result.left_out) > LEFT_OUT_MAX:
             return MergeAbandoned(round=command.round, left_out=result.left_out[:LEFT_OUT_MAX])
         has_stale_delta = any(map(state.versions_behind, result.contributions))

@@ -27,9 +27,9 @@ class WindowDecision(Value):
 
 def decide_window(state: RunState, round_: Round) -> WindowDecision:
     """Counts the deltas made for this round; late deltas for earlier rounds do not count."""
-    found = offers_for_round(state, round_)
-    positions = sorted(delta.position for delta in found)
-    answered = {delta.learner for delta in found}
+    deltas = offers_for_round(state, round_)
+    positions = sorted(delta.position for delta in deltas)
+    answered = {delta.learner for delta in deltas}
     missed = tuple(learner.id for learner in state.live_learners if learner.id not in answered)
     needed = state.quorum
     if len(positions) < needed:
@@ -53,7 +53,7 @@ def wanted_quorum(state: RunState) -> int:
     configured = state.config.quorum
     if not rules_of(state.rules).quorum_follows_quarantines or configured == 1:
         return configured
-    quarantined = sum(each.status == "quarantined" for each in state.learners.values())
+    quarantined = sum(learner.status == "quarantined" for learner in state.learners.values())
     # Learners that were only lost or have left never lower the quorum: the run waits for them.
     if not (quarantined or state.lowered_quorum):
         return configured

@@ -29,7 +29,8 @@ from streams.sanitize import describe_first_error
 from streams.value import replace
 
 KEEP_MERGES = "retention.keep_merges"
-BUDGET, STATES_MB = "retention.budget_mb", "retention.states_mb"
+BUDGET = "retention.budget_mb"
+STATES_MB = "retention.states_mb"
 CODEC_KEYS = ("codecs.delta", "codecs.fragment")
 CHANGEABLE_KEYS = (
     *SCHEDULE_KEYS,

@@ -1,7 +1,8 @@
 """The leader's background task that deletes superseded checkpoints.
 
-A checkpoint is deleted only after its successors are on the tape and in the archive. Deleting is
-idempotent, so each leader starts at the horizon and completes what its predecessor left.
+A checkpoint is deleted only after its successors are on the tape and in the *archive*, the tape's
+copy in the store. Deleting is idempotent, so each leader starts at the retention horizon and
+completes what its predecessor left.
 """
 
 from __future__ import annotations
@@ -69,17 +70,23 @@ class CheckpointPruner:
     async def prune(self, executor: Executor | None = None) -> None:
         """Deletes the checkpoints that are superseded now. Raises the store's or tape's errors."""
         if not checkpoints_to_keep(self._state()):
-            self._recorded, self._stored, self._tape_read_to = [], {}, 0
+            self._recorded = []
+            self._stored = {}
+            self._tape_read_to = 0
             return
         if not self._tape_read_to:
             await self._read_tape()
-        self._remember(each for each in self._recorded if each.position > self._tape_read_to)
+        self._remember(
+            recorded for recorded in self._recorded if recorded.position > self._tape_read_to
+        )
         self._recorded.clear()
         for learner in sorted(self._stored):
             await self._prune_learner(learner, executor)
 
     async def _read_tape(self) -> None:
-        state, tape = self._state(), self._backends.tape
+        """Finds the checkpoints that may still exist: those the horizon keeps, and later ones."""
+        state = self._state()
+        tape = self._backends.tape
         horizon = state.retention.horizon
         self._stored = {}
         self._remember(await read_blob_events(tape, horizon.kept if horizon else (), 0, 0))
@@ -89,6 +96,7 @@ class CheckpointPruner:
         self._tape_read_to = state.position
 
     def _remember(self, events: Iterable[PositionedBlobEvent]) -> None:
+        """Adds the checkpoints among these events to the lists of their learners."""
         for _, event in events:
             if isinstance(event, CheckpointStored):
                 stored = self._stored.setdefault(event.learner, [])
@@ -96,8 +104,11 @@ class CheckpointPruner:
                 del stored[:-PENDING_MAX]
 
     async def _prune_learner(self, name: str, executor: Executor | None) -> None:
-        state, stored = self._state(), self._stored[name]
-        keep, learner = checkpoints_to_keep(state), state.learners[name]
+        """Deletes one learner's superseded checkpoints, once the archive has their successors."""
+        state = self._state()
+        stored = self._stored[name]
+        keep = checkpoints_to_keep(state)
+        learner = state.learners[name]
         if not 0 < keep < len(stored):
             return
         is_current = stored[-1].incarnation == learner.incarnation
@@ -114,5 +125,6 @@ class CheckpointPruner:
 
 
 def checkpoints_to_keep(state: RunState) -> int:
-    """Per learner; 0 keeps all. `decodiloco retain --keep-merges 0` stops all deletion."""
+    """How many checkpoints each learner keeps; 0 keeps all."""
+    # `decodiloco retain --keep-merges 0` stops all deletion.
     return 0 if state.retention.asked == 0 else state.config.retention.checkpoints_kept

@@ -1,18 +1,18 @@
-"""Runs long commands in threads: merges, stored versions, snapshots, retention, the final digest.
+"""Runs the leader's long commands as jobs, beside the loop that writes the tape.
 
-Each returns an event draft once its blobs are durable. Transient store errors are retried, and a
-command that is no longer pending is cancelled. A merge that waits for a blob blocks no other.
+Merges, snapshots and the final digest are computed by `compute_commands` in a thread, or by a
+merger; deletions are in `retention_jobs`. Each job gives a draft of its event once its blobs are
+durable. Transient store errors are retried, and a job whose command is no longer pending is
+cancelled. A merge that waits for a blob blocks no other.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import partial
 from typing import TypeVar
-
-import numpy as np
 
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable, VersionLost
@@ -22,9 +22,8 @@ from decodiloco.merge.compute_slots import (
     WAITING_JOBS_MAX,
     ComputeSlots,
 )
-from decodiloco.merge.model_digest import model_digest
 from decodiloco.merge.order import VersionName
-from decodiloco.merge.storing import merge_and_store, open_base, store_version
+from decodiloco.merge.storing import store_version
 from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol import draft_events
 from decodiloco.protocol.commands import (
@@ -38,12 +37,8 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.merge_input import merge_order
-from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.stored_versions import is_newest_stored
-from decodiloco.store.blobs import put_small
-from decodiloco.store.formats.tensors import open_tensors
-from decodiloco.store.keys import snapshot_key
+from decodiloco.syncer.compute_commands import ComputeCommand, execute
 from decodiloco.syncer.merger_client import MergerClient
 from decodiloco.syncer.retention_jobs import RetentionJobs
 from streams.errors import Failure, ServerUnreachable
@@ -53,7 +48,6 @@ from streams.times import doubling_pauses
 STORE_RETRY_SECONDS_MAX = 10.0
 
 RetentionCommand = RaiseHorizon | SweepStore
-ComputeCommand = MergeFragment | StoreSnapshot | CloseRun
 LongCommand = ComputeCommand | StoreVersion | RetentionCommand
 
 T = TypeVar("T")
@@ -118,6 +112,7 @@ class CommandRunner:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     async def _run_command(self, state: RunState, command: LongCommand) -> None:
+        """Runs one job and hands its draft to `done`. An error stays for `raise_failures`."""
         try:
             draft = await self._retry(state, command)
         except Failure as error:
@@ -138,9 +133,13 @@ class CommandRunner:
             self._waits.abandon(command.key)
 
     async def _retry(self, state: RunState, command: LongCommand) -> EventDraft:
-        """Retries while a server fails; a denial that stalls the run, for `orphan_seconds_max`."""
+        """Attempts a command until store and tape answer.
+
+        A denial by the store is retried for `orphan_seconds_max`; for retention, without a limit.
+        """
         denial = DenialLimit(self._backends.host.monotonic, state.config.times.orphan_seconds_max)
-        pauses, was_denied = doubling_pauses(0.2, STORE_RETRY_SECONDS_MAX), False
+        pauses = doubling_pauses(0.2, STORE_RETRY_SECONDS_MAX)
+        was_denied = False
         while True:
             try:
                 return await self._attempt(state, command)
@@ -158,6 +157,7 @@ class CommandRunner:
             await asyncio.sleep(next(pauses))
 
     async def _attempt(self, state: RunState, command: LongCommand) -> EventDraft:
+        """Carries out a command once. Cases that do not return are computed in a thread."""
         match command:
             case RaiseHorizon():
                 return await self._retention.raise_horizon(state, command)
@@ -178,21 +178,26 @@ class CommandRunner:
         return await self._in_thread(partial(self._run_in_thread, state, command))
 
     async def _store_version(self, version: VersionName) -> None:
-        """Deletions will rely on it, so a merger's word is checked against the store."""
+        """Stores a whole version, through a merger unless this process holds it or none can."""
 
         def is_in_store() -> bool:
             size = self._backends.store.size
             return all(size(key) == manifest.bytes for key, manifest in version.state_blobs)
 
         mergers = None if self._versions.held(version) else self._mergers
-        if mergers and await mergers.store(version) and await self._in_thread(is_in_store):
+        is_stored_by_merger = mergers is not None and await mergers.store(version)
+        # Deletions will rely on the version, so a merger's word is checked against the store.
+        if is_stored_by_merger and await self._in_thread(is_in_store):
             return
         await self._in_thread(partial(store_version, version, self._versions))
 
     async def _delete_replaced(
         self, state: RunState, command: LongCommand, fragments: Iterable[int]
     ) -> None:
-        """The run does not wait for a deletion that is refused: a later sweep repeats it."""
+        """Deletes the stored versions that newer ones have replaced.
+
+        The run does not wait for a deletion that is refused: a later sweep repeats it.
+        """
         try:
             await self._retention.delete_replaced(state, fragments)
         except (StoreUnreachable, ServerUnreachable):
@@ -211,49 +216,8 @@ class CommandRunner:
         )
 
     def _run_in_thread(self, state: RunState, command: ComputeCommand) -> EventDraft:
+        """Computes a command in this thread; all except snapshots first wait for a slot."""
         # A snapshot that waited behind a cycle of merges would delay the horizon by as much.
-        with nullcontext(self._slots) if type(command) is StoreSnapshot else self._slots as slots:
-            sleep = slots.sleep_without_slot
+        with nullcontext() if type(command) is StoreSnapshot else self._slots:
+            sleep = self._slots.sleep_without_slot
             return execute(self._backends, state, command, sleep, self._versions)
-
-
-def execute(
-    backends: Backends,
-    state: RunState,
-    command: ComputeCommand,
-    sleep: Callable[[float], None],
-    versions: VersionReader,
-) -> EventDraft:
-    """Runs a command in this thread; its blobs are stored when it returns.
-
-    `sleep(seconds)` is called between attempts to read a missing blob.
-    """
-    match command:
-        case MergeFragment():
-            order = merge_order(state, command.round)
-            # A rebuild after a takeover must not count as merge time, which paces the rounds.
-            if not is_newest_stored(state, order.fragment):
-                open_base(order, versions, sleep)
-            began = backends.host.monotonic()
-            result = merge_and_store(order, backends.store, versions.threads, sleep, versions)
-            return draft_events.from_merge(command, result, backends.host.monotonic() - began)
-        case StoreSnapshot():
-            payload = encode_state(state)
-            manifest = put_small(
-                backends.store, lambda m: snapshot_key(state.run, state.position, m), payload
-            )
-            return draft_events.from_snapshot(state.position, manifest)
-        case CloseRun():
-            digest = model_digest(state.layout, newest_tensors(versions, state))
-            return draft_events.while_pending(
-                command, draft_events.from_close(state.versions, digest)
-            )
-
-
-def newest_tensors(versions: VersionReader, state: RunState) -> Iterator[tuple[str, np.ndarray]]:
-    """Every tensor's newest merged value, fragment by fragment."""
-    for fragment in range(len(state.fragments)):
-        version = state.version_name(fragment)
-        blob = open_tensors(versions.weights(version), *version.weights_blob)
-        for name in blob.names:
-            yield name, blob.read(name)

@@ -1,45 +1,30 @@
-"""Follows the tape, folds each record, and remembers when it arrived.
+"""Follows the tape, folds each record into the state, and remembers when it arrived.
 
 Leader and standby do the same: a leader's own events reach its state when they are read back.
-
-`newest_stored_state` finds snapshots on the tape, newest first, and reads and validates them. The
-digest on the tape only proves what a syncer stored. All readers go through this module, which also
-checks the snapshot's run, position and rules version.
+`catch_up` gives the state from which a process begins to follow.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
-from itertools import count
 
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import BlobCorrupt, BlobMissing, Disagreement
+from decodiloco.errors import Disagreement
 from decodiloco.protocol.draft_events import PlannedRecord
 from decodiloco.protocol.machine import fold, initial_state
-from decodiloco.protocol.snapshot import decode_state, state_digest
+from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import check_rules
-from decodiloco.store.blobs import BlobStore, read_small
-from decodiloco.store.keys import snapshot_key
-from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
+from decodiloco.syncer.stored_states import newest_stored_state
 from streams.envelope import Envelope
 from streams.errors import UsageError
-from streams.events import FragmentMerged, RunOpened, SnapshotStored, SyncerTookOver
-from streams.manifest import Manifest
-from streams.tape import BATCH_MAX, Tape
+from streams.events import FragmentMerged, RunOpened, SyncerTookOver
 
-READS_MAX = 100
-"""Limit of the backward search for a snapshot, in reads of BATCH_MAX records."""
-
-SNAPSHOTS_TRIED_MAX = 3
-"""Snapshots that are tried before the tape is folded from its start."""
-
-UNUSABLE = "a snapshot cannot be used"
-
-Warn = Callable[[str], None]
+# Arrival times are kept for so many positions; beyond that, the older half is forgotten.
+ARRIVALS_MAX = 20_000
 
 
 class TapeFollower:
@@ -48,8 +33,8 @@ class TapeFollower:
     def __init__(self, backends: Backends, state: RunState) -> None:
         self.state = state
         self._backends = backends
-        self._planned: dict[bytes, RunState] = {}
-        self._folded_at: dict[int, float] = {}
+        self._planned: dict[bytes, RunState] = {}  # by the digest of the record that leads to it
+        self._folded_at: dict[int, float] = {}  # by position
         self._last_record_at = asyncio.get_running_loop().time()
         self._changed = asyncio.Event()
 
@@ -72,10 +57,12 @@ class TapeFollower:
 
     def notify(self) -> None:
         """Wakes all waiters, once however often it is called in one turn of the event loop."""
-        changed, self._changed = self._changed, asyncio.Event()
+        changed = self._changed
+        self._changed = asyncio.Event()
         changed.set()
 
     async def wait_for_position(self, position: int) -> None:
+        """Waits until the record at this position is folded."""
         while self.state.position < position:
             await self._changed.wait()
 
@@ -105,8 +92,8 @@ class TapeFollower:
         return fold_checked(self.state, envelope)
 
     def _trim_folded_at(self) -> None:
-        if len(self._folded_at) > 20_000:
-            for position in sorted(self._folded_at)[:10_000]:
+        if len(self._folded_at) > ARRIVALS_MAX:
+            for position in sorted(self._folded_at)[: ARRIVALS_MAX // 2]:
                 del self._folded_at[position]
 
 
@@ -146,69 +133,3 @@ async def catch_up(backends: Backends) -> RunState:
                 if state.position >= last:
                     break
     return state
-
-
-def read_snapshot(
-    store: BlobStore, opening: Opening, position: int, manifest: Manifest
-) -> RunState:
-    """The state that a snapshot of this position holds.
-
-    Raises BlobMissing or BlobCorrupt for one that cannot be used, RulesUnknown for other rules.
-    """
-    key = snapshot_key(opening.run.name, position, manifest)
-    state = decode_state(opening, read_small(store, key, manifest))
-    if state.run != opening.run.name:
-        raise BlobCorrupt(f"blob {key}: it is of run {state.run}")
-    if state.position != position:
-        raise BlobCorrupt(f"blob {key}: it is of position {state.position}, expected {position}")
-    check_rules(state.rules, f"blob {key}")
-    return state
-
-
-def read_event_snapshot(store: BlobStore, opening: Opening, envelope: Envelope) -> RunState:
-    """Reads the snapshot of a SnapshotStored event, which it must precede.
-
-    Raises as `read_snapshot` does.
-    """
-    event = envelope.event
-    assert isinstance(event, SnapshotStored)
-    if event.position >= envelope.position:
-        raise BlobCorrupt(
-            f"position {envelope.position} names a snapshot of position {event.position}, which "
-            "does not precede it"
-        )
-    return read_snapshot(store, opening, event.position, event.manifest)
-
-
-async def newest_stored_state(
-    tape: Tape, store: BlobStore, opening: Opening, end: int, first: int, warn: Warn
-) -> RunState | None:
-    """The state of the newest usable snapshot of a position before `first`, or None.
-
-    Searches the records up to position `end`, and calls `warn` for each unusable snapshot.
-    """
-    tries = count(1)
-    async for envelope in _snapshot_events_backwards(tape, end):
-        event = envelope.event
-        assert isinstance(event, SnapshotStored)
-        if event.position >= first:
-            continue
-        try:
-            return await asyncio.to_thread(read_event_snapshot, store, opening, envelope)
-        except (BlobMissing, BlobCorrupt) as error:
-            warn(f"{UNUSABLE}: {error}")
-        if next(tries) == SNAPSHOTS_TRIED_MAX:
-            return None
-    return None
-
-
-async def _snapshot_events_backwards(tape: Tape, end: int) -> AsyncIterator[Envelope]:
-    """SnapshotStored records up to position `end`, newest first."""
-    for _ in range(READS_MAX):
-        if end <= 0:
-            return
-        start = max(0, end - BATCH_MAX)
-        for envelope in reversed(await tape.read(start, end - start)):
-            if isinstance(envelope.event, SnapshotStored):
-                yield envelope
-        end = start

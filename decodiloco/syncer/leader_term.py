@@ -1,7 +1,9 @@
-"""A leader term: turns inbox messages and pending commands into batches on the tape.
+"""A leader's term: turns inbox messages and pending commands into batches on the tape.
 
-One batch is in flight at a time, and its events reach the state only when they are read back. The
-term ends when the tape has a higher fence.
+A *term* lasts from a syncer's takeover until the tape has a higher *fence*, which means that
+another syncer leads. Messages, commands that are due and finished jobs each give a *draft* of an
+event (`decodiloco.protocol.draft_events`). One batch of them is in flight at a time, and its events
+reach the state only when they are read back.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ from streams.tape import BATCH_MAX, Appended, AppendRefused, Tape, append_confir
 
 T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
-BATCH_SHARE = BATCH_MAX // 4  # limit for each of: timed commands, finished jobs, invalid messages
+DRAFTS_PER_KIND_MAX = BATCH_MAX // 4  # in a batch: timed commands, finished jobs, invalid messages
 GATHERING_LEARNERS_MIN = 32
 GATHERING_SECONDS = 2e-4  # for more messages, per learner of a run with over 32; then: a batch
 FLOOD_PAUSE_SECONDS = 0.005  # for heartbeats to go out while messages pile up; then: a batch
@@ -65,7 +67,7 @@ class LeaderTerm:
         self.waits = Waits("syncer", backends.host)
         self._times = config.run.times
         self._versions = versions
-        self._asked_for: StoreVersion | None = None  # by a learner; one at a time
+        self._repair: StoreVersion | None = None  # a version that a learner needs; one at a time
         self._backends = backends
         self._log = backends.host.logger("syncer")
         self._follower = follower
@@ -83,8 +85,10 @@ class LeaderTerm:
 
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
-        calls, host, times = self._backends.calls, self._backends.host, self._times
-        mergers = None if calls is None else MergerClient(calls, self._liveness, times, host)
+        calls = self._backends.calls
+        mergers = None
+        if calls is not None:
+            mergers = MergerClient(calls, self._liveness, self._times, self._backends.host)
         runner = CommandRunner(
             self._backends, self._on_job_done, mergers, self.waits, self._versions
         )
@@ -138,7 +142,8 @@ class LeaderTerm:
                 raise
 
     async def _ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
-        """Retries while the server is unreachable; a lasting outage makes an append fail."""
+        """The result of `call`, retried while the server is unreachable."""
+        # There is no limit here, since a lasting outage makes an append fail.
         while True:
             try:
                 return await call()
@@ -149,19 +154,14 @@ class LeaderTerm:
     async def _step(self, runner: CommandRunner) -> None:
         """Writes one batch, or waits for a change if there is nothing to write."""
         state = self._follower.state
-        if self._asked_for and _is_served(state, self._asked_for):
-            self._asked_for = None
-        if self._asked_for is None and self._clock() >= self._next_silence_check:
-            self._asked_for = self._version_to_repair(state)
-        commands = self._without_recent_checks(pending_commands(state))
-        commands += (self._asked_for,) if self._asked_for else ()
+        commands = self._commands_to_check(state)
         self._log_close_reasons(state, commands)
         runner.reconcile(state, tuple(command for command in commands if self._is_due(command)))
         drafts, due_seconds = self._due_drafts(commands)
-        done = self._finished_drafts[:BATCH_SHARE]
-        del self._finished_drafts[:BATCH_SHARE]
+        done = self._finished_drafts[:DRAFTS_PER_KIND_MAX]
+        del self._finished_drafts[:DRAFTS_PER_KIND_MAX]
         drafts += [draft for _, draft in done]
-        drafts += self._invalid_messages.due_drafts(BATCH_SHARE)
+        drafts += self._invalid_messages.due_drafts(DRAFTS_PER_KIND_MAX)
         while len(drafts) < BATCH_MAX and not self._messages.empty():
             message = self._messages.get_nowait()
             self._liveness.record("learner", message.sender)
@@ -174,15 +174,30 @@ class LeaderTerm:
             runner.forget(key)
         # A batch costs two round trips, a sync and a look at every learner, however small it is.
         # So in a large run, messages gather (group commit); less so if a command is nearly due.
-        if len(state.learners) > GATHERING_LEARNERS_MIN and self._messages.qsize() < BATCH_SHARE:
+        is_large_run = len(state.learners) > GATHERING_LEARNERS_MIN
+        if is_large_run and self._messages.qsize() < DRAFTS_PER_KIND_MAX:
             await asyncio.sleep(min(GATHERING_SECONDS * len(state.learners), due_seconds / 2))
 
+    def _commands_to_check(self, state: RunState) -> tuple[Command, ...]:
+        """The pending commands for this step, and a version to store if a learner needs one."""
+        if self._repair and _is_repaired(state, self._repair):
+            self._repair = None
+        # Like silence, this is checked only once in a heartbeat.
+        if self._repair is None and self._clock() >= self._next_silence_check:
+            self._repair = self._version_to_repair(state)
+        commands = self._without_recent_checks(pending_commands(state))
+        return (*commands, self._repair) if self._repair else commands
+
     def _version_to_repair(self, state: RunState) -> StoreVersion | None:
-        """A learner that meets a damaged patch can only go on from a newer whole version."""
+        """The command to store a newest version that a learner's heartbeat asks for, if any.
+
+        A learner that meets a damaged patch can only go on from a newer whole version.
+        """
         heard = self._liveness.recent_heartbeats(self._times.lost_seconds)
         for _, heartbeat in sorted(heard.items()):
             fragment = lacking_fragment_in(heartbeat)
-            if not 0 <= fragment < len(state.fragments) or is_newest_stored(state, fragment):
+            lacks_fragment = 0 <= fragment < len(state.fragments)
+            if not lacks_fragment or is_newest_stored(state, fragment):
                 continue
             # A due version comes first: a horizon releases its deltas once a newer one is stored.
             # A closed run no longer stores it.
@@ -214,6 +229,7 @@ class LeaderTerm:
             await self._follower.wait_for_position(batch[0].position)
 
     async def _abort_stale_uploads(self) -> None:
+        """Aborts unfinished uploads to the store that have been idle for long, until cancelled."""
         while True:
             await self._uploads.abort(UPLOAD_IDLE_SECONDS_MAX)
             await asyncio.sleep(UPLOAD_IDLE_SECONDS_MAX)
@@ -232,18 +248,25 @@ class LeaderTerm:
                 drafts.append(draft_events.from_timed_command(command, waited, self._writer.writer))
             else:
                 soonest = min(soonest, remaining_seconds)
-        if len(drafts) > BATCH_SHARE:  # the rest goes into the next batch
-            del drafts[BATCH_SHARE:]
+        if len(drafts) > DRAFTS_PER_KIND_MAX:  # the rest goes into the next batch
+            del drafts[DRAFTS_PER_KIND_MAX:]
             self._next_silence_check = self._clock()
         return drafts, soonest
 
     def _without_recent_checks(self, commands: tuple[Command, ...]) -> tuple[Command, ...]:
-        """Lets the checks for silent learners through once in a heartbeat.
+        """The commands without the checks for silent learners, except once in a heartbeat.
 
         Checking hundreds of learners after each of their messages would be too slow.
         """
-        if (now := self._clock()) < self._next_silence_check:
-            return tuple([x for x in commands if not (type(x) is DeclareLost and x.after_seconds)])
+        now = self._clock()
+        if now < self._next_silence_check:
+            # A quarantine is a DeclareLost without a delay, and stays.
+            others = [
+                command
+                for command in commands
+                if not (type(command) is DeclareLost and command.after_seconds)
+            ]
+            return tuple(others)
         self._next_silence_check = now + self._times.heartbeat_seconds
         return commands
 
@@ -254,13 +277,14 @@ class LeaderTerm:
         return True
 
     def _waited_seconds(self, command: Command) -> float:
+        """How long a command has waited; for a DeclareLost, how long its learner is silent."""
         since = self._follower.folded_at(command.since, self._started_at)
         if isinstance(command, DeclareLost):
             return self._liveness.silent_seconds("learner", command.learner, since)
         return max(0.0, self._clock() - since)
 
     def _quorum_seconds(self, command: Command) -> float:
-        """From a window's opening to its quorum."""
+        """The time from the start of a round to its quorum; 0 unless this is a CloseWindow."""
         if not isinstance(command, CloseWindow) or not command.quorum_at:
             return 0.0
         quorum = self._follower.folded_at(command.quorum_at, self._clock())
@@ -297,7 +321,7 @@ class LeaderTerm:
         self._logged_reasons = current
 
 
-def _is_served(state: RunState, command: StoreVersion) -> bool:
+def _is_repaired(state: RunState, command: StoreVersion) -> bool:
     """Whether this version or a newer one is stored. A horizon may then release its deltas."""
     newest = stored_of(state, command.fragment).newest
     return newest is not None and newest.version >= command.version.version

@@ -1,5 +1,7 @@
 """The leader's client for mergers: the I/O around `MergeRequest`.
 
+A *merger* is a process that merges, and stores versions, on the leader's behalf.
+
 Mergers are discovered by their heartbeats and polled until they finish. If one fails or falls
 silent, the next is tried; if none is left, the syncer does the work itself. The tape does not
 record who merged, because the result is bit-identical.
@@ -46,6 +48,7 @@ class MergerClient:
         return await self._request(version) is not None
 
     async def _request(self, order: Order) -> MergeResult | VersionDone | None:
+        """Asks one live merger after the other; None if there is none, or all of them fail."""
         if not self._available():
             return None
         request = MergeRequest(order, self._times.takeover_seconds)
@@ -70,6 +73,7 @@ class MergerClient:
         return None
 
     def _available(self) -> set[str]:
+        """The names of the mergers whose heartbeats have been heard recently."""
         return self._liveness.heard_ids("merger", self._times.takeover_seconds)
 
     async def _poll(self, name: str, request: MergeRequest) -> MergeResult | VersionDone | None:

@@ -1,5 +1,9 @@
 """The leader's part of retention: it raises the horizon, and deletes what the tape has released.
 
+The *horizon* is the position of a snapshot. Blobs of earlier events are *released*, except those of
+the events that it keeps, and a *sweep* deletes them. A fragment's *base* is the stored version from
+which its kept versions are rebuilt.
+
 Before it deletes anything, it archives the tape up to the event that allows it. A tape that is
 restored from the archive therefore never needs a deleted blob, however far the archiver lags.
 """
@@ -37,7 +41,7 @@ from decodiloco.store.run.retention import (
     positions_kept,
 )
 from decodiloco.store.run.sweep import delete_blobs, read_blob_events
-from decodiloco.syncer.follower import read_snapshot
+from decodiloco.syncer.stored_states import read_snapshot
 from streams.event_parts import KEPT_MAX
 from streams.manifest import manifest_of
 from streams.tape import BATCH_MAX, read_existing
@@ -46,7 +50,10 @@ InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class RetentionJobs:
-    """Every job can be interrupted and repeated. `check` may raise before each deletion."""
+    """The jobs that raise the horizon and delete blobs. Each can be interrupted and repeated.
+
+    `check` is called before each deletion, and may raise to stop the job.
+    """
 
     def __init__(
         self,
@@ -107,43 +114,48 @@ class RetentionJobs:
         return await read_blob_events(self._tape, horizon.kept, horizon.position, position)
 
     async def inventory_at(self, state: RunState) -> Inventory:
-        """The first call reads the whole tape, and later ones only what is new."""
+        """The inventory of the run's blobs, brought up to this state's position.
+
+        The first call reads the whole tape, and later ones only what is new.
+        """
         if self._inventory is None:
             self._inventory = Inventory(state.run, state.config.retention.checkpoints_kept)
         inventory = self._inventory
-        while (unread := state.position - inventory.position) > 0:
-            count = min(BATCH_MAX, unread)
+        while inventory.position < state.position:
+            count = min(BATCH_MAX, state.position - inventory.position)
             for envelope in await read_existing(self._tape, inventory.position, count):
                 inventory.add(envelope)
         return inventory
 
     async def _state_of_next_horizon(self, state: RunState) -> RunState:
-        """A run that was restored to an earlier position may have lost that snapshot."""
+        """The state at the snapshot that becomes the next horizon."""
         snapshot = state.retention.next
         assert snapshot is not None
-        at = snapshot.position
+        position = snapshot.position
         try:
-            read = partial(read_snapshot, self._store, state.opening, at, snapshot.manifest)
-            found: RunState = await self._in_thread(read)
+            read = partial(read_snapshot, self._store, state.opening, position, snapshot.manifest)
+            at_horizon: RunState = await self._in_thread(read)
         except BlobMissing:
-            found = initial_state(state.opening)
-            async for envelope in read_events(self._tape, at):
-                found = fold(found, envelope)
-            payload = encode_state(found)
+            # A run that was restored to an earlier position may have lost the snapshot. It is
+            # folded from the tape and stored again.
+            at_horizon = initial_state(state.opening)
+            async for envelope in read_events(self._tape, position):
+                at_horizon = fold(at_horizon, envelope)
+            payload = encode_state(at_horizon)
             if manifest_of(payload) != snapshot.manifest:
                 raise
-            key_of = partial(snapshot_key, state.run, at)
+            key_of = partial(snapshot_key, state.run, position)
             await self._in_thread(partial(put_small, self._store, key_of, payload))
-        return found
+        return at_horizon
 
     def _check_bases(self, state: RunState, at_horizon: RunState, inventory: Inventory) -> None:
         """Reads back each stored version that replaces older deltas, while these can repair it."""
-        first = initial_state(state.opening)
+        initial = initial_state(state.opening)
         for fragment, number in enumerate(at_horizon.versions):
             version = at_horizon.version_name(fragment)
             base = inventory.base_version(fragment, number)
-            if base == first.versions[fragment]:
-                _check_sizes(self._store, first.version_name(fragment))
+            if base == initial.versions[fragment]:
+                _check_sizes(self._store, initial.version_name(fragment))
             elif not rules_of(state.rules).rebuilds_versions:
                 _check_sizes(self._store, version)
             elif self._read_back.get(fragment) != base:
@@ -151,7 +163,10 @@ class RetentionJobs:
                 self._read_back[fragment] = base
 
     def _repair(self, state: RunState, version: VersionName, base: int) -> None:
-        """States that are lost already do not stop retention, if the run can do without them."""
+        """Checks the stored version `base` of this fragment, and stores it again if it is damaged.
+
+        One that cannot be rebuilt does not stop retention, if a newer version is stored.
+        """
         versions = VersionReader(self._store, host=self._host)
         try:
             repair_version(versions.ancestor(version, base), versions)
@@ -172,6 +187,7 @@ def _raise_horizon(
     events: Collection[PositionedBlobEvent],
     inventory: Inventory,
 ) -> EventDraft:
+    """The draft of HorizonRaised, with the events below the horizon whose blobs are kept."""
     snapshot = state.retention.next
     assert snapshot is not None and snapshot.position == command.position
     retained = RetainedVersions(frozenset(at_horizon.offers), at_horizon.versions, state.versions)
@@ -188,6 +204,7 @@ def _raise_horizon(
 
 
 def _check_sizes(store: BlobStore, version: VersionName) -> None:
+    """Raises BlobMissing unless the store has all blobs of this version in their full size."""
     blobs = dict(version.state_blobs)
     if version.report:
         blobs[report_key(version.run, version.round, version.report)] = version.report
@@ -208,7 +225,8 @@ def with_older_states(
 
 def _ended_incarnations(state: RunState) -> dict[str, int]:
     """By learner, the position up to which its incarnations have ended. A lost one may return."""
-    return {
-        name: each.incarnation if each.status in ("left", "quarantined") else each.incarnation - 1
-        for name, each in state.learners.items()
-    }
+    ended = {}
+    for name, learner in state.learners.items():
+        has_ended = learner.status in ("left", "quarantined")
+        ended[name] = learner.incarnation if has_ended else learner.incarnation - 1
+    return ended

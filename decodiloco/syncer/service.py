@@ -1,10 +1,8 @@
 """The syncer process: follows the tape, and writes it while it is the leader.
 
-The pure modules of this package make the decisions; this one adds clock, queues and threads. First
-start, restart and failover take the same code path.
-
-`LeaderDiagnosis` is the diagnosis inside a syncer: the leader logs it and sends it with its
-heartbeats.
+`decodiloco.protocol` makes the decisions; this package adds clock, queues and threads. A syncer
+*stands by* until the leader is silent, and then *takes over* by appending an event with the next
+*fence*. First start, restart and failover take the same code path.
 """
 
 from __future__ import annotations
@@ -18,39 +16,30 @@ import numpy as np
 
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
-from decodiloco.config.times import DIAGNOSIS_SECONDS
 from decodiloco.connect.backends import Backends, disk_folder, role_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
-from decodiloco.health.activity import Presence, RoundProgress, RunActivity
-from decodiloco.health.budget import StoreBudget, ThinningNotice
-from decodiloco.health.diagnosis import diagnose, quorum_sizes
+from decodiloco.health.budget import ThinningNotice
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
-from decodiloco.health.merged_share import low_share_problems, merged_shares
-from decodiloco.health.problems import Problem
-from decodiloco.health.relay import FINAL_EVALUATION, is_leading, needs_syncer, problem_values
-from decodiloco.health.waits import ProblemLog, Waits, retry_denied, retry_unreachable
+from decodiloco.health.relay import FINAL_EVALUATION, needs_syncer
+from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.merge.compute_slots import merge_threads
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.version_cache import VersionCache
 from decodiloco.merge.versions import VersionReader
 from decodiloco.process import kernel_loading
-from decodiloco.process.host import Host
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
-from decodiloco.protocol.rounds import offers_for_round
 from decodiloco.protocol.state import RunState
 from decodiloco.syncer.follower import TapeFollower, catch_up
+from decodiloco.syncer.leader_diagnosis import LeaderDiagnosis
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report
 from decodiloco.syncer.warm_versions import keep_warm
 from streams.envelope import Envelope
 from streams.errors import ServerUnreachable
 from streams.events import SyncerTookOver, WindowClosed
-from streams.heartbeats import Heartbeat, HeartbeatValue
+from streams.heartbeats import Heartbeat
 from streams.subjects import check_name
 from streams.tape import Appended
-
-# For the leader's next look at all token accounts; then: a low merged share is logged.
-MERGED_SHARES_SECONDS = 30.0
 
 
 class Syncer:
@@ -107,6 +96,7 @@ class Syncer:
                 task.cancel()
 
     async def _serve(self) -> None:
+        """Stands by, takes over and leads, in turn, until the run is over."""
         state = self._follower.state
         if state.fence and state.closed is None:
             self._log.info("standing by", leader=state.leader, fence=state.fence)
@@ -130,6 +120,7 @@ class Syncer:
         )
 
     def _observe(self, envelope: Envelope) -> None:
+        """Reacts to a folded record: updates the diagnosis, and as leader prepares for merges."""
         self._diagnosis.activity.apply(envelope)
         if self._term is not None and isinstance(envelope.event, WindowClosed):
             self._load_kernels()
@@ -138,6 +129,7 @@ class Syncer:
             self._log.warning(notice)
 
     async def _lead(self, fence: int) -> None:
+        """Leads for one term. If it is replaced, this syncer waits longer before it tries again."""
         if self._follower.state.rounds:  # until then, learners that start may need the cores
             self._load_kernels()
         writer = TapeWriter(self.name, fence)
@@ -152,7 +144,7 @@ class Syncer:
             self._backoff.record_failure()
 
     def _load_kernels(self) -> None:
-        """Until the compiled kernels are loaded, merges use the numpy definition."""
+        """Loads the compiled kernels in the background; until then, merges use numpy."""
         clock = self._backends.host.monotonic
         began = clock()
         kernel_loading.load_in_background(
@@ -161,30 +153,33 @@ class Syncer:
 
     def _is_over(self) -> bool:
         """Whether the run is closed, all learners are gone and nobody waits for a syncer."""
-        state, times = self._follower.state, self._config.run.times
+        state = self._follower.state
         if state.closed is None:
             return False
         if state.live_learners and self._awaits_learners():
             return False
-        if self._liveness.listened_seconds() < times.takeover_seconds:
+        if self._liveness.listened_seconds() < self._config.run.times.takeover_seconds:
             return False  # too early to know whether anyone is waiting
         return not self._is_needed()
 
     def _is_needed(self) -> bool:
+        """Whether a recent heartbeat says that its sender still needs a syncer."""
         heard = self._liveness.recent_heartbeats(self._config.run.times.takeover_seconds)
         return any(needs_syncer(heartbeat) for heartbeat in heard.values())
 
     def _awaits_learners(self) -> bool:
-        """Waits `orphan_seconds_max` after the last record, and after the last slow transfer.
+        """Whether a closed run still waits for its live learners to leave.
 
-        The final model may take longer than that to download or to evaluate. A heartbeat alone
-        does not count: a learner whose training loop hangs sends them for ever.
+        It waits `orphan_seconds_max` after the last record, and after the last slow transfer: the
+        final model may take longer than that to download or to evaluate. A heartbeat alone does
+        not count, since a learner whose training loop hangs sends them for ever.
         """
-        state, times = self._follower.state, self._config.run.times
+        times = self._config.run.times
         now_seconds = asyncio.get_running_loop().time()
         heard = self._liveness.recent_heartbeats(times.lost_seconds)
-        heartbeats = (heard.get(f"learner/{each.id}") for each in state.live_learners)
-        if any(x and (x.text("slow") or x.text("waiting") == FINAL_EVALUATION) for x in heartbeats):
+        learners = self._follower.state.live_learners
+        heartbeats = (heard.get(f"learner/{learner.id}") for learner in learners)
+        if any(_is_finishing(heartbeat) for heartbeat in heartbeats if heartbeat):
             self._transfer_heard_at = now_seconds
         idle_seconds = min(self._follower.idle_seconds(), now_seconds - self._transfer_heard_at)
         return idle_seconds < times.orphan_seconds_max
@@ -202,7 +197,7 @@ class Syncer:
         return wait_seconds == 0.0 or silent >= wait_seconds
 
     async def _take_over(self) -> int | None:
-        """Returns the new fence, or None if another syncer wrote first."""
+        """Tries to become the leader; returns the new fence, or None if another wrote first."""
         before = self._follower.state.fence
         await self._follower.wait_for_position(await self._backends.tape.last())
         state = self._follower.state
@@ -240,6 +235,7 @@ class Syncer:
         return fence
 
     def _heartbeat(self) -> Heartbeat:
+        """This syncer's role, position and waits, and as leader the problems of the run."""
         state = self._follower.state
         term = self._term
         heartbeat = Heartbeat(
@@ -254,6 +250,11 @@ class Syncer:
             },
         )
         return self._diagnosis.annotate(heartbeat, state)
+
+
+def _is_finishing(heartbeat: Heartbeat) -> bool:
+    """Whether a learner reports a slow transfer, or waits for the final evaluation."""
+    return bool(heartbeat.text("slow")) or heartbeat.text("waiting") == FINAL_EVALUATION
 
 
 def fingerprint() -> str:
@@ -275,55 +276,8 @@ async def _checked_state(backends: Backends) -> RunState:
 async def run_syncer(config: Config, name: str, backends: Backends | None = None) -> None:
     """Runs a syncer until the run is over. Raises Failure; cancel it to stop it."""
     async with role_backends(config, f"syncer-{name}", backends) as backends:
-        log, seconds_max = backends.host.logger("syncer"), config.run.times.orphan_seconds_max
+        log = backends.host.logger("syncer")
+        seconds_max = config.run.times.orphan_seconds_max
         state = await retry_unreachable(partial(_checked_state, backends), log, seconds_max)
         config = resolve_config(config, state.opening.run)
         await Syncer(config, name, backends, TapeFollower(backends, state)).run()
-
-
-class LeaderDiagnosis:
-    """Apply every event after the given state to `activity`, also while standing by."""
-
-    def __init__(self, state: RunState, liveness: Liveness, host: Host) -> None:
-        self.activity = _activity_at(state, host.wall_time())
-        self._liveness = liveness
-        self._host = host
-        self._log = ProblemLog(host.logger("syncer"))
-        self._values: dict[str, HeartbeatValue] = {}
-        self._due_seconds = self._shares_due_seconds = host.monotonic()
-        self._low_shares: list[Problem] = []
-        self._budgeted_learners = 0
-
-    def annotate(self, own: Heartbeat, state: RunState) -> Heartbeat:
-        """The syncer's heartbeat with the run's problems, if it leads. Logs those that are new."""
-        lost_seconds, liveness = state.config.times.lost_seconds, self._liveness
-        can_judge = liveness.is_connected() and liveness.listened_seconds() >= lost_seconds
-        if not (is_leading(own) and can_judge):
-            return own
-        if self._budgeted_learners < (count := len(state.learners)):
-            self._budgeted_learners = count
-            if overrun := StoreBudget.of(state.config, state.layout, count, state.rules).overrun():
-                self._host.logger("syncer").warning(overrun)
-        if self._host.monotonic() >= self._due_seconds:
-            self._due_seconds = self._host.monotonic() + DIAGNOSIS_SECONDS
-            heard = {**liveness.recent_heartbeats(lost_seconds), f"syncer/{own.sender}": own}
-            if self._host.monotonic() >= self._shares_due_seconds:
-                self._shares_due_seconds = self._host.monotonic() + MERGED_SHARES_SECONDS
-                self._low_shares = low_share_problems(merged_shares(state, heard, self.activity))
-            now_seconds, low = self._host.wall_time(), self._low_shares
-            problems = diagnose(self.activity, quorum_sizes(state), heard, now_seconds, low)
-            self._log.update(problems)
-            self._values = {"problems": len(problems), **problem_values(problems)}
-        return Heartbeat(own.role, own.sender, {**own.values, **self._values})
-
-
-def _activity_at(state: RunState, now_seconds: float) -> RunActivity:
-    """A state has no times, so the age of its rounds counts from now."""
-    phase = "closed" if state.closed else "closing" if state.closing else "open"
-    activity = RunActivity(state.position, now_seconds, phase, state.leader, state.fence)
-    for name, learner in state.learners.items():
-        activity.learners[name] = Presence(learner.status, why=learner.marked_for)
-    for number, round_ in state.rounds.items():
-        answered = {offer.learner for offer in offers_for_round(state, round_)}
-        activity.rounds[number] = RoundProgress(now_seconds, not round_.is_open, answered)
-    return activity

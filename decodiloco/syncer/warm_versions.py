@@ -30,7 +30,10 @@ async def keep_warm(
     host: Host,
     load_kernels: Callable[[], None],
 ) -> None:
-    """Runs until it is cancelled. Each version is tried once: its merge reports what is wrong."""
+    """Rebuilds the newest versions in the background, until it is cancelled.
+
+    Each version is tried once: its merge reports what is wrong.
+    """
     times = follower.state.config.times
     executor = host.executor(1, "warm")
     tried: dict[int, int] = {}  # the version, by fragment

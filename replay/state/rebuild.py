@@ -43,7 +43,7 @@ from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
 from decodiloco.store.run.retention import KeptStates
-from decodiloco.syncer.follower import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
+from decodiloco.syncer.stored_states import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
 from decodiloco.training.export.model import LazyTensor
 from replay.errors import Differs, NotReached
 from replay.state.blob_checks import CHUNK_ELEMENTS, check_layout, read_small_blob

@@ -32,7 +32,7 @@ from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
-from decodiloco.syncer.follower import newest_stored_state
+from decodiloco.syncer.stored_states import newest_stored_state
 from replay.errors import BlobGone, NotReached
 from replay.state.checked_fold import FoldedEvent, next_state
 from replay.state.rebuild import opening_event, read_opening

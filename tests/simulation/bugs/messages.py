@@ -7,7 +7,7 @@ from decodiloco.learner.machine import rounds as versions
 from decodiloco.learner.machine.state import FragmentCopy
 from decodiloco.protocol import admission, delta_checks, draft_events, machine
 from decodiloco.protocol.admission import Admitted
-from decodiloco.syncer import follower
+from decodiloco.syncer import stored_states
 from tests.simulation.bugs.registry import after, around, bug, constant, given, updated
 
 
@@ -53,7 +53,7 @@ def cursor_before_append():
 @bug("digest of the state")
 def cursor_back_at_takeover():
     """A syncer that starts from a snapshot reads its inboxes from the start."""
-    yield after(follower, "decode_state", without_cursors)
+    yield after(stored_states, "decode_state", without_cursors)
 
 
 @bug("words once")
@@ -62,7 +62,7 @@ def messages_again():
 
     def wrong(admit, state, message):
         if message.kind == "delta_offered" and message.learner in state.learners:
-            return admission._admit_offer(state, state.learners[message.learner], message)
+            return admission._admit_delta(state, state.learners[message.learner], message)
         return admit(state, message)
 
     yield around(admission, "_admit_decoded", wrong)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from decodiloco.learner.core import LearnerCore
 from decodiloco.protocol import draft_events, machine
 from decodiloco.protocol.token_accounts import FragmentAccount
-from decodiloco.syncer import follower, service
+from decodiloco.syncer import follower, service, stored_states
 from replay.invariants import checker
 from replay.invariants import state as state_invariants
 from replay.tape.file_writer import TapeFileWriter
@@ -29,7 +29,7 @@ def momentum_lost_at_takeover():
         wrong = (replace(old, momentum=old.momentum and old.parameters) for old in state.fragments)
         return replace(state, fragments=tuple(wrong))
 
-    yield after(follower, "decode_state", change)
+    yield after(stored_states, "decode_state", change)
 
 
 @bug("digest of the state")

@@ -11,7 +11,7 @@ import pytest
 from decodiloco.errors import RulesUnknown, StoreUnreachable
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import snapshot_key
-from decodiloco.syncer.follower import UNUSABLE
+from decodiloco.syncer.stored_states import UNUSABLE
 from replay.errors import BeyondHorizon, NotReached
 from replay.verify.live_verifier import (
     FollowOutput,

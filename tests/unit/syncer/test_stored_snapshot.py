@@ -19,12 +19,8 @@ from decodiloco.protocol.state import RunState
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, put_small
 from decodiloco.store.keys import snapshot_key
-from decodiloco.syncer.follower import (
-    SNAPSHOTS_TRIED_MAX,
-    catch_up,
-    fold_checked,
-    newest_stored_state,
-)
+from decodiloco.syncer.follower import catch_up, fold_checked
+from decodiloco.syncer.stored_states import SNAPSHOTS_TRIED_MAX, newest_stored_state
 from streams.envelope import Envelope
 from streams.events import Event, RunOpened, SnapshotStored, SyncerTookOver
 from streams.memory import MemoryHeartbeats, MemoryTape
