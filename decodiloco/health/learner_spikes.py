@@ -15,7 +15,7 @@ from itertools import pairwise
 from statistics import median
 
 from decodiloco.health.loss_spikes import SPIKES_KEPT_MAX
-from decodiloco.protocol.state import Learner, PendingOffer
+from decodiloco.protocol.state import Learner, PendingDelta
 from streams.events import DeltaOffered, LearnerJoined
 
 RISE_SHARE = 0.5
@@ -45,7 +45,7 @@ class LossSample:
     loss: float
     clean_step: int | None = None
 
-    def precedes(self, delta: DeltaOffered | PendingOffer) -> bool:
+    def precedes(self, delta: DeltaOffered | PendingDelta) -> bool:
         return (self.incarnation, self.learner_step) < (delta.incarnation, delta.learner_step)
 
 
@@ -118,7 +118,7 @@ class LearnerSpikeDetector:
             spike.last_good = samples[-2]
         self._add_spike(delta.learner, spike, step)
 
-    def add_merge(self, step: int, deltas: Iterable[PendingOffer]) -> None:
+    def add_merge(self, step: int, deltas: Iterable[PendingDelta]) -> None:
         """Takes a merge and the deltas in it."""
         for delta in deltas:
             spikes = [group[delta.learner] for group in self.groups if delta.learner in group]

@@ -40,7 +40,7 @@ from decodiloco.learner.tensors.model import Handle, LearnerTensors
 from decodiloco.learner.transport import Transport
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.host import REAL_HOST
-from decodiloco.protocol.pace import rates_needed
+from decodiloco.protocol.pace import bandwidth_needed
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
 from streams.errors import Failure, TransientError
@@ -218,7 +218,7 @@ class LearnerRuntime:
     def _log_traffic(self, opening: Opening) -> None:
         """Logs how many bytes the run makes this learner transfer, and the bandwidth for that."""
         run = opening.run
-        up, down = rates_needed(opening.layout, run, 1.0)
+        up, down = bandwidth_needed(opening.layout, run, 1.0)
         self.log.info(
             f"every {run.inner_steps} steps it transfers {format_size(up * run.inner_steps)} "
             f"up and {format_size(down * run.inner_steps)} down: {8e-6 * up:.3g} and "

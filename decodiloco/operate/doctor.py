@@ -41,7 +41,7 @@ from decodiloco.operate.forecast import Forecast, LearnerSpeeds, forecast, learn
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_outline
 from decodiloco.operate.sizing import Hosts, measure_costs, sizing_lines, sizing_of
 from decodiloco.process.resources import usable_cores
-from decodiloco.protocol.bandwidth import NetworkLoad, TrafficSettings, fit_line, versions_min
+from decodiloco.protocol.bandwidth import NetworkLoad, TrafficSettings, fit_connection, versions_min
 from streams.errors import Failure
 from streams.json_text import to_json
 
@@ -134,7 +134,7 @@ class Outlook:
             limits = {"adapt.codecs": True, "adapt.inner_steps_max": INNER_STEPS_MAX}
             free = with_values(run, {**limits, "codecs.delta": "q4", "codecs.fragment": "q4"})
             line = speeds.line(free, self.outline.layout)
-            fit = fit_line(free, self.outline.layout, line)
+            fit = fit_connection(free, self.outline.layout, line)
             is_far = found.settled.is_latency_bound(self.outline.layout, line)
             better = "a shorter round trip" if is_far else "a faster connection"
             advice.append(f"{better}, or longer steps, as with larger batches")

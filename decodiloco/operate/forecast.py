@@ -18,7 +18,7 @@ from decodiloco.protocol.bandwidth import (
     Line,
     NetworkLoad,
     TrafficSettings,
-    fit_line,
+    fit_connection,
 )
 from decodiloco.protocol.pace import UPLOADS_AT_ONCE, closing_seconds_max
 from streams.event_parts import LineRates
@@ -99,7 +99,7 @@ def settled_settings(
     if max(load.up, load.down) <= 1:
         return now
     run_steps = steps if opened.end.tokens else None  # a run knows no other length
-    fitted = fit_line(opened, layout, line, run_steps)
+    fitted = fit_connection(opened, layout, line, run_steps)
     return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower connection
 
 

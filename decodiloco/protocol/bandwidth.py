@@ -154,7 +154,7 @@ def network_load(state: RunState, learner: Learner, step_seconds: float) -> Netw
     return TrafficSettings.of(state.settings).load(state.layout, link)
 
 
-def fit_line(
+def fit_connection(
     configured: RunConfig,
     layout: Layout,
     link: Line,
@@ -280,7 +280,7 @@ def _fewer_bytes(
     )
     if worst <= 1.0:
         return None
-    fitted = fit_line(
+    fitted = fit_connection(
         configured, layout, link, reviews[-1].run_steps, inner_steps=current.inner_steps
     )
     fewer = TrafficSettings(
@@ -314,7 +314,7 @@ def _more_bytes(
         return None
     link = _reviewed_link(reviews, up_bytes, down_bytes, max)
     # Without the run's length: that estimate moves, and H would follow it up and down.
-    more = fit_line(configured, layout, link, load=FAST_LOAD)
+    more = fit_connection(configured, layout, link, load=FAST_LOAD)
     load = current.load(layout, link)
     reason = f"the lines have room: loads of {load.up:.2g} up, {load.down:.2g} down"
     return (_values(current, more), reason) if more.cost < current.cost else None

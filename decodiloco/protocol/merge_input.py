@@ -12,7 +12,7 @@ from operator import attrgetter
 from decodiloco.config import RunConfig
 from decodiloco.merge.order import Contribution, MergeOrder, MergeSettings
 from decodiloco.protocol.rounds import cycle_steps_of
-from decodiloco.protocol.state import PendingOffer, Round, RunState
+from decodiloco.protocol.state import PendingDelta, Round, RunState
 from decodiloco.store.keys import key_of_offer
 
 
@@ -67,7 +67,7 @@ def merge_settings(run: RunConfig) -> MergeSettings:
     )
 
 
-def _contribution(state: RunState, round_: Round, delta: PendingOffer) -> Contribution:
+def _contribution(state: RunState, round_: Round, delta: PendingDelta) -> Contribution:
     """What the merge of this round needs to know about one of its deltas."""
     return Contribution(
         position=delta.position,

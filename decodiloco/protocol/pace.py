@@ -22,7 +22,7 @@ from streams.value import Value
 
 # No window waits longer than this fraction of H steps for an upload or a pause. Waiting brings one
 # more delta into the merge, but makes the merge late for everybody.
-AWAITED_CYCLE_SHARE = 0.5
+AWAITED_CYCLE_FRACTION = 0.5
 # A learner whose steps take this many times the pacing step is a straggler, and is not waited for.
 AWAITED_STEP_RATIO = 4.0
 # A window that times out adds 3 points and any other removes 1, so the points rise while more than
@@ -153,7 +153,9 @@ def model_bytes(layout: Layout, codec: str) -> int:
     return sum(count * tensor_bytes(codec, shape) for shape, count in layout.shape_counts.items())
 
 
-def rates_needed(layout: Layout, settings: RunConfig, step_seconds: float) -> tuple[float, float]:
+def bandwidth_needed(
+    layout: Layout, settings: RunConfig, step_seconds: float
+) -> tuple[float, float]:
     """The bytes per second, up and down, that it takes to answer every round."""
     cycle_seconds = settings.inner_steps * step_seconds
     if not cycle_seconds:
@@ -168,7 +170,7 @@ def keeps_up(link: LineRates | None, layout: Layout, settings: RunConfig, step: 
     cycle_seconds = settings.inner_steps * step
     if link is None or not cycle_seconds:
         return True
-    up_needed, down_needed = rates_needed(layout, settings, step)
+    up_needed, down_needed = bandwidth_needed(layout, settings, step)
     for bandwidth, needed, latency, at_once in (
         (link.up, up_needed, link.up_latency_seconds, UPLOADS_AT_ONCE),
         (link.down, down_needed, link.down_latency_seconds, DOWNLOADS_AT_ONCE),
@@ -249,7 +251,7 @@ def _awaited_cycles(settings: RunConfig) -> float:
     With a configured overlap, a longer window would delay the next round.
     """
     overlap = settings.fragments if settings.window.overlap == "auto" else settings.window.overlap
-    return min(AWAITED_CYCLE_SHARE, overlap / settings.fragments)
+    return min(AWAITED_CYCLE_FRACTION, overlap / settings.fragments)
 
 
 def _answer_seconds(state: RunState, live: Sequence[Learner], step: float) -> float:

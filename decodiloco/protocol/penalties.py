@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from decodiloco.merge.gates import DIRECTION, STORE_REASONS
-from decodiloco.protocol.state import Learner, PendingOffer, Round, RunState
+from decodiloco.protocol.state import Learner, PendingDelta, Round, RunState
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
 from streams.value import replace
@@ -70,7 +70,7 @@ def apply_penalties(
     return state
 
 
-def points_of(state: RunState, delta: PendingOffer) -> int:
+def points_of(state: RunState, delta: PendingDelta) -> int:
     """The penalty points of the delta's incarnation; 0 if a newer one has replaced it."""
     learner = state.learners[delta.learner]
     return learner.marks if learner.incarnation == delta.incarnation else 0
@@ -105,7 +105,7 @@ def _add_points(state: RunState, position: int, points: int, why: str) -> RunSta
     return state.with_learner(learner)
 
 
-def _is_new_stretch(learner: Learner, delta: PendingOffer, inner_steps: int) -> bool:
+def _is_new_stretch(learner: Learner, delta: PendingDelta, inner_steps: int) -> bool:
     """Whether a delta begins a new stretch, which may earn another strike.
 
     It does if it ends H (`inner_steps`) steps after the last penalized stretch and has none of it.

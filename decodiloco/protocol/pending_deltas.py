@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from decodiloco.protocol.pace import moving_average
-from decodiloco.protocol.state import Learner, PendingOffer, RunState
+from decodiloco.protocol.state import Learner, PendingDelta, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount, TokenOutcome
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import Adoption
@@ -99,11 +99,11 @@ def _older_deltas(state: RunState, fragment: int, learner: str) -> list[int]:
     return [position for position in positions if position not in in_window]
 
 
-def _pending_delta(state: RunState, event: DeltaOffered, base_step: int) -> PendingOffer:
+def _pending_delta(state: RunState, event: DeltaOffered, base_step: int) -> PendingDelta:
     """The state's entry for a delta whose learner applied the base version at `base_step`."""
     # True if more than half of the steps were trained before the base version was applied.
     is_carried = 2 * (event.learner_step - base_step) < event.inner_steps
-    return PendingOffer(
+    return PendingDelta(
         position=state.position,
         learner=event.learner,
         incarnation=event.incarnation,

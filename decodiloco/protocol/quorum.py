@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from decodiloco.protocol.pace import awaited_learners
-from decodiloco.protocol.rounds import offers_for_round
+from decodiloco.protocol.rounds import deltas_for_round
 from decodiloco.protocol.state import Learner, Round, RunState
 from decodiloco.rules_versions import rules_of
 from streams.events import QuorumChanged
@@ -27,7 +27,7 @@ class WindowDecision(Value):
 
 def decide_window(state: RunState, round_: Round) -> WindowDecision:
     """Counts the deltas made for this round; late deltas for earlier rounds do not count."""
-    deltas = offers_for_round(state, round_)
+    deltas = deltas_for_round(state, round_)
     positions = sorted(delta.position for delta in deltas)
     answered = {delta.learner for delta in deltas}
     missed = tuple(learner.id for learner in state.live_learners if learner.id not in answered)

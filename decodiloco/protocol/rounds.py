@@ -14,7 +14,7 @@ from decodiloco.protocol import bandwidth, pending_deltas
 from decodiloco.protocol.pace import awaited_learners, moving_average, next_timeout_points
 from decodiloco.protocol.penalties import DISTRUST_POINTS, STRIKE_POINTS, apply_penalties, points_of
 from decodiloco.protocol.shares import participation_of
-from decodiloco.protocol.state import FragmentVersion, Learner, PendingOffer, Round, RunState
+from decodiloco.protocol.state import FragmentVersion, Learner, PendingDelta, Round, RunState
 from decodiloco.protocol.token_accounts import TokenOutcome
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
@@ -84,7 +84,7 @@ def on_window_closed(state: RunState, event: WindowClosed) -> RunState:
     )
 
 
-def _unlike_deltas(state: RunState, window: Sequence[PendingOffer]) -> tuple[int, ...]:
+def _unlike_deltas(state: RunState, window: Sequence[PendingDelta]) -> tuple[int, ...]:
     """The deltas that are too old to be compared in direction with the rest of their window.
 
     A learner with a strike gets no such exemption: its next delta still contains the excluded
@@ -112,7 +112,7 @@ def _newly_absent(state: RunState, round_: Round) -> dict[str, Learner]:
 
     They are probably paused, so later windows do not wait until they have submitted a delta again.
     """
-    answered = {delta.learner for delta in offers_for_round(state, round_)}
+    answered = {delta.learner for delta in deltas_for_round(state, round_)}
     if len(answered) == len(state.learners) or not rules_of(state.rules).fits_bandwidth:
         return {}
     return {
@@ -184,7 +184,7 @@ def on_merge_abandoned(state: RunState, event: MergeAbandoned) -> RunState:
     return pending_deltas.drop_quarantined_deltas(state)
 
 
-def offers_for_round(state: RunState, round_: Round) -> tuple[PendingOffer, ...]:
+def deltas_for_round(state: RunState, round_: Round) -> tuple[PendingDelta, ...]:
     """The waiting deltas made for this round; they count for its quorum."""
     return tuple(
         delta for delta in state.waiting_offers(round_.fragment) if delta.round == round_.number

@@ -42,7 +42,7 @@ RULES_VERSION = max(KNOWN_RULES)  # of new runs; a run keeps the version in its 
 TOKENS_MAX = 2**53  # the largest count in an event; sums of false counts are capped to it
 
 
-class PendingOffer(Value):
+class PendingDelta(Value):
     """An admitted delta that is neither merged nor discarded yet."""
 
     position: int  # of its DeltaOffered; windows and merges name a delta by it
@@ -60,21 +60,21 @@ class PendingOffer(Value):
     is_carried: bool = False  # most of its steps precede its base; see `Round.unlike`
 
 
-NO_DELTAS: Mapping[int, PendingOffer] = MappingProxyType({})
+NO_DELTAS: Mapping[int, PendingDelta] = MappingProxyType({})
 
 
-class PendingOffers(Mapping[int, PendingOffer]):
+class PendingDeltas(Mapping[int, PendingDelta]):
     """Deltas by position, iterated in the order of the tape."""
 
     __slots__ = ("_by_fragment",)
 
-    def __init__(self, deltas: Mapping[int, PendingOffer] = NO_DELTAS) -> None:
-        self._by_fragment: dict[int, dict[int, PendingOffer]] = {}
+    def __init__(self, deltas: Mapping[int, PendingDelta] = NO_DELTAS) -> None:
+        self._by_fragment: dict[int, dict[int, PendingDelta]] = {}
         for position in sorted(deltas):
             delta = deltas[position]
             self._by_fragment.setdefault(delta.fragment, {})[position] = delta
 
-    def __getitem__(self, position: int) -> PendingOffer:
+    def __getitem__(self, position: int) -> PendingDelta:
         for group in self._by_fragment.values():
             if position in group:
                 return group[position]
@@ -89,16 +89,16 @@ class PendingOffers(Mapping[int, PendingOffer]):
     def __repr__(self) -> str:
         return f"Offers({dict(self)})"
 
-    def of_fragment(self, fragment: int) -> Mapping[int, PendingOffer]:
+    def of_fragment(self, fragment: int) -> Mapping[int, PendingDelta]:
         """The deltas of one fragment, in the order of the tape. Must not be modified."""
         return self._by_fragment.get(fragment, NO_DELTAS)
 
-    def with_delta(self, delta: PendingOffer) -> PendingOffers:
+    def with_delta(self, delta: PendingDelta) -> PendingDeltas:
         """A copy with one more delta, which must be the newest."""
         group = {**self.of_fragment(delta.fragment), delta.position: delta}
         return _from_fragments({**self._by_fragment, delta.fragment: group})
 
-    def without(self, removed: Iterable[PendingOffer]) -> PendingOffers:
+    def without(self, removed: Iterable[PendingDelta]) -> PendingDeltas:
         """A copy without these deltas. Raises KeyError if one is missing or given twice."""
         remaining = dict(self._by_fragment)
         for delta in removed:
@@ -112,12 +112,12 @@ class PendingOffers(Mapping[int, PendingOffer]):
     @classmethod
     def __get_pydantic_core_schema__(cls, _: Any, handler: GetCoreSchemaHandler) -> CoreSchema:
         """Validates a snapshot's deltas as a plain map, then builds this class from it."""
-        return core_schema.no_info_after_validator_function(cls, handler(dict[int, PendingOffer]))
+        return core_schema.no_info_after_validator_function(cls, handler(dict[int, PendingDelta]))
 
 
-def _from_fragments(by_fragment: dict[int, dict[int, PendingOffer]]) -> PendingOffers:
+def _from_fragments(by_fragment: dict[int, dict[int, PendingDelta]]) -> PendingDeltas:
     """Wraps deltas that are already grouped by fragment, without copying them."""
-    deltas = PendingOffers.__new__(PendingOffers)
+    deltas = PendingDeltas.__new__(PendingDeltas)
     deltas._by_fragment = by_fragment
     return deltas
 
@@ -307,7 +307,7 @@ class RunState(Value):
     rounds: Mapping[int, Round] = {}  # unmerged ones, by number
     next_round: int = 1
     last_opened: int = 0  # position of the last RoundOpened; the next round is paced from there
-    offers: PendingOffers = field(default_factory=PendingOffers)  # the pending deltas
+    offers: PendingDeltas = field(default_factory=PendingDeltas)  # the pending deltas
     # Position and fragment of replaced deltas. The next WindowClosed of the fragment names them, so
     # that their learners stop tracking them.
     superseded: tuple[tuple[int, int], ...] = ()
@@ -426,7 +426,7 @@ class RunState(Value):
         learners = {**self.learners, learner.id: learner}
         return replace(self, learners=learners, liveness_changed=changed)
 
-    def waiting_offers(self, fragment: int) -> tuple[PendingOffer, ...]:
+    def waiting_offers(self, fragment: int) -> tuple[PendingDelta, ...]:
         """Deltas of a fragment that are in no closed window, one per learner, in id order."""
         round_ = self.round_of(fragment)
         in_window = frozenset(round_.offers if round_ else ())

@@ -24,7 +24,7 @@ from streams.manifest import Manifest
 from streams.subjects import check_name
 
 if TYPE_CHECKING:
-    from decodiloco.protocol.state import PendingOffer
+    from decodiloco.protocol.state import PendingDelta
     from decodiloco.store.run.opening import Opening
 
 AVERAGE_PREFIX = "state/"  # of the arrays in a blob of buffers that are no part of the model
@@ -87,7 +87,7 @@ def origin_of_delta(run: str, key: str) -> DeltaOrigin | None:
     return DeltaOrigin(found[2], int(found[3]), int(found[4]), int(found[5]))
 
 
-def key_of_offer(run: str, offer: DeltaOffered | PendingOffer) -> str:
+def key_of_offer(run: str, offer: DeltaOffered | PendingDelta) -> str:
     return delta_key(
         run, offer.learner, offer.incarnation, offer.fragment, offer.learner_step, offer.manifest
     )

@@ -16,7 +16,7 @@ from decodiloco.health.problems import Problem
 from decodiloco.health.relay import is_leading, problem_values
 from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import Host
-from decodiloco.protocol.rounds import offers_for_round
+from decodiloco.protocol.rounds import deltas_for_round
 from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat, HeartbeatValue
 
@@ -92,6 +92,6 @@ def _activity_at(state: RunState, now_seconds: float) -> RunActivity:
     for name, learner in state.learners.items():
         activity.learners[name] = Presence(learner.status, why=learner.marked_for)
     for number, round_ in state.rounds.items():
-        answered = {delta.learner for delta in offers_for_round(state, round_)}
+        answered = {delta.learner for delta in deltas_for_round(state, round_)}
         activity.rounds[number] = RoundProgress(now_seconds, not round_.is_open, answered)
     return activity

@@ -17,7 +17,7 @@ from statistics import median, median_high, median_low
 
 from decodiloco.learner.machine.commands import SKIPPED_MAX
 from decodiloco.protocol.pace import (
-    AWAITED_CYCLE_SHARE,
+    AWAITED_CYCLE_FRACTION,
     AWAITED_STEP_RATIO,
     TIMEOUT_POINTS_TOLERATED,
     UPLOAD_MARGIN,
@@ -74,7 +74,7 @@ class RoundsSimulation:
         self.step_seconds = median_low(scenario.step_seconds(m) for m in range(len(histories)))
         self.pace_seconds = self.sync.inner_steps / self.sync.fragments * self.step_seconds
         overlap = self.sync.fragments if self.sync.overlap == "auto" else self.sync.overlap
-        share = min(AWAITED_CYCLE_SHARE, overlap / self.sync.fragments)
+        share = min(AWAITED_CYCLE_FRACTION, overlap / self.sync.fragments)
         self._upload_seconds_max = share * self.sync.inner_steps * self.step_seconds
         self._pause_seconds = self._upload_seconds_max * min(1.0, self.sync.gamma / share)
         self.learners = [

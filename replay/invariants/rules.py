@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from decodiloco.protocol.draft_events import LEFT_OUT_MAX
-from decodiloco.protocol.state import PendingOffer
+from decodiloco.protocol.state import PendingDelta
 from streams.events import (
     DeltaOffered,
     FragmentMerged,
@@ -20,7 +20,7 @@ from streams.events import (
     WindowClosed,
 )
 
-Offers = Mapping[int, DeltaOffered] | Mapping[int, PendingOffer]
+Offers = Mapping[int, DeltaOffered] | Mapping[int, PendingDelta]
 """Unsettled deltas by position."""
 
 

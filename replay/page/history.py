@@ -23,7 +23,7 @@ from decodiloco.monitor.rounds import RoundFold
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.protocol.snapshot import SNAPSHOT_BYTES_MAX
-from decodiloco.protocol.state import PendingOffer, PendingOffers, RunState
+from decodiloco.protocol.state import PendingDelta, PendingDeltas, RunState
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.retention import KeptStates
 from replay.page.columns import EvaluationCurve, MergeColumns, fragments_per_row
@@ -400,12 +400,12 @@ def decode_view(opening: Opening, payload: bytes) -> RunView:
 def _to_plain(value: Any) -> Any:
     if isinstance(value, BaseModel):
         return value.__dict__
-    return dict(value) if isinstance(value, PendingOffers) else list(value)
+    return dict(value) if isinstance(value, PendingDeltas) else list(value)
 
 
 def _from_plain(kind: Any, value: Any) -> Any:
-    if kind is PendingOffers:
-        return PendingOffers(msgspec.convert(value, dict[int, PendingOffer], dec_hook=_from_plain))
+    if kind is PendingDeltas:
+        return PendingDeltas(msgspec.convert(value, dict[int, PendingDelta], dec_hook=_from_plain))
     if get_origin(kind) is deque:
         return deque(msgspec.convert(value, list.__class_getitem__(get_args(kind))))
     return kind.model_validate(value, strict=False)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from decodiloco.protocol.rounds import offers_for_round
-from decodiloco.protocol.state import FragmentVersion, Learner, PendingOffer, Round, RunState
+from decodiloco.protocol.rounds import deltas_for_round
+from decodiloco.protocol.state import FragmentVersion, Learner, PendingDelta, Round, RunState
 from replay.state.rebuild import StateAt
 from streams.manifest import Manifest
 
@@ -58,7 +58,7 @@ def _learner(learner: Learner) -> Fields:
 
 
 def _round(state: RunState, round_: Round) -> Fields:
-    answers = [each.position for each in offers_for_round(state, round_)]
+    answers = [each.position for each in deltas_for_round(state, round_)]
     return {
         "round": round_.number,
         "fragment": round_.fragment,
@@ -68,7 +68,7 @@ def _round(state: RunState, round_: Round) -> Fields:
     }
 
 
-def _delta(offer: PendingOffer) -> Fields:
+def _delta(offer: PendingDelta) -> Fields:
     return {
         "position": offer.position,
         "learner": offer.learner,

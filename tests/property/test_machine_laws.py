@@ -15,7 +15,7 @@ from decodiloco.learner.machine import fold as learner_machine
 from decodiloco.protocol.commands import pending_commands
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
-from decodiloco.protocol.state import BandwidthReview, PendingOffers, RunState, StoredVersions
+from decodiloco.protocol.state import BandwidthReview, PendingDeltas, RunState, StoredVersions
 from streams.errors import ChainBroken
 from tests.property.test_protocol_laws import random_history
 from tests.support.builders import closed, version_stored
@@ -101,7 +101,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "fragments": (replace(state.fragments[0], version=9), *state.fragments[1:]),
         "rules": state.rules - 1,
         "rounds": {},
-        "offers": PendingOffers(),
+        "offers": PendingDeltas(),
         "inboxes": {"home": ("inbox-1", 999)},
         "learners": {**state.learners, "a": replace(a, incarnation=99)},
         "superseded": ((1, 0),),

@@ -27,7 +27,7 @@ from decodiloco.monitor.status.run_view import RECENT_ROUNDS, RunView
 from decodiloco.monitor.status.steering import steering_report
 from decodiloco.monitor.status.usage import ProbeResults, disk_problems, disk_report
 from decodiloco.protocol.quorum import decide_window
-from decodiloco.protocol.rounds import offers_for_round
+from decodiloco.protocol.rounds import deltas_for_round
 from decodiloco.protocol.state import Learner, Round
 from streams.heartbeats import COUNT_MAX, Heartbeat
 from streams.sanitize import sanitize
@@ -276,7 +276,7 @@ def _round_report(view: RunView, round_: Round, now_seconds: float) -> StatusRep
     state = view.state
     opened = view.opened_seconds.get(round_.number, now_seconds)
     if round_.is_open:
-        answered = [offer.learner for offer in offers_for_round(state, round_)]
+        answered = [offer.learner for offer in deltas_for_round(state, round_)]
     else:
         answered = sorted(state.offers[p].learner for p in round_.offers if p in state.offers)
     return {

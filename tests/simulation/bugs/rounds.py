@@ -18,7 +18,7 @@ from decodiloco.protocol import (
 )
 from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.quorum import WindowDecision
-from decodiloco.protocol.state import PendingOffers, RunState
+from decodiloco.protocol.state import PendingDeltas, RunState
 from decodiloco.session.session import Session
 from streams.event_parts import ChangedSetting
 from tests.simulation.bugs.registry import after, around, bug, constant, updated
@@ -36,7 +36,7 @@ def merge_under_quorum():
     """A window closes at its first offer."""
 
     def wrong(decide, state, round_):
-        decision, answers = decide(state, round_), rounds.offers_for_round(state, round_)
+        decision, answers = decide(state, round_), rounds.deltas_for_round(state, round_)
         if decision.action == "wait" and answers:
             return WindowDecision("close", "all answered", answers[0].position, ())
         return decision
@@ -55,7 +55,7 @@ def late_offers_count():
     """An offer for an earlier round counts for the quorum."""
     yield (
         quorum,
-        "offers_for_round",
+        "deltas_for_round",
         lambda state, round_, *_: state.waiting_offers(round_.fragment),
     )
 
@@ -76,7 +76,7 @@ def refused_counts():
     def wrong(decide, state, round_):
         decision = decide(state, round_)
         names = {name for number, name in refused if number == round_.number}
-        names |= {offer.learner for offer in rounds.offers_for_round(state, round_)}
+        names |= {offer.learner for offer in rounds.deltas_for_round(state, round_)}
         if decision.action == "wait" and len(names) >= state.config.quorum:
             return WindowDecision("later", "grace ended", 0, decision.missed)
         return decision
@@ -94,7 +94,7 @@ def contribution_merged_twice():
         fates = list(fates)
         merged = {position: state.offers[position] for position, fate in fates if fate == "merged"}
         state = settle(state, fates)
-        return replace(state, offers=PendingOffers({**state.offers, **merged}))
+        return replace(state, offers=PendingDeltas({**state.offers, **merged}))
 
     yield around(pending_deltas, "settle_deltas", wrong)
 

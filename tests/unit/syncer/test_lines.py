@@ -16,7 +16,7 @@ from decodiloco.protocol.bandwidth import (
     Direction,
     Line,
     TrafficSettings,
-    fit_line,
+    fit_connection,
     model_bytes,
 )
 from decodiloco.protocol.commands import ChangeSettings, CloseWindow
@@ -96,7 +96,7 @@ def test_carry_is_the_default_unless_alpha_is_set(adoption, carry):
     ],
 )
 def test_fewer_bits_come_before_a_larger_h(up, down, run_steps, expected):
-    fitted = fit_line(OPENING.run, OPENING.layout, line_with(up, down), run_steps)
+    fitted = fit_connection(OPENING.run, OPENING.layout, line_with(up, down), run_steps)
     assert fitted == TrafficSettings(*expected)
 
 
@@ -114,7 +114,7 @@ def test_fewer_bits_come_before_a_larger_h(up, down, run_steps, expected):
 def test_only_bytes_that_fill_the_line_lower_its_codec(load, latency, expected):
     rates = LineRates(up=round(Q4_BYTES / load), down=0, up_latency_seconds=latency)
     line = Line.of(rates, OPENING.run, OPENING.layout, 1.0)
-    assert fit_line(OPENING.run, OPENING.layout, line) == TrafficSettings(*expected)
+    assert fit_connection(OPENING.run, OPENING.layout, line) == TrafficSettings(*expected)
 
 
 def test_a_change_holds_from_its_round_and_older_ones_are_forgotten():

@@ -11,7 +11,7 @@ from decodiloco.protocol.admission import Ignored
 from decodiloco.protocol.commands import CloseWindow, DeclareLost
 from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.penalties import STRIKE_POINTS
-from decodiloco.protocol.state import PendingOffers
+from decodiloco.protocol.state import PendingDeltas
 from replay.errors import InvariantBroken
 from replay.invariants.ledger import Ledger
 from replay.invariants.rounds import QuarantinedForStrikes
@@ -251,7 +251,7 @@ def test_a_delta_of_another_age_is_judged_only_after_a_strike(carried, strikes, 
     for name in "abc":
         run.answer(name, number)
     aged = {at: replace(x, is_carried=x.learner in carried) for at, x in run.state.offers.items()}
-    run.state = replace(run.state, offers=PendingOffers(aged))
+    run.state = replace(run.state, offers=PendingDeltas(aged))
 
     run.close_window(number)
     offers = merge_order(run.state, number).contributions
