@@ -484,7 +484,8 @@ def _bounds(schema: dict[str, Any]) -> str:
     if "const" in schema or "enum" in schema:
         return ", ".join(f"`{value}`" for value in schema.get("enum", [schema.get("const")]))
     if schema["type"] == "array" and not {"minItems", "maxItems"} <= schema.keys():
-        return "list of texts"
+        is_numeric = schema.get("items", {}).get("type") in ("integer", "number")
+        return "list of numbers" if is_numeric else "list of texts"
     if schema["type"] == "array":
         what = "ids" if schema.get("items", {}).get("type") == "string" else "numbers"
         counts = sorted({schema["minItems"], schema["maxItems"]})

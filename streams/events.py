@@ -90,8 +90,8 @@ class LearnerLeft(EventBase):
 class LearnerLost(EventBase):
     """A learner was silent for too long, or was quarantined for too many unfit deltas.
 
-    This ends the incarnation; the learner may join again. `why` is the reason of its last penalty
-    point.
+    A silent learner is live again with its next message. A quarantine ends the incarnation, and the
+    learner may join again; `why` is the reason of its last penalty point.
     """
 
     kind = "learner_lost"

@@ -243,7 +243,7 @@ def format_difference(difference: RetrainDifference) -> str:
 def report_lines(result: RetrainResult) -> Iterator[str]:
     """A table of incarnations, followed by totals, notes and the verdict."""
     yield (
-        f"{'learner':<12}{'incarnation':>12}{'steps':>9}{'adoptions':>11}{'deltas':>9}"
+        f"{'learner':<12}{'joined at':>12}{'steps':>9}{'merges applied':>16}{'deltas':>9}"
         f"{'identical':>11}{'differing':>11}{'checkpoints':>13}{'identical':>11}"
     )
     rows = [result.incarnations[position] for position in sorted(result.incarnations)]
@@ -251,7 +251,7 @@ def report_lines(result: RetrainResult) -> Iterator[str]:
         yield _format_row(row)
     steps, adoptions = sum(row.steps for row in rows), sum(row.adoptions for row in rows)
     yield _format_row(
-        IncarnationResult("all", len(rows), (), steps, adoptions, result.deltas, result.checkpoints)
+        IncarnationResult("all", 0, (), steps, adoptions, result.deltas, result.checkpoints)
     )
     yield ""
     if not (result.synthetic or result.is_script):
@@ -322,7 +322,7 @@ def result_as_json(result: RetrainResult, seconds: float) -> Mapping[str, object
 def _format_row(row: IncarnationResult) -> str:
     deltas, checkpoints = row.deltas, row.checkpoints
     return (
-        f"{row.learner:<12}{row.incarnation:>12}{row.steps:>9,}{row.adoptions:>11,}"
+        f"{row.learner:<12}{row.incarnation or '':>12}{row.steps:>9,}{row.adoptions:>16,}"
         f"{deltas.compared:>9,}{deltas.identical:>11,}{deltas.differing:>11,}"
         f"{checkpoints.compared:>13,}{checkpoints.identical:>11,}"
     )

@@ -6,14 +6,16 @@ once its job is done, so the script never gets to save a final model.
 
 from __future__ import annotations
 
+import warnings
 from bdb import BdbQuit
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from decodiloco.errors import BlobMissing
+from decodiloco.launch.logs import SHOWN_WARNING
 from decodiloco.learner.journal import HOLD_CALL, STEP_CALL, decode_journal, next_call
 from decodiloco.learner.machine.state import LeaveReason, OthersTokens
 from decodiloco.learner.membership import Ending, HeardProgress, SessionView, StepReport
@@ -32,6 +34,7 @@ class RetrainedMember:
     def __init__(self, folder: str, trained: UserModel) -> None:
         if has_ranks():
             raise UsageError("retraining runs one rank; start the script without torchrun")
+        _shorten_own_warnings()
         self._learner = learner = ScriptLearner(JobFolder(Path(folder)), trained)
         joined, parent = learner.incarnation.joined, learner.opening.parent
         self._entries = deque(decode_journal(bytes(learner.incarnation.journal)))
@@ -144,3 +147,15 @@ class RetrainedMember:
     def _exit(self, missing_blob: str = "") -> NoReturn:
         self._end(missing_blob)
         raise SystemExit(DONE_EXIT_CODE)
+
+
+def _shorten_own_warnings() -> None:
+    """Prints our warnings as the launcher shows them, without Python's place and line of source."""
+    usual_format = warnings.formatwarning
+
+    def format_warning(message: Warning | str, *place: Any, **options: Any) -> str:
+        text = str(message).removeprefix("decodiloco: ")
+        is_own = text != str(message)
+        return f"{SHOWN_WARNING}{text}\n" if is_own else usual_format(message, *place, **options)
+
+    warnings.formatwarning = format_warning

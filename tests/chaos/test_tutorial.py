@@ -18,10 +18,10 @@ from decodiloco.launch.summary import summary_lines
 from tests.support.documented_commands import commands_in
 from tests.tidy.repository import ROOT, text_of
 
-PAGE = ROOT / "docs" / "tutorial" / "read-a-tape.md"
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 STATUS = "echo $?"
 FIRST_RUN = "docs/tutorial/first-run.md"
+INCIDENT = "docs/tutorial/incident.md"
 GUIDES = ("status", "watch", "verify", "export", "configure")
 # The guides speak of longer runs than the test's demo, and of files that a reader would have.
 ON_THE_DEMO = {
@@ -63,7 +63,7 @@ def missing(shown: tuple[str, ...], printed: str) -> str | None:
     return None
 
 
-def run_in(folder: Path, line: str) -> subprocess.CompletedProcess[str]:
+def run_in(folder: Path, line: str, seconds: float = 120) -> subprocess.CompletedProcess[str]:
     """Runs a line in a shell that finds this environment's programs."""
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     return subprocess.run(
@@ -72,7 +72,7 @@ def run_in(folder: Path, line: str) -> subprocess.CompletedProcess[str]:
         env={**os.environ, "PATH": path, "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=seconds,
     )
 
 
@@ -87,7 +87,9 @@ def test_the_commands_of_a_guide_succeed_on_a_finished_demo(page, finished_demo,
     shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
     config = tmp_path / "runs/demo/run.toml"  # it names the store of the original
     config.write_text(config.read_text().replace(str(finished_demo), str(config.parent)))
+    with_output = {typed.command for typed in typed_in(text_of(page))}  # these have their own test
     lines = [typed.line for typed in commands_in(page) if typed.is_complete]
+    lines = [line for line in lines if not any(line in command for command in with_output)]
     for placeholder, value in ON_THE_DEMO.items():
         lines = [re.sub(placeholder, value, line) for line in lines]
     lines = [line for line in dict.fromkeys(lines) if not SKIPPED.search(line)]
@@ -120,7 +122,7 @@ def test_the_first_tutorial_quotes_the_summary_of_a_demo(finished_demo):
 @pytest.mark.long
 def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_path):
     shutil.copytree(finished_demo, tmp_path / "runs" / "demo")
-    commands = list(typed_in(PAGE.read_text(encoding="utf-8")))
+    commands = list(typed_in(text_of(FIRST_RUN)))
     assert len(commands) > 12
     functions = "".join(f"{typed.command}; " for typed in commands if "() {" in typed.command)
 
@@ -135,3 +137,22 @@ def test_every_line_of_the_tutorial_does_what_the_page_says(finished_demo, tmp_p
         gone = missing(typed.shown, done.stdout)
         assert gone is None, f"not printed: {gone}\n{output}"
         code = done.returncode
+
+
+@pytest.mark.long
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+def test_the_incident_of_the_tutorial_is_found_replayed_and_fixed(tmp_path):
+    shutil.copy(ROOT / "examples/scripts/incident.py", tmp_path / "train.py")
+    first = next(typed_in(text_of(INCIDENT)))
+    outputs = [run_in(tmp_path, first.command, 300)]
+    [clean_merge] = re.findall(r"^WARNING.* last clean merge is (\d+)", outputs[0].stdout, re.M)
+    commands = list(typed_in(text_of(INCIDENT).replace("70", clean_merge)))
+
+    outputs += [run_in(tmp_path, typed.command, 300) for typed in commands[1:]]
+
+    for typed, done in zip(commands, outputs, strict=True):
+        output = f"$ {typed.command}\n{done.stdout}{done.stderr}"
+        assert (done.returncode, missing(typed.shown, done.stdout)) == (0, None), output
+        assert "RuntimeWarning" not in output
+    assert "WARNING" not in outputs[-1].stdout

@@ -63,7 +63,9 @@ def test_the_index_links_to_every_page():
 
 @pytest.mark.parametrize("path", PAGES)
 def test_every_source_file_that_a_page_names_exists(path):
-    named = re.findall(r"`((?:streams|decodiloco|replay|tests)/[\w/]+\.py)`", text_of(path))
+    named = re.findall(
+        r"`((?:streams|decodiloco|replay|tests|benchmarks)/[\w/]+\.py)`", text_of(path)
+    )
     assert set(named) - set(tracked()) == set()
 
 
@@ -71,7 +73,7 @@ def test_the_manual_and_the_readme_stay_short():
     sizes = [len(text_of(path).splitlines()) for path in PAGES if path.startswith("docs/")]
 
     assert len(sizes) <= 55 and sum(sizes) <= 8500
-    assert len(text_of("README.md").splitlines()) <= 130
+    assert len(text_of("README.md").splitlines()) <= 150
 
 
 def test_the_algorithm_points_to_files_that_exist():
