@@ -25,9 +25,10 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import open_run
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneMember, is_alone
-from decodiloco.session.join import join, join_script
+from decodiloco.session.join import join
 from decodiloco.session.length import ScriptLength
 from decodiloco.session.policy import OwnLength, SharedLength
+from decodiloco.session.run_entry import join_script
 from decodiloco.session.schedules import FollowedSchedule, followable
 from decodiloco.session.session import Session
 

@@ -4,11 +4,23 @@ The contract that opens docs/how-to/scripts.md is kept by these modules:
 
 1. Steps and epochs only move forward: `clock`, `step_loop`, `epoch_loop`, `schedules`.
 2. A split batch keeps the steps: `parts`, `stripes`, `scaling`.
-3. An evaluation measures recent training: `evaluation`, and `learner.merged_model`.
+3. An evaluation measures recent training: `shown_weights`, and `learner.merged_model`.
 4. When the script stops, the run stops: `ending`, which has the session's states.
 5. A run belongs to one training: `identity`.
 
 Only `released` and `check` look into the calling program.
+
+A delta begins here: `Session.step` reports each step to the `learner` package, which copies
+fragments and applies merged weights. The modules of this folder share these terms:
+
+- *alone*: how the script trains without decodiloco. The learners of a run divide that work.
+- *plain loop*: a script's own loop over `session.epochs()` or `session.steps()`. A *trainer*, such
+  as Lightning's, has its own loop and comes through `decodiloco.integrations`.
+- *member*: this process's membership in the run. Its `view` is what it knows of the run, and
+  `opened` has the settings with which the run was created.
+- *clock*: the step at which the script alone would be; see `clock`.
+- *slot*: a learner's number, from 0, in the order of first joins.
+- *H*: the steps between two merges of a fragment (`inner_steps`).
 """
 
 import importlib

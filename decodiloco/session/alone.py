@@ -27,12 +27,13 @@ from streams.errors import UsageError
 
 
 def is_alone(config: object) -> bool:
+    """Whether the script has no run to join: it got no config, and no launcher names a run."""
     return config is None and not Launch.read().run
 
 
 @cache
 def _announce() -> None:
-    """Once in a process, and on the first rank only."""
+    """Prints that the script runs alone, once in a process and on the first rank only."""
     if not (dist.is_available() and dist.is_initialized() and dist.get_rank()):
         line = "this script runs alone; `decodiloco up -- COMMAND` trains it with several learners"
         print(f"decodiloco: {line}", file=sys.stderr)
@@ -51,19 +52,24 @@ class AloneMember:
         self.view = SessionView(0, 0, b"", (0, 0, False), None, False, False, False)
 
     def advance(self, progress: float) -> None:
-        """Only a leave ends the session, so a script may train beyond the length that it stated."""
+        """Sets the progress that the session shows, from 0 to 1.
+
+        Only a leave ends the session, so a script may train beyond the length that it stated.
+        """
         progress = min(1.0, progress)
         clock = 0, round(progress * self._tokens), progress == 1
         self.view = self.view._replace(progress=progress, clock=clock, is_finished=progress == 1)
 
     def step(self, report: StepReport) -> None:
+        """Remembers the first reason to leave that a step reports."""
         self.view = self.view._replace(leave_reason=self.view.leave_reason or report.leave)
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
+        """Ends the session at once."""
         self.view = self.view._replace(has_ended=True, has_left=True)
 
     def _ignore(self, *_: object) -> None:
-        """There is nobody to wait for or report to, and the model's weights are the merged ones."""
+        """Does nothing: there is no run to wait for or report to, and no other merged weights."""
 
     hold = end_training = show_merged = report_loss = hide_merged = conclude = fail = _ignore
 
@@ -76,43 +82,52 @@ class AloneLoop:
 
     def __init__(self, member: AloneMember, length: ScriptLength, loader: Any) -> None:
         self.has_data = loader is not None
-        self._member, self._length, self._loader = member, length, loader
-        self._total = length.steps
-        self._steps = 0
+        self._member = member
+        self._length = length
+        self._loader = loader
+        self._total = length.steps  # the script's batches, over all epochs
+        self._steps = 0  # reported so far
         self._part = range(0)  # the batches of the current epoch or step
-        self._reports = 0  # in that part
-        self._epoch_reports = 0  # the most in an epoch so far; with accumulation, not its batches
+        self._reports = 0  # steps reported in that part
+        # The most steps in one epoch; fewer than its batches under accumulation.
+        self._epoch_reports = 0
 
     def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
-        loader, whole = self._loader, self._length.pass_batches
+        """Yields each epoch's number and the script's own loader, cut short for a partial epoch."""
+        loader = self._loader
+        whole = self._length.pass_batches
         for epoch, batches in enumerate(self._parts(whole or self._total), start):
             first = islice(endless(loader), batches)
             yield epoch, loader if batches == whole else _FirstBatches(loader, first)
             self._epoch_reports = max(self._epoch_reports, self._reports)
 
     def steps(self) -> Iterator[int]:
+        """Yields the number of every step, from 0."""
         return (step for step, _ in enumerate(self._parts(1)))
 
     def global_steps(self) -> tuple[int, int]:
+        """Returns the number of steps before the last reported one, and after it."""
         return max(0, self._steps - 1), self._steps
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
+        """Counts a reported step and advances the progress. Returns `cursor` unchanged."""
         if not self._part:
             raise UsageError(NO_BATCH_TAKEN)
         self._steps += 1
         self._reports += 1
         batches = self._reports
-        if self._epoch_reports:
+        if self._epoch_reports:  # an earlier epoch has shown how many batches make a step
             batches = self._reports * self._length.pass_batches // self._epoch_reports
         self._member.advance((self._part.start + min(batches, len(self._part))) / self._total)
         return cursor
 
     def _parts(self, size: int) -> Iterator[int]:
-        """Yields the number of batches in each part of the length, until the script leaves."""
+        """Cuts the length into parts of `size` batches and yields their sizes, until a leave."""
         for first in range(0, self._total, size):
             if self._member.view.has_ended:
                 return
-            self._part, self._reports = range(first, min(first + size, self._total)), 0
+            self._part = range(first, min(first + size, self._total))
+            self._reports = 0
             yield len(self._part)
             self._member.advance(self._part.stop / self._total)
 
@@ -155,7 +170,7 @@ class LateLoader:
 
 
 def endless(loader: Any) -> Iterator[Any]:
-    """Pass after pass, as a run reads a loader that is shorter than the script's steps."""
+    """Yields the batches of `loader` pass after pass. Raises UsageError if a pass is empty."""
     for number in count(1):
         is_empty = True
         for batch in loader:

@@ -13,7 +13,7 @@ _CALLS: dict[OnExit, int] = {}  # with their pids, since a loader's forked worke
 
 
 def register(call: OnExit) -> None:
-    """Does nothing outside the main thread."""
+    """Has `call` run when this process exits. Does nothing outside the main thread."""
     if call not in _CALLS and threading.current_thread() is threading.main_thread():
         _CALLS[call] = os.getpid()
         # Unlike `atexit`, this runs while threads can still be started.
@@ -25,6 +25,7 @@ def unregister(call: OnExit) -> None:
 
 
 def _run() -> None:
+    """Makes the calls that this process has registered, with the uncaught exception if any."""
     while _CALLS:
         call, pid = _CALLS.popitem()
         if pid == os.getpid():

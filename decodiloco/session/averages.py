@@ -19,29 +19,46 @@ COSINE_MIN = 0.9  # between the update and w - e
 
 
 class AverageHorizon:
-    """Call `look` before and after whatever may update an average."""
+    """Corrects the averages in a script's `state`. Call `look` around whatever updates them."""
 
     def __init__(self, trained: UserModel) -> None:
         self._trained = trained
+        # By name, a few values of each average at the last look.
         self._samples: dict[str, torch.Tensor] = {}
-        self._horizons: dict[str, float] = {}  # the longest so far
+        self._horizons: dict[str, float] = {}  # by name, the largest 1 / a so far
 
     def look(self, own_steps: float, begins_epoch: bool) -> None:
-        """`own_steps` is 1 / k. Unless that is 1, it waits for the device."""
+        """Moves each average that was updated since the last look on, for the others' steps.
+
+        `own_steps` is 1 / k. Unless that is 1, it waits for the device.
+        """
         # An update between two epochs is made as often as alone.
-        before, self._samples = {} if begins_epoch else self._samples, {}
-        for name, pairs in self._trained.state.copies().items() if own_steps != 1 else ():
+        before = {} if begins_epoch else self._samples
+        self._samples = {}
+        if own_steps == 1:
+            return
+        for name, pairs in self._trained.state.copies().items():
             average, weights = largest(pairs)
-            if name in before and (rate := self._rate(name, before[name], average, weights)):
-                for own, model in ([*map(local_tensor, pair)] for pair in pairs):
+            rate = self._rate(name, before[name], average, weights) if name in before else 0.0
+            if rate:
+                for pair in pairs:
+                    own, model = map(local_tensor, pair)
                     own.data.lerp_(model.to(own), 1 - (1 - rate) ** (1 / own_steps - 1))
             self._samples[name] = sample_of(average)
 
     def _rate(self, name: str, old: torch.Tensor, new: torch.Tensor, aim: torch.Tensor) -> float:
-        """The a of an update that needs a correction; otherwise 0."""
-        moved, way = (sample_of(new) - old).double(), (sample_of(aim) - old).double()
-        if not moved @ way > COSINE_MIN * moved.norm() * way.norm():
+        """Returns the a of an average's last update, or 0 if that needs no correction.
+
+        `old` is a sample of the average before the update, `new` the average, and `aim` the
+        weights.
+        """
+        moved = (sample_of(new) - old).double()
+        way = (sample_of(aim) - old).double()
+        has_moved_to_weights = moved @ way > COSINE_MIN * moved.norm() * way.norm()
+        if not has_moved_to_weights:
             return 0.0
-        horizon, longest = float(way @ way / (moved @ way)), self._horizons.get(name, 0.0)
+        horizon = float(way @ way / (moved @ way))
+        longest = self._horizons.get(name, 0.0)
         self._horizons[name] = max(horizon, longest)
-        return 1 / horizon if 1 < horizon < longest + GROWTH_MIN else 0.0
+        has_fixed_horizon = 1 < horizon < longest + GROWTH_MIN
+        return 1 / horizon if has_fixed_horizon else 0.0

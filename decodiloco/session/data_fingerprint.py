@@ -12,25 +12,34 @@ import torch
 from torch.utils.data import Subset
 
 from decodiloco.learner.checkpoint.registered import leaves
-from decodiloco.session.data_order import DataSource, LoaderPasses, has_ranks, seeded_generators
+from decodiloco.session.data_order import DataSource
+from decodiloco.session.loader_passes import LoaderPasses, has_ranks, seeded_generators
 from streams.event_parts import DataFingerprint
 
-SAMPLES, FIELDS_MAX, VALUES_MAX = 32, 5, 4096
+SAMPLES = 32  # read from evenly spaced places of the dataset
+FIELDS_MAX = 5  # tensors of a sample, such as its input and its label
+VALUES_MAX = 4096  # of one such tensor
 
 
 def data_fingerprint(loader: DataSource) -> DataFingerprint:
-    """Empty for a stream, and for a function of the slot. It does not depend on the batch size."""
+    """Returns the dataset's size, checksums of its order and split, and a number for each field.
+
+    It is empty for a stream and for a function of the slot, and does not depend on the batch size.
+    """
     passes = LoaderPasses(loader)
     if not (passes.can_choose or isinstance(loader, Sequence)):
         return ()
     dataset: Any = getattr(loader, "dataset", loader)
-    size, order, items = 0, 0.0, list[float]()
+    size = 0
+    order = 0.0
+    items: list[float] = []
     if passes.can_choose and not has_ranks():
         order = _checksum(islice(chain.from_iterable(passes.order(0)), SAMPLES))
     split = _checksum(dataset.indices[:SAMPLES]) if isinstance(dataset, Subset) else 0.0
     # Its keys may be no numbers, or its batches may need several samples.
     with suppress(Exception), seeded_generators(0):
         size = len(dataset)
+        # Each sample is read twice: a field that then differs is augmented at random.
         chosen = [at * size // SAMPLES for at in range(SAMPLES)] * 2
         read = passes.choose([[x] for x in chosen]) if passes.can_choose else None
         samples = [*map(_fields, map(dataset.__getitem__, chosen) if read is None else read)]
@@ -42,12 +51,16 @@ def data_fingerprint(loader: DataSource) -> DataFingerprint:
 
 
 def _fields(batch: Any) -> list[torch.Tensor]:
-    tensors = (each.detach().flatten() for each in leaves(batch) if torch.is_tensor(each))
-    return [each[:: len(each) // VALUES_MAX + 1].to("cpu", copy=True) for each in tensors]
+    """Returns the tensors of a batch, flat, thinned out to VALUES_MAX values, and on the CPU."""
+    tensors = (field.detach().flatten() for field in leaves(batch) if torch.is_tensor(field))
+    return [field[:: len(field) // VALUES_MAX + 1].to("cpu", copy=True) for field in tensors]
 
 
 def _summary(values: torch.Tensor) -> float:
-    """Floats depend a little on the CPU, so they get a projection of about size 1."""
+    """Reduces values to one number: a checksum of integers, or a projection of floats.
+
+    Floats depend a little on the CPU, so they get a number of about size 1 that tolerates rounding.
+    """
     if not values.is_floating_point():
         return _checksum(values.tolist())
     values = values.float().nan_to_num(0, 0, 0).double()
@@ -56,5 +69,6 @@ def _summary(values: torch.Tensor) -> float:
 
 
 def _checksum(keys: Iterable[Any]) -> float:
-    plain = [int(each) if hasattr(each, "__index__") else None for each in keys]
+    """Returns the CRC-32 of a sequence of integers. Any other key counts as None."""
+    plain = [int(key) if hasattr(key, "__index__") else None for key in keys]
     return float(zlib.crc32(repr(plain).encode()))

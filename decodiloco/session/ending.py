@@ -21,9 +21,9 @@ from typing import TypeVar
 from decodiloco.learner.membership import Ending
 from decodiloco.process.signals import STOP_SIGNALS, watching_signals
 from decodiloco.session import warn
-from decodiloco.session.evaluation import ShownWeights
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.policy import SharedLength
+from decodiloco.session.shown_weights import ShownWeights
 from streams.errors import UsageError
 
 T = TypeVar("T")
@@ -40,7 +40,7 @@ class State(Enum):
 
 
 class ScriptEnd:
-    """Every rank must make the same calls. A trainer has no `loop`."""
+    """The state machine above. Every rank must make the same calls. A trainer has no `loop`."""
 
     def __init__(
         self, policy: SharedLength, weights: ShownWeights, loop: SharedLoop | None
@@ -50,9 +50,11 @@ class ScriptEnd:
         self._member = policy.member
         self._weights = weights
         self._loop = loop
-        self._state = State.TRAINING
+        self._state = State.TRAINING  # never FINISHED or LEFT: `state` takes those from the member
         self._has_failed = False  # an exception has ended the loop, even if it is handled since
-        self._handled = sys.exception()  # a script may do all its work in an `except` block
+        # An exception that was being handled at the join, and so is no failure: a script may do all
+        # its work in an `except` block.
+        self._handled = sys.exception()
 
     @property
     def state(self) -> State:
@@ -74,7 +76,8 @@ class ScriptEnd:
         try:
             yield from items
         except GeneratorExit:
-            if self._policy.steps and not (self._member.view.has_ended or self.was_early):
+            has_ended = self._member.view.has_ended or self.was_early
+            if self._policy.steps and not has_ended:
                 self._state = State.STOPPED
                 with suppress(RuntimeError):  # an error of the device may be what has ended it
                     self._weights.set_aside()
@@ -86,6 +89,7 @@ class ScriptEnd:
             self._wait("last step")
 
     def resume(self) -> None:
+        """Returns to TRAINING. Raises UsageError if the script has already ended its training."""
         if self.was_early:
             raise UsageError(
                 "this script trains on after it has left its loop, which has ended its training; "
@@ -123,7 +127,7 @@ class ScriptEnd:
             self._stop("stop" if stages.launch.role == "sibling" else "stop run")
 
     def on_finished(self) -> None:
-        """When the model has the final weights."""
+        """Tells the launcher that the model has the final weights, and keeps them from changing."""
         loop = self._loop
         self._policy.stages.launch.mark("finished")
         if loop is None or self.was_early:
@@ -134,22 +138,30 @@ class ScriptEnd:
 
     @property
     def _is_over(self) -> bool:
+        """Whether the script has had all its steps."""
         return (self._loop or self._policy.clock).is_over
 
     @property
     def _is_interrupted(self) -> bool:
+        """Whether an exception, a `leave` or a signal is what stops the script."""
         is_leaving = self._member.view.leave_reason is not None
         return self._has_failed or is_leaving or self._policy.stages.was_signalled
 
     def _stop(self, ending: Ending) -> None:
+        """Ends the training before the script's last step."""
         self.was_early = True
         self._policy.stages.launch.mark("stopped")
         self._wait(ending)
 
     def _wait(self, ending: Ending) -> None:
+        """Tells the run that this script trains no more, and waits as long as the run holds it.
+
+        Afterwards the model has the final weights, unless the run goes on without this learner.
+        """
         if self.state not in (State.TRAINING, State.STOPPED):
             return
-        member, stages = self._member, self._policy.stages
+        member = self._member
+        stages = self._policy.stages
         stages.launch.mark("steady")  # also if it had fewer than H steps
         self._state = State.PARTED
         with stages.following_forks(), self._weights.own():
@@ -162,5 +174,5 @@ class ScriptEnd:
 
 
 def is_failure(error: BaseException | None) -> bool:
-    """`sys.exit(0)` is none."""
+    """Whether this exception means that the script has failed, which `sys.exit(0)` does not."""
     return bool(error.code) if isinstance(error, SystemExit) else error is not None

@@ -1,4 +1,8 @@
-"""`session.epochs()`: where each epoch of this learner begins and ends."""
+"""Implements `session.epochs()`: decides where each epoch of this learner begins and ends.
+
+Epochs are ranges of the script's clock. For each one the script gets a *handed loader*
+(`EpochBatches`), which asks this loop for batches until the clock reaches the end of that range.
+"""
 
 from __future__ import annotations
 
@@ -15,33 +19,39 @@ from streams.errors import UsageError
 
 
 class EpochLoop(SharedLoop):
-    """It is the `EpochSource` of the loaders that it hands out. Call `open` first."""
+    """The loop of a script with `data`, and the `EpochSource` of its loaders. Call `open` first."""
 
     has_data = True
     _data: DataSource
-    _batches: ResumableBatches
-    _handed: EpochBatches | None = None
+    _batches: ResumableBatches  # this learner's batches, without end
+    _handed: EpochBatches | None = None  # the loader of the current epoch
     _epoch = 0  # from 0, whatever the script calls its first
-    _has_reported_all = False  # then a further step is that of a further optimizer
+    # Whether the last counted step came after the epoch's last batch; then a further step is that
+    # of a further optimizer.
+    _has_reported_all = False
     _left_out = 0  # batches of earlier epochs that the script did not want
 
     def open(self, data: DataSource, cursor: Any) -> None:
+        """Starts to read this learner's shard of `data` at `cursor`."""
         self._data = data
         self._batches = self._policy.deal(data, cursor, use_state=False, repeats=1)
 
     @property
     def is_over(self) -> bool:
+        """Whether the clock is at its end, or the script has had all batches of its last epoch."""
         has_all = self._handed is not None and self._handed.has_all
         return super().is_over or (self._is_last_epoch and has_all)
 
     @property
     def has_batch(self) -> bool:
-        """Batches that are left over after the last epoch may never make a step."""
+        """Whether a batch awaits its step. Those left over after the last epoch never get one."""
         is_left_over = self._is_last_epoch and self._handed is not None and self._handed.is_used_up
         return super().has_batch and not is_left_over
 
     def epochs(self, start: int) -> Iterator[tuple[int, Any]]:
-        policy, done = self._policy, self._policy.length.resumed_epochs
+        """Yields the number and the loader of each epoch that the run has not finished yet."""
+        policy = self._policy
+        done = policy.length.resumed_epochs
         if start < done:
             warn(f"this script has {done} epochs fewer than the run; the run's length is used")
         first_number = max(0, start - done)
@@ -54,6 +64,7 @@ class EpochLoop(SharedLoop):
             self.on_resume(False)
 
     def is_extra_step(self) -> bool:
+        """See `SharedLoop`. Also keeps `session.every` from being true twice at an epoch's end."""
         is_extra = super().is_extra_step()
         is_used_up = self._handed is not None and self._handed.is_used_up
         if not is_extra:
@@ -64,6 +75,7 @@ class EpochLoop(SharedLoop):
         return is_extra
 
     def end_step(self, tokens: int, cursor: bytes) -> bytes:
+        """Accounts for a step's batches, and returns the loader's cursor to send."""
         if cursor or (tokens != self.tokens and not self._is_read_beside):
             raise UsageError(
                 f"session.step: the session has counted {self.tokens} tokens in `data` and "
@@ -81,6 +93,7 @@ class EpochLoop(SharedLoop):
 
     @property
     def is_within_step(self) -> bool:
+        """Whether the script has taken some, but not all, batches of an optimizer step."""
         if (declared := self._policy.length.accumulation_steps) > 1:
             return bool(self._taken % declared)
         return bool(self._unreported) and not self._is_read_beside
@@ -90,17 +103,20 @@ class EpochLoop(SharedLoop):
         return self._member.view.learners > 1
 
     def batches_left(self) -> int:
+        """Returns how many more batches this learner takes in this epoch, by today's estimate."""
         if self._member.view.has_ended:
             return 0
         policy = self._policy
         left = math.ceil((self._end - policy.clock.done) * policy.own_steps - 1e-6)
-        if policy.divides_steps and (declared := policy.length.accumulation_steps) > 1:
+        declared = policy.length.accumulation_steps
+        if policy.divides_steps and declared > 1:  # round up to whole optimizer steps
             left += -(self._taken - self._unreported + left) % declared
         elif policy.divides_steps and not self._is_read_beside:
             left += -left % policy.taken_batches  # whole steps of a loop that accumulates
         return left - self._unreported
 
     def next_batch(self) -> Any:
+        """Returns the next batch, with weights and schedulers ready for training on it."""
         if self._taken:
             self._after_batch()
         if not self._is_read_beside:  # a slow learner may have been promised too many
@@ -110,15 +126,18 @@ class EpochLoop(SharedLoop):
         return batch
 
     def end_epoch(self) -> None:
+        """Brings the schedulers up to date after an epoch's last batch."""
         self._after_batch()
         self._schedules.stay_within_total()  # the loop may have read ahead
 
     def reopen(self) -> None:
+        """Copies the loader anew, after the script has assigned one of its attributes."""
         if self._batches.has_own_loader:
             self.open(self._data, self._batches.cursor)
 
     @property
     def _taken(self) -> int:
+        """The batches that the script has taken in this epoch."""
         return 0 if self._handed is None else self._handed.taken
 
     @property
@@ -127,10 +146,13 @@ class EpochLoop(SharedLoop):
 
     @property
     def _end(self) -> int:
+        """The clock's step at which this epoch ends."""
         return self._policy.epoch_start(self._epoch + 1) - self._left_out
 
     def _begin_epoch(self, epoch: int) -> EpochBatches:
-        policy, length = self._policy, self._policy.length
+        """Prepares weights and schedulers for an epoch, and returns the loader to hand out."""
+        policy = self._policy
+        length = policy.length
         self._handed = None
         self.on_resume(True)
         self._epoch = policy.report.epoch = epoch
@@ -140,12 +162,14 @@ class EpochLoop(SharedLoop):
         unread = policy.epoch_start(epoch) - self._position
         self._left_out = 0 if policy.divides_steps else max(0, unread)
         whole = min(length.pass_batches, length.steps - epoch * length.pass_batches)
-        has_own_length = bool(whole and self._member.view.stripe)  # not in a run of release 0.4
+        is_run_of_0_4 = not self._member.view.stripe
+        has_own_length = bool(whole) and not is_run_of_0_4
         loader = self._batches.loader
         self._handed = EpochBatches(loader, self, whole or length.steps, has_own_length)
         return self._handed
 
     def _check_epoch(self, handed: EpochBatches) -> None:
+        """Raises UsageError if an epoch had no step, and warns if the loop has read far ahead."""
         if handed.is_used_up and self._extra_steps > self._member.opened.inner_steps + 1:
             warn("prefetching over inner_steps batches raises the loss; prefetch fewer")
         has_trained = handed.taken and (self._policy.steps or handed.is_short)

@@ -13,7 +13,10 @@ from streams.sanitize import sanitize_lines
 
 @cache
 def shorten_own_errors() -> None:
-    """Other exceptions go to the hook that the script had. Further calls do nothing."""
+    """Installs an exception hook that prints a `Failure` as one line. Further calls do nothing.
+
+    Other exceptions go to the hook that the script had.
+    """
     earlier_hook = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
@@ -27,7 +30,7 @@ def shorten_own_errors() -> None:
 
 
 def _place_in_script(trace: TracebackType | None) -> str:
-    """The last line of the main module that the traceback would have shown."""
+    """Returns `FILE:LINE: ` for the traceback's last frame in the main module, or else nothing."""
     script = getattr(sys.modules["__main__"], "__file__", None)
-    lines = [each.lineno for each in traceback.extract_tb(trace) if each.filename == script]
+    lines = [frame.lineno for frame in traceback.extract_tb(trace) if frame.filename == script]
     return f"{script}:{lines[-1]}: " if lines else ""

@@ -1,4 +1,9 @@
-"""What `session.epochs` hands out in place of the script's loader."""
+"""The loader that `session.epochs` hands out for one epoch, in place of the script's own.
+
+It has the attributes of the script's loader, but yields only this learner's batches. An epoch is
+*short* if those are not as many as the script alone would take. Its length is *promised* once the
+script has asked for it before the first batch.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +21,15 @@ class EpochSource(Protocol):
     is_evaluating: Callable[[], bool]
 
     @property
-    def is_within_step(self) -> bool: ...
+    def is_within_step(self) -> bool:
+        """Whether the script has taken some, but not all, batches of an optimizer step."""
 
     @property
     def is_divided(self) -> bool:
         """Whether other learners take some of the data."""
 
     def batches_left(self) -> int:
-        """For this learner in this epoch. It may change, and is below 1 once the epoch is over."""
+        """Estimates this learner's remaining batches in this epoch; below 1 at its end."""
 
     def next_batch(self) -> Any: ...
 
@@ -63,7 +69,7 @@ class LoaderProxy:
         return deepcopy(self._loader, memo)
 
     def _on_assignment(self) -> None:
-        pass
+        """Called after the script has assigned an attribute of the loader."""
 
 
 class EpochBatches(LoaderProxy):
@@ -86,14 +92,14 @@ class EpochBatches(LoaderProxy):
 
     def __init__(self, loader: Any, source: EpochSource, whole: int, has_own_length: bool) -> None:
         super().__init__(loader)
-        self.taken = 0
-        self.is_used_up = False
+        self.taken = 0  # batches handed out so far
+        self.is_used_up = False  # whether the iteration has reached its end
         self._source = source
-        self._whole = whole
-        self._has_own_length = has_own_length
-        self._length = max(1, source.batches_left())
+        self._whole = whole  # the batches of this epoch in the script alone
+        self._has_own_length = has_own_length  # whether `len` may differ from the loader's
+        self._length = max(1, source.batches_left())  # the newest estimate of this epoch's batches
         self._promised = 0  # the length, if the script has asked for it before the first batch
-        self._iterators: WeakSet[_EpochIterator] = WeakSet()
+        self._iterators: WeakSet[_EpochIterator] = WeakSet()  # those that the script still holds
 
     @property
     def is_short(self) -> bool:
@@ -106,14 +112,17 @@ class EpochBatches(LoaderProxy):
         return has_stopped or self.taken >= self._length
 
     def __iter__(self) -> Iterator[Any]:
+        """Iterates over the rest of this epoch; after it, or in an evaluation, over the loader."""
         if self.is_used_up:
             self._has_own_length = False
         if self.is_used_up or self._source.is_evaluating():
             return iter(self._loader)
-        self._iterators.add(iterator := _EpochIterator(self))
+        iterator = _EpochIterator(self)
+        self._iterators.add(iterator)
         return iterator
 
     def __len__(self) -> int:
+        """Returns this learner's batches of a short epoch, and otherwise the loader's length."""
         if self._source.is_evaluating() or not self._has_own_length:
             return len(self._loader)
         if self.is_short and released.wants_whole_length():
@@ -128,6 +137,7 @@ class EpochBatches(LoaderProxy):
         return super().__getattr__(name)
 
     def _warn_of_mean(self) -> None:
+        """Warns a script that reads `dataset` after an epoch, probably to divide by its length."""
         if self._source.is_divided and not self._source.is_evaluating():
             warn(
                 "this learner has seen only its part of loader.dataset, so a sum over the epoch "
@@ -138,12 +148,13 @@ class EpochBatches(LoaderProxy):
         self._source.reopen()
 
     def _batches_left(self) -> int:
-        """An epoch has at least one, and a short one does not end within a step."""
+        """Returns the batches to come. An epoch has at least one; a short one ends with a step."""
         left = 0 if self.taken >= self._length else self._source.batches_left()
         must_go_on = not self.taken or (self.is_short and self._source.is_within_step)
         return max(left, int(must_go_on))
 
     def _take(self, left: int) -> Any:
+        """Returns the next of `left` batches, or ends the epoch with StopIteration if that is 0."""
         self._length = self.taken + left
         if not left:
             self.is_used_up = True
@@ -155,6 +166,8 @@ class EpochBatches(LoaderProxy):
 
 
 class _EpochIterator(Iterator[Any]):
+    """An iterator over `EpochBatches`. All iterators of an epoch have one position."""
+
     def __init__(self, batches: EpochBatches) -> None:
         self._batches = batches
 
@@ -162,11 +175,12 @@ class _EpochIterator(Iterator[Any]):
         return len(self._batches)
 
     def __next__(self) -> Any:
+        """Returns the next batch. A script that calls `next` itself gets the promised number."""
         batches = self._batches
         if batches.is_used_up:
             raise StopIteration
         left = batches._batches_left()
-        owed = batches._promised - batches.taken
-        if 0 < owed != left and released.wants_promised_length():
-            left = owed
+        promised_left = batches._promised - batches.taken
+        if 0 < promised_left != left and released.wants_promised_length():
+            left = promised_left
         return batches._take(left)

@@ -35,25 +35,31 @@ ADVICE = "Use the script and arguments of this run, or create a run with another
 
 @dataclass(frozen=True, slots=True)
 class ScriptIdentity:
-    """Both fields have entries `NAME=VALUE`, as `[run.script]` stores them."""
+    """The digests of a script's files, and the settings of its optimizers.
+
+    Both fields have entries `NAME=VALUE`, as `[run.script]` stores them.
+    """
 
     files: tuple[str, ...]
     optimizers: tuple[str, ...]
 
     @classmethod
     def of(cls, launch: Launch, optimizers: Sequence[Any]) -> ScriptIdentity:
-        """Call it before the join, which restores the optimizers from a checkpoint."""
+        """Describes the running script. Call it before the join, which restores the optimizers."""
         return cls(tuple(_file_entries(launch)), tuple(_optimizer_entries(optimizers)))
 
     def settings(self) -> dict[str, Any]:
-        """For the run that this script creates."""
+        """Returns the settings that record this identity in a run that the script creates."""
         return {"script.files": [*self.files], "script.optimizers": [*self.optimizers]}
 
     def differences(self, run: RunConfig) -> str:
-        """Empty if there are none. A fork and a run of an older release have nothing recorded."""
-        found = _file_differences(self.files, run.script.files)
-        found += _optimizer_differences(self.optimizers, run.script.optimizers)
-        return sanitize("; ".join(dict.fromkeys(found)))
+        """Describes how this script differs from the one that created `run`; empty if it does not.
+
+        A fork and a run of an older release have nothing recorded, so nothing differs.
+        """
+        differences = _file_differences(self.files, run.script.files)
+        differences += _optimizer_differences(self.optimizers, run.script.optimizers)
+        return sanitize("; ".join(dict.fromkeys(differences)))
 
     def compare(self, run: RunConfig, launch: Launch) -> None:
         """Warns of each difference."""
@@ -93,9 +99,10 @@ def check_first_training(launch: Launch) -> None:
 
 
 def check_model(config: Config, trained: UserModel, is_whole: bool) -> RunConfig:
-    """For a script that does not join. Raises LayoutDiffers, or returns the run's settings.
+    """Compares the model of a script that does not join with the run's; returns its settings.
 
-    Frozen tensors are compared only if this process `is_whole`, and not one of several ranks.
+    Raises LayoutDiffers. Frozen tensors are compared only if this process `is_whole`, and not one
+    of several ranks.
     """
     opening = opening_of(config)
     trained.parameters_in(opening)
@@ -105,7 +112,10 @@ def check_model(config: Config, trained: UserModel, is_whole: bool) -> RunConfig
 
 
 def _file_entries(launch: Launch) -> Iterator[str]:
-    """The main module stands for `-m`, and for a script that a shell script starts."""
+    """Yields `NAME=DIGEST` for the main module and for each file that the launcher has named.
+
+    The main module stands for `-m`, and for a script that a shell script starts.
+    """
     paths = shlex.split(launch.files)
     main = getattr(sys.modules["__main__"], "__file__", None) or ""
     if launch.run and main.endswith(".py"):
@@ -118,20 +128,24 @@ def _file_entries(launch: Launch) -> Iterator[str]:
 
 
 def _file_differences(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
-    """A file may be renamed, and each machine may have a wrapper or a config of its own."""
+    """Names our files that have changed, and a main module that the run does not know.
+
+    A file may be renamed, and each machine may have a wrapper or a config of its own.
+    """
     recorded = _pairs(theirs)
     names = [name for name, _ in recorded]
     digests = [digest for _, digest in recorded]
     unknown = [name for name, digest in _pairs(ours) if digest not in digests]
-    found = [f"{name} has changed" for name in unknown if name in names]
+    differences = [f"{name} has changed" for name in unknown if name in names]
     if ours and theirs:
         main, _ = _pairs(ours)[0]
         if main in unknown and main not in names:
-            found.append(f"it is {main}, not {names[0]}")
-    return found
+            differences.append(f"it is {main}, not {names[0]}")
+    return differences
 
 
 def _optimizer_entries(optimizers: Sequence[Any]) -> Iterator[str]:
+    """Yields `NAME=VALUE` for the optimizers' classes and for each setting that is compared."""
     unwrapped = [_unwrapped(optimizer) for optimizer in optimizers]
     yield "the optimizer=" + ", ".join(type(optimizer).__name__ for optimizer in unwrapped)
     for number, optimizer in enumerate(unwrapped, 1):
@@ -146,13 +160,19 @@ def _optimizer_entries(optimizers: Sequence[Any]) -> Iterator[str]:
 
 
 def _unwrapped(optimizer: Any) -> Any:
-    """Accelerate and Lightning wrap an `optimizer`, and ZeroRedundancyOptimizer an `optim`."""
+    """Returns the torch optimizer inside a library's wrapper.
+
+    Accelerate and Lightning wrap an `optimizer`, and ZeroRedundancyOptimizer an `optim`.
+    """
     optimizer = getattr(optimizer, "optimizer", optimizer)
     return getattr(optimizer, "optim", optimizer)
 
 
 def _values_in_groups(optimizer: Any, key: str) -> str:
-    """Trainers set the weight decay only there. Empty if they may not be the initial ones."""
+    """Lists the values of a setting in the parameter groups; empty if they may have changed.
+
+    Trainers set the weight decay only there.
+    """
     groups = optimizer.param_groups
     has_checkpoint = bool(getattr(optimizer, "state", None))
     is_cycled = key in CYCLED and any("max_momentum" in group for group in groups)
@@ -162,7 +182,7 @@ def _values_in_groups(optimizer: Any, key: str) -> str:
 
 
 def _text(value: object) -> str:
-    """Empty for what has no stable text, such as a function or a tensor."""
+    """Formats a setting. Empty for what has no stable text, such as a function or a tensor."""
     if isinstance(value, bool | str | None):
         return str(value)
     if isinstance(value, Real):
@@ -173,16 +193,17 @@ def _text(value: object) -> str:
 
 
 def _optimizer_differences(ours: Sequence[str], theirs: Sequence[str]) -> list[str]:
-    """Only settings that both have: releases of torch add some."""
+    """Describes each setting that differs, of those that both have: releases of torch add some."""
     recorded = dict(_pairs(theirs))
-    found: dict[str, str] = {}
+    differences: dict[str, str] = {}
     for key, value in _pairs(ours):
         if recorded.get(key, value) != value:
             name = key.removesuffix(IN_GROUPS)
-            found[name] = f"{name} is {value} here and {recorded[key]} in the run"
-    return [*found.values()]
+            differences[name] = f"{name} is {value} here and {recorded[key]} in the run"
+    return [*differences.values()]
 
 
 def _pairs(entries: Iterable[str]) -> list[tuple[str, str]]:
+    """Splits each `NAME=VALUE` at its last equals sign."""
     parts = (entry.rpartition("=") for entry in entries)
     return [(name, value) for name, _, value in parts]

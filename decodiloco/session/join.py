@@ -1,4 +1,4 @@
-"""`decodiloco.join`: chooses the session's policy, and creates the run for a script if needed.
+"""`decodiloco.join`: checks a script's arguments, and builds its session with a policy and a loop.
 
 session = decodiloco.join(model=model, optimizer=optimizer, data=loader, epochs=3)
 for epoch, loader in session.epochs():
@@ -11,13 +11,11 @@ for epoch, loader in session.epochs():
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from numbers import Real
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any, get_args
 
 import torch
@@ -26,40 +24,20 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decodiloco.config import Config
-from decodiloco.config.resolving import with_defaults
 from decodiloco.connect.backends import Backends
-from decodiloco.connect.guest import await_host
-from decodiloco.errors import ConfigDiffers
-from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.joining import as_config
-from decodiloco.learner.journal import JournaledMembership
-from decodiloco.learner.members import join_as_rank
-from decodiloco.learner.membership import Member, Membership
-from decodiloco.learner.ranks.wire import RankGroup, Wire, find_group
-from decodiloco.learner.runtime import LearnerRuntime
-from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.tensors.user_model import (
     Masters,
     OnAdopt,
     UserModel,
     as_optimizers,
 )
-from decodiloco.open_run import ensure_run, open_run
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.epoch_loop import EpochLoop
-from decodiloco.session.error_lines import shorten_own_errors
-from decodiloco.session.fitting import (
-    allowed_batch,
-    compare_reference,
-    compare_with_run,
-    fitted_run,
-    with_resumed_epochs,
-)
-from decodiloco.session.identity import ScriptIdentity, check_first_training, check_model
 from decodiloco.session.length import (
     ScriptLength,
     measure_data,
@@ -67,17 +45,13 @@ from decodiloco.session.length import (
     tokens_in,
 )
 from decodiloco.session.loop_schedules import Interval, LoopSchedules
-from decodiloco.session.outside import mark_kept
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.policy import OwnLength, SharedLength
+from decodiloco.session.run_entry import join_member, join_script, meet_ranks
 from decodiloco.session.schedules import FollowedSchedule, PlateauState, followable, step_count
 from decodiloco.session.session import Session
 from decodiloco.session.step_loop import StepLoop
-from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
-from streams.subjects import check_name
-
-_launched: list[tuple[Member, Any]] = []  # this process's last join, and a parameter of its model
 
 
 def join(
@@ -154,13 +128,14 @@ def join(
 
 @dataclass(frozen=True)
 class _Stepping:
-    """How the script says that it steps. Raises UsageError."""
+    """The arguments of `join` that say how the script steps. Raises UsageError for bad ones."""
 
     scheduler: Any
     interval: Interval | None
     accumulation_steps: int
 
     def of(self, length: ScriptLength) -> ScriptLength:
+        """Returns `length` with the script's gradient accumulation."""
         return length._replace(accumulation_steps=self.accumulation_steps)
 
     def __post_init__(self) -> None:
@@ -168,7 +143,8 @@ class _Stepping:
             raise UsageError(
                 f'decodiloco.join: scheduler_interval is "step" or "epoch", not {self.interval!r}'
             )
-        if not isinstance(batches := self.accumulation_steps, int) or batches < 1:
+        batches = self.accumulation_steps
+        if not isinstance(batches, int) or batches < 1:
             raise UsageError(
                 f"decodiloco.join: accumulation_steps is a whole number above 0, not {batches!r}"
             )
@@ -182,6 +158,7 @@ def _user_model(
     state: Any,
     averages: Any,
 ) -> UserModel:
+    """Checks and bundles the arguments of `join` that say what the script trains."""
     if not hasattr(model, "parameters"):
         raise UsageError("decodiloco.join needs model=...; put several in an nn.ModuleList")
     state = {} if state is None else state
@@ -201,10 +178,11 @@ def _own_session(
     group: dist.ProcessGroup | None,
     is_score: bool,
 ) -> Session:
+    """Joins an existing run for a loop that keeps its own length, schedule and data."""
     if Launch.read().member:
         raise UsageError("this script would join a live run; retrain with the run's own script")
-    learner, ranks = _meet_ranks(config, learner, trained, places, group)
-    member = _join_member(config, learner, trained, places, ranks)
+    learner, ranks = meet_ranks(config, learner, trained, places, group)
+    member = join_member(config, learner, trained, places, ranks)
     host = REAL_HOST if places is None else places.host
     return Session(trained, OwnLength(member), None, host, is_score)
 
@@ -217,10 +195,11 @@ def _shared_session(
     stepping: _Stepping,
     is_score: bool,
 ) -> Session:
+    """Joins by calling `enter`, for a script whose length the learners divide; builds its loop."""
     scheduler = stepping.scheduler
     given = [*filter(None, scheduler if isinstance(scheduler, list | tuple) else [scheduler])]
     trained.state.plateaus = [
-        PlateauState(each) for each in given if isinstance(each, ReduceLROnPlateau)
+        PlateauState(plateau) for plateau in given if isinstance(plateau, ReduceLROnPlateau)
     ]
     followed = followable(given)
     passed = None if scheduler is None else [*map(FollowedSchedule, followed)]
@@ -242,6 +221,7 @@ def _shared_session(
 
 
 def _warn_of_restart(trained: UserModel) -> None:
+    """Tells a restarted script which of its variables have come back."""
     keys = ", ".join(map(str, trained.registered)) or "it is empty"
     if trained.registered and not trained.state.is_restored:
         keys = "it had no checkpoint yet"
@@ -255,6 +235,7 @@ def _warn_of_restart(trained: UserModel) -> None:
 def _run_alone(
     trained: UserModel, length: ScriptLength, data: DataSource | None, epochs: float | None
 ) -> Session:
+    """Returns a session without a run, which hands the script all of its epochs or steps."""
     loader = None if data is None else loader_of(data, 0)
     if loader is not None:
         length = _length_over(size_data(loader), epochs, length.batches)
@@ -263,6 +244,7 @@ def _run_alone(
 
 
 def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) -> None:
+    """Raises UsageError unless `numbers` state a length, or are absent and none `is_needed`."""
     given = {name: value for name, value in numbers.items() if value is not None}
     for name, value in given.items():
         if not (isinstance(value, Real) and 0 < float(value) < math.inf):
@@ -277,130 +259,10 @@ def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) ->
         raise UsageError("decodiloco.join: split_batches or a scheduler needs `epochs` or `steps`")
 
 
-def _length_over(one: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:
-    """From one pass over the data."""
+def _length_over(one_pass: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:
+    """Extends the length of one pass over the data to the script's `steps` or `epochs`."""
     if steps:
-        return one._replace(batches=steps, epochs=steps / (one.batches or steps))
-    if not one.batches:
+        return one_pass._replace(batches=steps, epochs=steps / (one_pass.batches or steps))
+    if not one_pass.batches:
         raise UsageError("decodiloco.join: `data` has no length; give `steps`, not `epochs`")
-    return one._replace(batches=epochs * one.batches, epochs=epochs)
-
-
-def _meet_ranks(
-    config: Config,
-    learner: str | None,
-    trained: UserModel,
-    places: Backends | None,
-    group: torch.distributed.ProcessGroup | None,
-    tokens: float = 0,
-) -> tuple[str, RankGroup | None]:
-    """The learner's id and its ranks. No collective is used: NCCL would take the current GPU."""
-    learner = config.here.id if learner is None else learner
-    if learner is None:
-        raise UsageError("this learner has no id: pass `learner`, or set here.id in the config")
-    check_name(learner, "learner")
-    host = REAL_HOST if places is None else places.host
-    label = f"learner {learner} of run {config.run.name}"
-    return learner, find_group("join", label, trained.module, group, host, tokens)
-
-
-def _join_member(
-    config: Config,
-    learner: str,
-    trained: UserModel,
-    places: Backends | None,
-    ranks: RankGroup | None,
-    membership: type[Membership] = Membership,
-) -> Member:
-    """Joins as a whole learner, or as one of its ranks."""
-    Launch.read().wait_while_held()
-    mark_kept(trained.module, trained.masters.values())
-    if ranks is not None:
-        host = REAL_HOST if places is None else places.host
-        return join_as_rank(config, learner, trained, Wire(ranks, host), places)
-
-    def open_tensors(opening: Opening) -> LearnerTensors:
-        tensors = LearnerTensors(opening, trained)
-        trained.check_untrained(opening, lambda *given: add_shards([untrained_shards(*given)]))
-        return tensors
-
-    return membership(LearnerRuntime(config, learner, places), open_tensors)
-
-
-def join_script(
-    config: Path | str | Config | None,
-    learner: str | None,
-    trained: UserModel,
-    length: ScriptLength,
-    places: Backends | None = None,
-    group: dist.ProcessGroup | None = None,
-    *,
-    defaults: Mapping[str, Any] | None = None,
-) -> SharedLength:
-    """Without a config, run and id are the launcher's. The policy has the length over all ranks.
-
-    `defaults` are further settings with which the script creates the run.
-    """
-    launch = Launch.read()
-    if launch.stage_file or launch.member:
-        shorten_own_errors()
-    if launch.member:
-        return _retrained_policy(launch, trained, length)
-    is_launched = config is None
-    parameter = next(trained.module.parameters(), None)
-    if is_launched:
-        _check_first_join(parameter)
-        check_first_training(launch)
-    identity = ScriptIdentity.of(launch, trained.optimizers)
-    config = await_host(launch.config()) if config is None else as_config(config)
-    rank_tokens = length.batch_tokens
-    learner = learner or launch.learner or None
-    learner, ranks = _meet_ranks(config, learner, trained, places, group, rank_tokens)
-    if ranks is not None:
-        length = length._replace(batch_tokens=ranks.tokens)
-    run = config.run
-    if not config.here.fork_of:
-        run = with_defaults(fitted_run(run, trained, length), identity.settings())
-    run = with_defaults(run, defaults) if defaults else run
-    with suppress(ConfigDiffers):  # from what was fitted; the join compares what the user has set
-        fitted = config.model_copy(update={"run": run})
-        create = partial(open_run, exist_ok=True) if launch.role == "opener" else ensure_run
-        create(fitted, trained.module, places, group=group)
-    if launch.role == "opener":
-        identity.compare(check_model(config, trained, is_whole=ranks is None), launch)
-        launch.mark("finished")
-        raise SystemExit(0)
-    member = _join_member(config, learner, trained, places, ranks, JournaledMembership)
-    if is_launched:
-        _launched[:] = [(member, parameter)]
-    length = _length_in_run(length, member, trained)
-    if ranks is None or not ranks.rank:
-        identity.compare(member.opened, launch)
-        compare_reference(member.opened, (defaults or {}).get("reference_digest"))
-        if not member.view.has_ended:
-            compare_with_run(config, member, trained, length, may_set_end=places is None)
-    rank_share = rank_tokens / (length.batch_tokens or 1)
-    return SharedLength(member, length, trained.optimizers, config.here.batch_size_max, rank_share)
-
-
-def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) -> SharedLength:
-    identity = ScriptIdentity.of(launch, trained.optimizers)
-    mark_kept(trained.module, trained.masters.values())
-    member = resolve_name(launch.member)(launch.run, trained)
-    if differences := identity.differences(member.opened):
-        warn(f"this script differs from the one that created the run: {differences}")
-    length = _length_in_run(length, member, trained)
-    return SharedLength(member, length, trained.optimizers, member.rows_max, rank_share=1.0)
-
-
-def _length_in_run(length: ScriptLength, member: Member, trained: UserModel) -> ScriptLength:
-    length = with_resumed_epochs(length, member)
-    return length._replace(batch=allowed_batch(length.batch, member.opened, trained))
-
-
-def _check_first_join(parameter: Any) -> None:
-    if any(member.view.is_finished or own is not parameter for member, own in _launched):
-        raise UsageError(
-            "this script trains a second time, but a run is one training of one model; start the "
-            "launcher once for each fold, seed or stage"
-        )
+    return one_pass._replace(batches=epochs * one_pass.batches, epochs=epochs)

@@ -12,40 +12,38 @@ from typing import Any, NamedTuple
 import torch
 
 from decodiloco.session.data_fingerprint import data_fingerprint
-from decodiloco.session.data_order import DataSource, LoaderPasses, is_mosaic, loader_of
+from decodiloco.session.data_order import DataSource, loader_of
+from decodiloco.session.loader_passes import LoaderPasses, is_mosaic
 from decodiloco.session.parts import ScriptBatch
 from streams.errors import UsageError
 from streams.event_parts import DataFingerprint
 
-SAMPLED_BATCHES_MIN, SAMPLED_BATCHES_MAX = 16, 256
+SAMPLED_BATCHES_MIN, SAMPLED_BATCHES_MAX = 16, 256  # that are loaded to count their tokens
 LISTED_ROWS_MAX = 10**7  # of a longer pass, the first batches stand for all
 ENDLESS_BATCHES = 2**40  # for a sampler without a length
-STANDARD_ERROR = 0.005
-SAME_LENGTH_SHARE = 0.05  # estimates differ, and so does the padding of other batch sizes
+STANDARD_ERROR = 0.005  # of the mean tokens of a sample, relative to it; then enough are counted
+SAME_LENGTH_FRACTION = 0.05  # estimates differ, and so does the padding of other batch sizes
 
 
 class ScriptLength(NamedTuple):
-    """`batches` is 0 for a script without an end, and `pass_batches` for a stream.
+    """How long a script would train alone. An epoch is usually a pass over its data."""
 
-    An epoch of the script is usually a pass over its data. `batch_tokens` is a mean.
-    """
-
-    batches: float = 0
+    batches: float = 0  # over all epochs; 0 for a script without an end
     epochs: float = 1
-    pass_batches: int = 0
-    batch_tokens: float = 0
+    pass_batches: int = 0  # 0 for a stream
+    batch_tokens: float = 0  # the mean of a batch
     pass_rows: int = 0  # on this rank; 0 unless the loader can give batches of any size
-    batch: ScriptBatch = ScriptBatch()
-    trainer_steps: int = 0
+    batch: ScriptBatch = ScriptBatch()  # how the batch of one step may be divided
+    trainer_steps: int = 0  # the optimizer steps of a trainer; 0 for a plain loop
     resumed_epochs: int = 0  # that the script had left out, as after loading its own checkpoint
     accumulation_steps: int = 1  # of a plain loop, as declared
-    seed: int = 0
-    data: DataFingerprint = ()
+    seed: int = 0  # with which the script shuffles its data
+    data: DataFingerprint = ()  # to notice a learner with other data
     counts_samples: bool = False  # its batches have no token ids, so each sample counts as one
 
     @property
     def steps(self) -> int:
-        """A plain loop owns its accumulation, so each of its batches counts."""
+        """The steps of the clock: a trainer's optimizer steps, or a plain loop's batches."""
         return self.trainer_steps or math.ceil(round(self.batches, 6))  # 1.1 * 10 is not 12
 
     @property
@@ -59,10 +57,14 @@ class ScriptLength(NamedTuple):
 
     @property
     def step_batches(self) -> float:
+        """The mean number of batches in one of `steps`."""
         return self.batches / self.steps if self.steps else 1.0
 
     def for_steps(self, steps: int, accumulated: int, epoch_batches: int) -> ScriptLength:
-        """Of a trainer on this data. The last step of an epoch may have fewer batches."""
+        """Returns the length of a trainer that makes `steps` of `accumulated` batches on this data.
+
+        The last step of an epoch may have fewer batches. `epoch_batches` is 0 for a stream.
+        """
         own = self._replace(trainer_steps=steps, batch=self.batch._replace(batches=accumulated))
         if not epoch_batches:
             return own._replace(batches=steps * accumulated, epochs=1)
@@ -71,7 +73,7 @@ class ScriptLength(NamedTuple):
 
 
 def size_data(loader: Any) -> ScriptLength:
-    """One pass, without reading a batch, and so without its tokens."""
+    """Returns the length of one pass, without reading a batch, and so without its tokens."""
     if isinstance(loader, Iterator):
         raise UsageError(
             f"a {type(loader).__name__} can be read only once; pass the loader that it comes from"
@@ -88,7 +90,10 @@ def size_data(loader: Any) -> ScriptLength:
 def measure_data(
     data: DataSource, count_tokens: Callable[[Any], int], split_batches: bool = False
 ) -> ScriptLength:
-    """One pass on this rank. If batches differ in their padding, its tokens are an estimate."""
+    """Returns the length of one pass on this rank, with its tokens and how batches may be split.
+
+    If batches differ in their padding, the tokens are an estimate.
+    """
     counts_samples = False
 
     def count(batch: Any) -> int:
@@ -97,7 +102,8 @@ def measure_data(
         return count_tokens(batch)
 
     loader = loader_of(data, 0)
-    size, passes = size_data(loader), LoaderPasses(loader)
+    size = size_data(loader)
+    passes = LoaderPasses(loader)
     size = size._replace(seed=passes.own_seed, data=data_fingerprint(data))
     with torch.random.fork_rng(devices=[]):
         if passes.can_choose:
@@ -117,7 +123,10 @@ def measure_data(
 
 
 def _mean_of_sample(batches: list[Any], passes: LoaderPasses, count: Callable[[Any], int]) -> float:
-    """Counts by sample, since the last batch may be short."""
+    """Estimates the mean tokens of `batches`, given as indices, by loading a random few.
+
+    It counts by sample, since the last batch may be short.
+    """
     chosen = random.Random(0).sample(batches, min(len(batches), SAMPLED_BATCHES_MAX))
     means: list[float] = []
     for indices, batch in zip(chosen, passes.choose(chosen), strict=False):
@@ -125,12 +134,15 @@ def _mean_of_sample(batches: list[Any], passes: LoaderPasses, count: Callable[[A
         error = pstdev(means) / math.sqrt(len(means))
         if len(means) >= SAMPLED_BATCHES_MIN and error <= STANDARD_ERROR * fmean(means):
             break
-    sizes = [len(each) for each in chosen[: len(means)]]
+    sizes = [len(indices) for indices in chosen[: len(means)]]
     return fmean(means, sizes) * fmean(map(len, batches)) if means else 0.0
 
 
 def _mean_of_first(loader: Any, passes: LoaderPasses, count: Callable[[Any], int]) -> float:
-    """A fixed number of batches, since reading one may be a collective."""
+    """Returns the mean tokens of a loader's first batches, for one that cannot load by index.
+
+    Their number is fixed, since reading one may be a collective.
+    """
     passes.shuffle(0)
     start = loader.state_dict() if is_mosaic(loader) else None
     first = islice(passes.read(0), 4 * SAMPLED_BATCHES_MIN)
@@ -141,7 +153,7 @@ def _mean_of_first(loader: Any, passes: LoaderPasses, count: Callable[[Any], int
 
 
 def tokens_in(batch: Any) -> int:
-    """The token ids of a batch, with padding, or else its samples. Reads only a shape.
+    """Counts the token ids of a batch, with padding, or else its samples. Reads only a shape.
 
     The input is `input_ids`, or the batch's first item.
     """
@@ -154,6 +166,7 @@ def _has_token_ids(inputs: torch.Tensor) -> bool:
 
 
 def _input_of(batch: Any) -> torch.Tensor:
+    """Returns the input tensor of a batch: `input_ids` or its first item. Raises UsageError."""
     if isinstance(batch, Mapping) and batch:
         return _input_of(batch.get("input_ids", next(iter(batch.values()))))
     if isinstance(batch, (list, tuple)) and batch:

@@ -1,4 +1,10 @@
-"""What `EpochLoop` and `StepLoop` share: they count the batches of each step of a plain loop."""
+"""What `EpochLoop` and `StepLoop` have in common: they count the batches of each optimizer step.
+
+A plain loop takes one or more batches, steps its optimizer, and *reports* that by `session.step`.
+Until then the batches are *unreported*. An *extra step* is a report without such a batch: the loop
+has several optimizers, or has *read ahead* and now trains on batches that are counted already. A
+prefetcher may take batches on a thread of its own, which must not touch the model.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +25,9 @@ UNREPORTED_BATCHES_MAX = 1024  # more than any gradient accumulation
 UNREPORTED_STEPS_MAX = 8  # of every optimizer, before a loop's first `session.step`
 EXTRA_STEPS_MAX = 64  # in a row without a new batch: of further optimizers, or after reading ahead
 LARGER_STEPS_MAX = 8  # a loop that reads ahead has one in each epoch
-UNDONE_STEPS_MIN, UNDONE_SHARE_MAX = 8, 0.1  # of such steps after the run's end
+# Extra steps after the run's end are undone. So many are tolerated, or this fraction of all steps.
+UNDONE_STEPS_MIN = 8
+UNDONE_FRACTION_MAX = 0.1
 NO_BATCH_TAKEN = (
     "session.step: no batch was taken since the last step; write the loop as `for epoch, loader in "
     "session.epochs()` or `for step in session.steps()`"
@@ -27,9 +35,9 @@ NO_BATCH_TAKEN = (
 
 
 class SharedLoop:
-    """A prefetcher may take batches on a thread of its own, which must not touch the model."""
+    """Follows a plain loop through its batches and steps, and tells policy and schedulers."""
 
-    has_data: bool
+    has_data: bool  # whether the session reads the batches, or only numbers the steps
     # The session sets these.
     on_resume: Callable[[bool], None]  # before each epoch (True) or batch, and after the last
     is_evaluating: Callable[[], bool]
@@ -37,30 +45,34 @@ class SharedLoop:
     def __init__(
         self, policy: SharedLength, count_tokens: Callable[[Any], int], schedules: LoopSchedules
     ) -> None:
-        self.tokens = 0  # since the last step
-        self.reads_ahead = False  # then it trains on a few batches after the run's end
-        self.uses_every = False  # then it needs no round numbers
-        self._uses_steps = schedules.are_by_steps  # then its accumulation must be declared
+        self.tokens = 0  # of the batches since the last step
+        self.reads_ahead = False  # if so, it may train on a few batches after the run's end
+        # Whether the script calls `session.every`, and so needs no round numbers.
+        self.uses_every = False
+        # Whether the script or its scheduler goes by optimizer steps, for which its accumulation
+        # must be declared.
+        self._uses_steps = schedules.are_by_steps
         self._policy = policy
         self._member = policy.member
         self._count_tokens = count_tokens
         self._schedules = schedules
-        self._larger_steps = 0  # in a row, with more batches than declared
-        self._first_batch = policy.clock.done
+        self._larger_steps = 0  # steps in a row with more batches than declared
+        self._first_batch = policy.clock.done  # the clock at the join
         self._unreported = 0  # batches since the last step
         self._forbid_extra_steps()
-        self._thread = threading.current_thread()
+        self._thread = threading.current_thread()  # the training thread
         self._is_read_beside = False  # the last batch was taken on another thread
         # For each optimizer, the batches after which it has stepped, until the first report.
         self._stepped: dict[Any, set[int]] = {}
         with suppress(UsageError):  # without hooks, only UNREPORTED_BATCHES_MAX applies
-            self._stepped = {with_hooks(each): set() for each in policy.optimizers}
+            self._stepped = {with_hooks(optimizer): set() for optimizer in policy.optimizers}
         hook = torch.compiler.disable(self._on_optimizer_step)  # type: ignore[no-untyped-call]  # torch
         for optimizer in self._stepped:
             policy.hooks.enter_context(optimizer.register_step_post_hook(hook))
 
     @property
     def has_batch(self) -> bool:
+        """Whether the loop has taken a batch whose step it has not reported yet."""
         return bool(self._unreported)
 
     @property
@@ -69,19 +81,22 @@ class SharedLoop:
         return self._policy.clock.is_over
 
     def global_steps(self) -> tuple[int, int]:
-        """The script's optimizer steps that were done before this learner's last one, and after."""
+        """Returns the script's optimizer steps before this learner's last one, and after it."""
         self._uses_steps = True
         return self._policy.optimizer_steps()
 
     def is_extra_step(self) -> bool:
-        """Whether the run need not hear of this step: its batch is counted, or came too late."""
+        """Whether the run need not hear of this step: its batch is counted, or came too late.
+
+        Call it once for each step, since it counts such steps, and raises UsageError for too many.
+        """
         if self._unreported and not self._member.view.is_finished:
             return False
         self.reads_ahead = True
         self._extra_steps += 1
         if self._extra_steps > EXTRA_STEPS_MAX:
             raise UsageError(NO_BATCH_TAKEN)
-        undone_max = max(UNDONE_STEPS_MIN, UNDONE_SHARE_MAX * self._policy.clock.total)
+        undone_max = max(UNDONE_STEPS_MIN, UNDONE_FRACTION_MAX * self._policy.clock.total)
         if self._member.view.is_finished and self._extra_steps > undone_max:
             raise UsageError(
                 "session.step: the loop has read so far ahead that the run has ended without these "
@@ -114,10 +129,11 @@ class SharedLoop:
         return self._policy.clock.done + self._unreported
 
     def _forbid_extra_steps(self) -> None:
-        """Until the next batch."""
+        """Makes a step an error until the next batch is taken, by using up the allowance."""
         self._extra_steps = EXTRA_STEPS_MAX
 
     def _before_batch(self, batch: Any) -> None:
+        """Counts a batch that is being handed out, and readies weights and schedulers for it."""
         self._is_read_beside = threading.current_thread() is not self._thread
         self._extra_steps = 0
         self._schedules.unobserved += 1
@@ -133,12 +149,14 @@ class SharedLoop:
             self._schedules.follow()
 
     def _after_batch(self) -> None:
+        """Notes what the script has done to its schedulers, when it comes back from a batch."""
         if not self._is_read_beside:
             self._schedules.observe()
             if self._member.view.is_finished:
                 self.on_resume(False)
 
     def _check_accumulation(self, batches: int) -> None:
+        """Warns if steps of `batches` batches make `global_step` and the schedulers miscount."""
         clock = self._policy.clock
         has_gaps = clock.has_skipped or self._first_batch
         if self._uses_steps and has_gaps and self._policy.length.has_leftovers:
@@ -155,7 +173,10 @@ class SharedLoop:
             )
 
     def _on_optimizer_step(self, optimizer: Any, *_: object) -> None:
-        """Names a forgotten `session.step`. Only a warning: a loop may report every tenth step."""
+        """Warns if the optimizers step several times before the loop's first `session.step`.
+
+        It is no error, since a loop may report only every tenth step.
+        """
         may_be_skipped = getattr(optimizer, "found_inf", None) is not None  # by a gradient scaler
         if self._policy.steps or may_be_skipped or not self._stepped:
             return

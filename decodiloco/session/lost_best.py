@@ -14,11 +14,17 @@ from decodiloco.session import warn
 
 
 class LostBestWatch:
-    """A file beside the launcher's `stage_file` has the lowest loss before the script hears it."""
+    """Keeps the lowest validation loss in a file beside the launcher's `stage_file`.
+
+    The file is written before the script hears of a loss, so it survives a kill that `state` does
+    not.
+    """
 
     def __init__(self, state: RegisteredState, stage_file: str, is_restart: bool) -> None:
-        self._state, self._lowest = state, math.inf  # of all incarnations
+        self._state = state
+        self._lowest = math.inf  # of all incarnations
         self._path = Path(stage_file).with_suffix(".lowest") if stage_file else None
+        # Whether the script's best loss is worse than one that it has forgotten.
         self._is_replaced = False
         self.may_save = True  # until the script hears that another learner is the main one
         with suppress(OSError, ValueError):
@@ -28,16 +34,22 @@ class LostBestWatch:
                 self._path.unlink()  # of another run
 
     def note(self, loss: float) -> None:
+        """Records a validation loss in `state` and in the file, where it is their lowest."""
         if loss < self._state.lowest_loss:
-            self._state.lowest_loss, self._is_replaced = loss, loss > self._lowest
+            self._state.lowest_loss = loss
+            self._is_replaced = loss > self._lowest
         if self._path and loss < self._lowest:
             self._lowest = loss
             with suppress(OSError):  # a full disk must not end the training
                 self._path.write_text(repr(loss), "ascii")
 
     def warn_if_replaced(self, sign: int) -> None:
-        """At the end, since a better model may yet have come. `sign` is -1 for a score."""
-        was_replaced, self._is_replaced = self._is_replaced, False
+        """Warns once if a worse model may have replaced the best file. `sign` is -1 for a score.
+
+        Call it at the end, since a better model may yet come.
+        """
+        was_replaced = self._is_replaced
+        self._is_replaced = False
         if was_replaced and self.may_save and self._state.has_best():
             warn(
                 f"killed before `state` saved the best result, {sign * self._lowest:.6g}, so the "

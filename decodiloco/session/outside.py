@@ -1,4 +1,4 @@
-"""Names what an optimizer trains beside the joined model: the run does not merge it."""
+"""Warns of tensors that an optimizer trains beside the joined model, and that are not merged."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from decodiloco.session import warn
 STEPS_FACTOR = 8
 NAMES_PER_LOOK = 4
 
-KEPT: WeakKeyDictionary[nn.Module, set[int]] = WeakKeyDictionary()  # with the ids of masters
+# The models that a restart restores, each with the ids of its master weights.
+KEPT: WeakKeyDictionary[nn.Module, set[int]] = WeakKeyDictionary()
 
 
 def mark_kept(model: nn.Module, masters: Iterable[torch.Tensor] = ()) -> None:
-    """Exempts a model that somebody restores: a session, or an integration."""
+    """Exempts a model from the warning, because a session or an integration restores it."""
     KEPT[model] = set(map(id, masters))
 
 
@@ -32,12 +33,14 @@ class OutsideWatch:
 
     def __init__(self, trained: UserModel) -> None:
         self._trained = trained
-        self._named: set[int] = set()
+        self._named: set[int] = set()  # ids of the tensors that were warned of
         self._steps = 0
-        self._next_look = 1
+        self._next_look = 1  # the step after which it looks again
+        # Fingerprints at the last look, by id and shape.
         self._seen: dict[tuple[int, torch.Size], object] = {}
 
     def after_step(self) -> None:
+        """Counts a step and, if a look is due, warns of a few tensors that have changed."""
         self._steps += 1
         if self._steps < self._next_look:
             return
@@ -53,24 +56,35 @@ class OutsideWatch:
                 )
 
     def _changed(self) -> list[torch.Tensor]:
-        inside = {x for m, more in list(KEPT.items()) for x in (*map(id, m.parameters()), *more)}
+        """Returns the candidates that no restart restores and that changed since the last look."""
+        inside = {
+            x
+            for model, masters in list(KEPT.items())
+            for x in (*map(id, model.parameters()), *masters)
+        }
         outside = (x for x in self._candidates() if id(x) not in inside and _has_memory(x))
         kept = self._trained.state.addresses()
-        tensors = {(id(each), each.shape): each for each in outside if address(each) not in kept}
+        tensors = {
+            (id(tensor), tensor.shape): tensor for tensor in outside if address(tensor) not in kept
+        }
         before = self._seen
         self._seen = {key: fingerprint(tensor) for key, tensor in tensors.items()}
         return [tensors[key] for key, now in self._seen.items() if before.get(key, now) != now]
 
     def _candidates(self) -> list[torch.Tensor]:
-        groups = (group for each in self._trained.optimizers for group in each.param_groups)
+        """Returns the tensors to watch: those of the optimizers."""
+        groups = (
+            group for optimizer in self._trained.optimizers for group in optimizer.param_groups
+        )
         return [tensor for group in groups for tensor in group["params"]]
 
     def _describe(self, tensor: torch.Tensor) -> str:
+        """Names a tensor for the warning."""
         return f"a tensor of shape {tuple(tensor.shape)} in the optimizer"
 
 
 def _has_memory(tensor: torch.Tensor) -> bool:
-    """False for the gathered parameters that FSDP2 keeps after freeing their storage."""
+    """Whether a tensor has dense values to read; FSDP2 keeps parameters with freed storage."""
     try:
         local = local_tensor(tensor)
     except RuntimeError:  # undefined: `gc` also finds what another thread is building or freeing

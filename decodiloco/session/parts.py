@@ -6,6 +6,9 @@ cannot be divided so comes out of the steps.
 Learners begin with equal parts, and noise in their step times changes nothing. A part changes when
 learners come or go, or when this one has drifted from the run's step. It then takes a larger or a
 smaller size until it is level again, so no step has to be repeated or skipped.
+
+A learner's *share* is its fraction of the throughput of all learners, as in `BatchPart.share`. Its
+*lead* is how far its clock is ahead of the run's step, and it is *level* while that is small.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ EQUAL_RATIO = 1.5  # a learner within this factor of the others' mean speed coun
 MARGIN = 1.05  # a size within this factor of a learner's share does not change its lead
 # A share that has changed by these factors is followed: while a learner lags, and in the report
 # of divided steps. On a device that is not full, a new size alone stays below the first.
-NEW_SIZE_RATIO, NEW_REPORT_RATIO = 1.8, 1.2
+NEW_SIZE_RATIO = 1.8
+NEW_REPORT_RATIO = 1.2
 # Adam shortens its steps as gradients get noisier, and the outer step counts on that. SGD does not.
 SGD_RATE_POWER = 2 / 3  # of the fraction of the batch; see docs/explanation/global-batch.md
 # The outer step amplifies the mean of many learners, so their momentum overshoots. From a fifth of
@@ -35,18 +39,22 @@ class ScriptBatch(NamedTuple):
 
     batches: int = 1
     rows: int = 0  # 0 if they must stay together
-    rows_min: int = 1
+    rows_min: int = 1  # the fewest that a learner may take
     limit: PartLimit = "script"  # what forbids fewer rows
     optimizer: Literal["SGD", "Adam", ""] = ""  # if its settings are to follow the part
-    batches_min: int = 1
+    batches_min: int = 1  # the fewest that a learner may take
 
     @property
     def is_divisible(self) -> bool:
+        """Whether a learner can take fewer batches or fewer rows than the script alone."""
         return self.batches > self.batches_min or self.may_split
 
     @property
     def may_split(self) -> bool:
-        """A loop that draws its own batches tells its rows only in its first step."""
+        """Whether the rows of a batch may be divided.
+
+        `rows` may still be 0: a loop that draws its own batches tells them only in its first step.
+        """
         return self.limit in ("rows", "norm")
 
 
@@ -59,55 +67,61 @@ class Size(NamedTuple):
 
 
 class BatchDivision:
-    """`size` is what the next step takes, and `part` what it takes while it is level with the run.
+    """Keeps a learner in step with the run by choosing how much of the batch it trains."""
 
-    A `share` is this learner's fraction of the throughput of all `learners`.
-    """
-
-    size: Size
-    part: BatchPart
+    size: Size  # what the next step takes
+    part: BatchPart  # what a step takes while the learner is level; reported to the run
 
     def __init__(
         self, script: ScriptBatch, share: float, learners: int, rows_max: int | None = None
     ) -> None:
         self.script = script
         self.direction = 0  # 1 while it is ahead of the run, and -1 while it is behind
+        # That fit on this learner's device.
         self._rows_max = min(script.rows, rows_max or script.rows)
+        # An exactly equal part replaces the fixed fraction that is nearest to it.
         nearest = min(FRACTIONS, key=lambda fraction: _ratio(fraction, 1 / learners))
-        fractions = [1 / learners if each == nearest else each for each in FRACTIONS]
-        self._sizes = sorted({*map(self._size_for, fractions)})
+        fractions = [1 / learners if fixed == nearest else fixed for fixed in FRACTIONS]
+        self._sizes = sorted({*map(self._size_for, fractions)})  # to choose from, smallest first
         # A learner whose share does not fit into `rows_max` makes so many steps for each one.
         self.steps_factor = max(1.0, _evened(share, learners) / self._sizes[-1].fraction)
-        self._owed_batches = 0.5
+        self._batches_remainder = 0.5  # what rounding to whole batches has left over
         self._choose(share, learners)
 
     @property
     def divides_steps(self) -> bool:
+        """Whether even the smallest size exceeds this learner's share, so that it skips steps."""
         return self.part.share * MARGIN < self._sizes[0].fraction * self.steps_factor
 
     @property
     def lr_factor(self) -> float:
+        """The factor on the learning rate at the current size."""
         return self._lr_factor(self.size)
 
     @property
     def momentum_power(self) -> float:
+        """The power to which the momentum is raised at the current size."""
         return self._momentum_power(self.size)
 
     @property
     def can_double(self) -> bool:
+        """Whether twice the current rows would fit, as `SizeProbe` needs."""
         return 0 < 2 * self.size.rows <= self._rows_max
 
     def take_batches(self) -> int:
-        """For the next step. A part of 1.5 batches takes 2 and 1 in turn, which have one shape."""
-        count, self._owed_batches = divmod(self._owed_batches + self.size.batches, 1)
+        """Returns the number of batches for the next step. A size of 1.5 takes 2 and 1 in turn."""
+        count, self._batches_remainder = divmod(self._batches_remainder + self.size.batches, 1)
         return int(count)
 
     def follow(self, share: float, learners: int, lead: float) -> None:
-        """Call it after each step. A `lead` over the run from -1 to 1 is tolerated."""
+        """Chooses a new size if the learners, the share or the lead call for one.
+
+        Call it after each step. `lead` is scaled so that -1 to 1 is tolerated.
+        """
         before = self.direction
         if abs(lead) > 1:
             self.direction = 1 if lead > 0 else -1
-        elif lead * self.direction <= 0:
+        elif lead * self.direction <= 0:  # it has made up its whole drift
             self.direction = 0
         is_outdated = learners != self._learners or self.direction != before
         if self.divides_steps:
@@ -120,7 +134,8 @@ class BatchDivision:
             self._choose(share, learners)
 
     def _choose(self, share: float, learners: int) -> None:
-        self._share = share
+        """Sets `part` to the size nearest to the share, and `size` to one that undoes any drift."""
+        self._share = share  # both are kept to notice a change
         self._learners = learners
         sizes = self._sizes
         wanted = _evened(share, learners) / self.steps_factor
@@ -138,12 +153,13 @@ class BatchDivision:
         )
         steady = share / self.steps_factor
         self.size = level
-        if self.direction > 0:
+        if self.direction > 0:  # larger steps take longer, so the run catches up
             self.size = min((x for x in sizes if x.fraction > steady * MARGIN), default=sizes[-1])
         elif self.direction < 0:
             self.size = max((x for x in sizes if x.fraction * MARGIN < steady), default=sizes[0])
 
     def _size_for(self, fraction: float) -> Size:
+        """Returns the batches and rows that come closest to this fraction of the script's step."""
         script = self.script
         batches = fraction * script.batches
         wanted = batches * script.rows / script.batches_min
@@ -158,20 +174,24 @@ class BatchDivision:
         return Size(batches / script.batches * of_rows, batches, rows)
 
     def _lr_factor(self, size: Size) -> float:
+        """Returns the factor on the learning rate at this size, to two digits. Only SGD has one."""
         if self.script.optimizer != "SGD":
             return 1.0
         return float(f"{size.fraction**SGD_RATE_POWER:.2g}")
 
     def _momentum_power(self, size: Size) -> float:
+        """Returns the power of the momentum at this size: above 1 only for small parts."""
         if not self.script.optimizer:
             return 1.0
         return min(MOMENTUM_POWER_MAX, max(1.0, 1 / size.fraction - MOMENTUM_POWER_MAX))
 
 
 def _evened(share: float, learners: int) -> float:
+    """Returns an equal share for a learner about as fast as the others, and otherwise its own."""
     is_equal = learners == 1 or _ratio(share, (1 - share) / (learners - 1)) <= EQUAL_RATIO
     return 1 / learners if is_equal else share
 
 
-def _ratio(one: float, other: float) -> float:
-    return max(one / other, other / one)
+def _ratio(first: float, second: float) -> float:
+    """Returns the factor between two positive numbers, which is at least 1."""
+    return max(first / second, second / first)

@@ -2,6 +2,11 @@
 
 A `Session` has one of two policies: `OwnLength` leaves epochs, schedule and end to the loop, and
 `SharedLength` divides them between the learners.
+
+The *run's step* is the step of the script that the tokens of all learners amount to. A learner's
+clock *drifts* from it. Beyond a small drift, the learner changes its part of the batch (`parts`),
+and if it falls behind by more than its *slack*, it skips steps (`clock`). A learner whose batch
+cannot be made small enough *divides the steps*: it has no slack, and skips steps all the time.
 """
 
 from __future__ import annotations
@@ -25,14 +30,9 @@ from decodiloco.learner.step_hook import with_hooks
 from decodiloco.process.host import REAL_HOST
 from decodiloco.session import warn
 from decodiloco.session.clock import StepClock
-from decodiloco.session.data_order import (
-    DataShard,
-    DataSource,
-    LoaderPasses,
-    ResumableBatches,
-    ShardedBatches,
-)
-from decodiloco.session.length import SAME_LENGTH_SHARE, ScriptLength
+from decodiloco.session.data_order import DataShard, DataSource, ResumableBatches, ShardedBatches
+from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
+from decodiloco.session.loader_passes import LoaderPasses
 from decodiloco.session.parts import BatchDivision, ScriptBatch
 from decodiloco.session.scaling import ScaledSteps
 from decodiloco.session.schedules import MISSED_CALLS_MAX, FollowedSchedule
@@ -44,14 +44,16 @@ from streams.errors import UsageError
 from streams.event_parts import ScriptWork
 
 # Two steps show how a loop steps its scheduler. Late in a run they must not have the first rate.
-OBSERVED_STEPS, OBSERVED_RATE_SHARE = 2, 0.01
+OBSERVED_STEPS = 2
+OBSERVED_RATE_FRACTION = 0.01
 # A learner may begin H steps ahead, and hears of the others late. So it may drift from the run by H
 # steps, or this many, before its part changes, and by SLACK_CYCLES times that before it skips.
-DRIFT_STEPS_MIN, SLACK_CYCLES = 8, 2
+DRIFT_STEPS_MIN = 8
+SLACK_CYCLES = 2
 FIRST_CYCLES = 3  # one that it may train alone, and two until the others' pace is known
 DRIFT_SECONDS = 2.0  # for a learner with short steps to make up a delay; then: its part changes
-DRIFT_SHARE_MAX = 0.1  # of all steps, for that time
-SLACK_SHARE_MIN = 0.25  # of the remaining steps, so that a learner that skips ends with the others
+DRIFT_FRACTION_MAX = 0.1  # of all steps, for that time
+SLACK_FRACTION_MIN = 0.25  # of the steps left, so that a learner that skips ends with the others
 
 
 class OwnLength:
@@ -63,10 +65,12 @@ class OwnLength:
     scales_rates = False  # whether the optimizers follow a change of `training.lr`
 
     def __init__(self, member: Member, length: ScriptLength | None = None) -> None:
-        self.member, self.length = member, length or ScriptLength()
+        self.member = member
+        self.length = length or ScriptLength()
 
     @property
     def progress(self) -> float:
+        """How much of the run is done, from 0 to 1; 0 if it has no end."""
         return self.member.view.progress or 0.0
 
     def next_epoch(self, done: int) -> int:
@@ -92,29 +96,30 @@ class SharedLength(OwnLength):
         member: Member,
         length: ScriptLength,
         optimizers: Sequence[Any],
-        rows_max: int | None,
-        rank_share: float,
+        rows_max: int | None,  # the most rows of a batch that fit on this machine, if limited
+        rank_fraction: float,
     ) -> None:
-        """`rank_share` is this rank's fraction of the learner's tokens."""
+        """`rank_fraction` is this rank's fraction of the learner's tokens."""
         super().__init__(member, length)
         self.optimizers = optimizers
-        self.steps = 0  # of this incarnation
-        self.slowed_steps = 0  # its first ones have only OBSERVED_RATE_SHARE of the learning rate
-        self.hooks = ExitStack()  # of the optimizers, until the learner leaves
+        self.steps = 0  # reported by this incarnation
+        self.slowed_steps = 0  # so many first steps have only OBSERVED_RATE_FRACTION of the rate
+        # Removes the optimizers' hooks and the signal handlers when the learner leaves.
+        self.hooks = ExitStack()
         self.is_hooked = False  # whether the last step has called an optimizer's hooks
-        self.schedules: Iterable[FollowedSchedule] = ()
+        self.schedules: Iterable[FollowedSchedule] = ()  # to recompute after a failed step
         self.rows_max = rows_max
-        self.taken_batches = length.batch.batches  # for the current step
+        self.taken_batches = length.batch.batches  # in the current step
         self.taken_rows: list[int] = []  # of each of them, if rows are divided
-        self._rank_share = rank_share
-        self._owed_tokens = 0.5  # what rounding has left over
+        self._rank_fraction = rank_fraction
+        self._tokens_remainder = 0.5  # what rounding has left over
         self._trained_batches = 0  # of this incarnation
-        self._slack_share = SLACK_SHARE_MIN  # of the remaining steps; fixed at its first skip
-        self._is_seeded = False
+        self._slack_fraction = SLACK_FRACTION_MIN  # of the remaining steps; fixed at its first skip
+        self._is_seeded = False  # whether `seed_apart` was called
         self._hooked_step = 0  # the last one whose rates the hooks could scale
-        self._scaled: list[ScaledSteps] = []
-        held = (x for each in optimizers for group in each.param_groups for x in group["params"])
-        self._device = compute_device(next(held))
+        self._scaled: list[ScaledSteps] = []  # one for each optimizer, if they take hooks
+        groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+        self._device = compute_device(next(x for group in groups for x in group["params"]))
         self.stages = ScriptStages(member, self._device)
         self.report = WorkReport(length, optimizers, bool(self.stages.launch.shares_device))
         self.clock = StepClock(length.steps)
@@ -123,37 +128,43 @@ class SharedLength(OwnLength):
         if member.view.is_finished:
             return
         with suppress(UsageError):  # without hooks, a changed rate gets a warning instead
-            hooked = [with_hooks(each) for each in optimizers]
-            self._scaled = [ScaledSteps(each, self._scaling, self.hooks) for each in hooked]
+            hooked = [with_hooks(optimizer) for optimizer in optimizers]
+            self._scaled = [
+                ScaledSteps(optimizer, self._scaling, self.hooks) for optimizer in hooked
+            ]
             has_rates = "lr" in optimizers[0].param_groups[0]
             self.scales_rates = member.opened.training.script_lr is not None and has_rates
 
     @property
     def progress(self) -> float:
+        """How much of the script this learner's clock has covered; without a length, of the run."""
         if self.member.view.is_finished or not self.clock.total:
             return self._run_progress
         return min(1.0, self.clock.done / self.clock.total)
 
     @property
     def rows(self) -> int:
-        """Of the next batch."""
+        """The rows of this learner's next batch; 0 if rows are not divided."""
         probe = self.report.probe
         return 2 * probe.rows if probe and probe.wants_double else self.division.size.rows
 
     @property
     def divides_steps(self) -> bool:
-        """Also for a trainer whose number of steps is only an estimate."""
+        """Whether this learner makes only some of the script's steps.
+
+        That includes a trainer whose number of steps is only an estimate.
+        """
         return self.division.divides_steps or self.length.batch.limit == "groups"
 
     @property
     def own_steps(self) -> float:
-        """This learner's steps for each one of its clock."""
+        """The fraction of its clock's steps that this learner trains itself."""
         if not self.divides_steps:
             return 1.0
         return min(1.0, self._share / self.division.size.fraction / self.division.steps_factor)
 
     def resume_clock(self) -> None:
-        """Before the first step."""
+        """Sets the clock to where this learner takes up the script, before its first step."""
         own = round(self.member.view.script_step * self.division.steps_factor)
         self.clock.total = self._total_steps()
         self.clock.resume(own, self._run_step)
@@ -161,25 +172,31 @@ class SharedLength(OwnLength):
             self.clock.done = self.clock.total
 
     def optimizer_steps(self) -> tuple[int, int]:
-        """The clock of a plain loop in those: before this learner's last step, and after it."""
-        clock, batches = self.clock, self.length.accumulation_steps
+        """Returns a plain loop's clock in optimizer steps: before its last step, and after it."""
+        clock = self.clock
+        batches = self.length.accumulation_steps
         if not self.length.has_leftovers:
             return clock.before // batches, clock.done // batches
-        # The script may step on them, drop them or keep them, so only skipped steps are estimated.
+        # The script may step on an epoch's leftover batches, drop them or keep them. So its own
+        # steps are counted, and only the skipped ones are estimated.
         skipped = clock.done - self._trained_batches
         skipped_before = clock.before - self._trained_batches + self._step_count * bool(self.steps)
         return max(0, self.steps - 1) + skipped_before // batches, self.steps + skipped // batches
 
     def epoch_start(self, epoch: int) -> int:
         """The clock's step at which an epoch begins."""
-        length, total = self.length, self.clock.total
+        length = self.length
+        total = self.clock.total
         if epoch >= length.epochs:
             return total
         epoch_steps = (length.trainer_steps or length.batches) / length.epochs
         return math.ceil(epoch * epoch_steps * total / length.steps - 1e-6)
 
     def epochs_beyond(self, epoch: int) -> int:
-        """How many later ones the run had begun H steps ago. Any learner may lag that much."""
+        """Returns how many epochs after `epoch` the clock had begun H steps ago.
+
+        Any learner may lag the run by those H steps.
+        """
         return self._epoch_at(self.clock.done - self.member.opened.inner_steps) - epoch
 
     def next_epoch(self, done: int) -> int:
@@ -189,13 +206,15 @@ class SharedLength(OwnLength):
         return min(max(done, self._epoch_at(self.clock.done)), math.ceil(self.length.epochs) - 1)
 
     def is_epoch_over(self, epoch: int) -> bool:
+        """Whether the clock has reached a later epoch."""
         return self.next_epoch(epoch) > epoch
 
     def deal(
         self, data: DataSource, cursor: Any, use_state: bool, repeats: int
     ) -> ResumableBatches:
         """This learner's batches, without end. A function gives each slot its own loader."""
-        view, is_shared = self.member.view, isinstance(data, Iterable)
+        view = self.member.view
+        is_shared = isinstance(data, Iterable)  # one loader for all, which must be sharded
         tokens = round(self.length.pass_batches * self.length.batch_tokens) or math.inf
         seed = self.member.opened.script.seed
         learners = max(self.member.opened.learners_min, self.member.opened.quorum)
@@ -209,7 +228,8 @@ class SharedLength(OwnLength):
                 return Stripe(0.0, 1.0, self.rows, 0.0)
             return Stripe(*self._stripe, self.rows, run_passes())
 
-        if self.length.batch.rows or (view.stripe and is_shared and LoaderPasses(data).can_choose):
+        may_stripe = bool(view.stripe) and is_shared  # a run of release 0.4 has no stripes
+        if self.length.batch.rows or (may_stripe and LoaderPasses(data).can_choose):
             steps = SLACK_CYCLES * self.member.opened.inner_steps
             source = StripeSource(self.length, stripe, self.taken_rows.append, steps, repeats)
             return StripedBatches(data, 0 if is_shared else view.slot, cursor, source).seeded(seed)
@@ -221,12 +241,16 @@ class SharedLength(OwnLength):
         return ShardedBatches(data, shard, cursor, use_state).seeded(seed)
 
     def divide(self, batch: ScriptBatch) -> None:
-        """Chooses the part. A loop that draws its batches tells their size in its first step."""
+        """Chooses this learner's part of `batch`.
+
+        A loop that draws its own batches calls it again when its first step has told their size.
+        """
         view = self.member.view
         self.division = BatchDivision(batch, self._share, self._learners, self.rows_max)
         if not self.steps:
             self.resume_clock()
-        if self.division.can_double and not (view.slot or view.run_tokens):
+        begins_run = not (view.slot or view.run_tokens)
+        if self.division.can_double and begins_run:
             self.report.probe = SizeProbe(self.division.size.rows)
 
     def take_batches(self, count: int) -> int:
@@ -235,8 +259,12 @@ class SharedLength(OwnLength):
         return self.taken_batches
 
     def begin_report(self, tokens: int) -> tuple[int, ScriptWork | None]:
-        """What to report for a step. Fewer rows have less padding, so they count as alone."""
-        length, division = self.length, self.division
+        """Counts a step, and returns the tokens and the `ScriptWork` to report for it.
+
+        Fewer rows have less padding, so a divided batch counts the tokens that its rows have alone.
+        """
+        length = self.length
+        division = self.division
         self.seed_apart()
         self.steps += 1
         self.is_hooked = self._hooked_step == self.steps
@@ -245,9 +273,9 @@ class SharedLength(OwnLength):
         if self.taken_rows:
             mean_rows = length.pass_rows / length.pass_batches if length.pass_rows else 0
             batches = sum(self.taken_rows) / (mean_rows or division.script.rows)
-            self._owed_tokens += batches * length.batch_tokens * self._rank_share
-            tokens = int(self._owed_tokens)
-            self._owed_tokens %= 1
+            self._tokens_remainder += batches * length.batch_tokens * self._rank_fraction
+            tokens = int(self._tokens_remainder)
+            self._tokens_remainder %= 1
         if self.report.probe and self.report.probe.is_running:
             synchronize(self._device)  # the CPU runs ahead of it
         if not length.steps:
@@ -257,21 +285,29 @@ class SharedLength(OwnLength):
         return tokens, self.report.work(division.part, step, self.member.view.end_tokens)
 
     def end_report(self, loss: float) -> None:
+        """Notes the time and loss of the step that was just reported, and moves the clock on."""
         rows = max(self.taken_rows, default=0)
         self.report.note_step(TimedStep(rows, *self.member.view.last_step), loss)
         self.count_step()
 
     def count_step(self) -> None:
-        """Moves clock and part on. Also for a step that a gradient scaler has skipped."""
-        clock, view = self.clock, self.member.view
+        """Advances the clock by one step, skips if it lags, and adapts the part of the batch.
+
+        Call it also for a step that a gradient scaler has skipped.
+        """
+        clock = self.clock
+        view = self.member.view
         self.taken_rows.clear()
         self._trained_batches += self._step_count
         if clock.total:
             clock.total = max(clock.done + 1, self._total_steps())
         if not clock.has_skipped:  # a slack that then fell at once would skip many steps in a row
-            self._slack_share = max(SLACK_SHARE_MIN, self._slack / max(1, self._run_steps_left))
+            self._slack_fraction = max(
+                SLACK_FRACTION_MIN, self._slack / max(1, self._run_steps_left)
+            )
         # The first step of a loop that accumulates may be short, and shows no `unit` to skip by.
-        clock.advance(self._step_count, self._run_step - self._slack if self.steps > 1 else 0)
+        target = self._run_step - self._slack if self.steps > 1 else 0
+        clock.advance(self._step_count, target)
         *_, is_closing = view.clock
         if is_closing:
             clock.skip_to_last()
@@ -284,8 +320,9 @@ class SharedLength(OwnLength):
             self._follow_run()
 
     def leaving(self, reason: LeaveReason) -> ExitStack:
-        """Put it around the leave. It removes the hooks, also if that fails."""
-        if reason == "asked" and not (self.member.view.has_ended or self.stages.launch.check):
+        """Announces a leave, and returns a context to put around it, which removes the hooks."""
+        is_expected = self.member.view.has_ended or self.stages.launch.check
+        if reason == "asked" and not is_expected:
             warn(
                 f"the script stops at {self.progress:.0%} of the run, so its model does not have "
                 "the run's final weights; `decodiloco export` writes those"
@@ -294,30 +331,42 @@ class SharedLength(OwnLength):
         return self.hooks
 
     def recover_rates(self) -> None:
-        """Call it between two steps, in case the script has caught an error of an optimizer."""
-        failures = [each.recover() for each in self._scaled]
-        for schedule in self.schedules if any(failures) else ():
-            schedule.recompute()
+        """Restores the learning rates if an optimizer step has failed while they were scaled.
+
+        Call it between two steps, since the script may have caught that error.
+        """
+        failures = [scaled.recover() for scaled in self._scaled]
+        if any(failures):
+            for schedule in self.schedules:
+                schedule.recompute()
 
     def rate_factor(self) -> float:
         """What the script's learning rates are multiplied by during a step."""
-        opened, changed = self.member.opened, self.member.view.changed
-        factor = OBSERVED_RATE_SHARE if self.steps < self.slowed_steps else 1.0
+        opened = self.member.opened
+        changed = self.member.view.changed
+        factor = OBSERVED_RATE_FRACTION if self.steps < self.slowed_steps else 1.0
         factor *= self.division.lr_factor
-        if (script_lr := opened.training.script_lr) is None:
+        script_lr = opened.training.script_lr
+        if script_lr is None:  # the run has recorded no script's rate to relate its own to
             return factor
         run = changed_settings(opened, changed) if changed else opened
         return run.training.lr / script_lr * factor
 
     def seed_apart(self) -> None:
-        """Once, when training begins. This late, a random split of the data is the same for all."""
-        view, was_seeded, self._is_seeded = self.member.view, self._is_seeded, True
-        if not was_seeded and (view.slot or view.run_tokens):
+        """Gives this learner random numbers of its own, unless it begins the run. Acts only once.
+
+        Call it when training begins: this late, a random split of the data is the same for all.
+        """
+        if self._is_seeded:
+            return
+        self._is_seeded = True
+        view = self.member.view
+        if view.slot or view.run_tokens:
             reseed(view.incarnation, view.clock[0], self._device)
 
     @property
     def _run_progress(self) -> float:
-        """From 0 to 1. Without an end: of the script's length."""
+        """How much of the run is done, from 0 to 1. Without an end: of the script's length."""
         view = self.member.view
         if view.progress is None and self.length.tokens:
             return min(1.0, view.run_tokens / self.length.tokens)
@@ -334,13 +383,15 @@ class SharedLength(OwnLength):
 
     @property
     def _step_count(self) -> int:
+        """The clock's steps in one optimizer step: 1 for a trainer, or a plain loop's batches."""
         return 1 if self.length.trainer_steps else self.taken_batches
 
     @property
     def _drift_max(self) -> int:
+        """How far the clock may be from the run's step before this learner's part changes."""
         steps = max(DRIFT_STEPS_MIN, self.member.view.inner_steps) * self._step_count
         in_time = DRIFT_SECONDS * self.member.view.steps_per_second * self._step_count
-        return max(steps, int(min(in_time, DRIFT_SHARE_MAX * self.clock.total)))
+        return max(steps, int(min(in_time, DRIFT_FRACTION_MAX * self.clock.total)))
 
     @property
     def _slack(self) -> int:
@@ -349,56 +400,65 @@ class SharedLength(OwnLength):
             return 0
         slack = SLACK_CYCLES * self._drift_max
         if self.clock.has_skipped:
-            return min(slack, int(self._slack_share * self._run_steps_left))
+            return min(slack, int(self._slack_fraction * self._run_steps_left))
         return slack
 
     def _total_steps(self) -> int:
-        """The script's, unless the run was given another end."""
-        view, length = self.member.view, self.length
+        """Returns the length of the clock: the script's steps, stretched to the run's own end."""
+        view = self.member.view
+        length = self.length
         if not length.steps:
             return 0
         stretch = (view.end_tokens or length.tokens) / (length.tokens or 1)
-        if view.merges_left is not None:
+        if view.merges_left is not None:  # the run ends after a number of merges
             left = view.merges_left * view.inner_steps / self.member.opened.fragments
             by_merges = view.run_tokens / (length.tokens or 1)
             by_merges += left * self._step_count / self.own_steps / length.steps
             stretch = min(stretch, by_merges) if view.end_tokens else by_merges
-        if abs(stretch - 1) <= SAME_LENGTH_SHARE:
+        if abs(stretch - 1) <= SAME_LENGTH_FRACTION:
             stretch = 1
         return max(1, math.ceil(length.steps * stretch * self.division.steps_factor - 1e-6))
 
     def _epoch_at(self, step: int) -> int:
+        """Returns the epoch, from 0, that a step of the clock belongs to."""
         epochs = range(1, math.ceil(self.length.epochs))
         return bisect_right(epochs, step, key=self.epoch_start)
 
     def _read_shares(self) -> None:
+        """Takes the number of learners, and this one's stripe and share, from the run's view."""
         view = self.member.view
         self._learners = view.learners
-        self._stripe = view.stripe or (0.0, 1 / view.learners)
+        self._stripe = view.stripe or (0.0, 1 / view.learners)  # a run of release 0.4 has none
         self._share = self._stripe[1] - self._stripe[0]
 
     def _follow_run(self) -> None:
+        """Adapts the part of the batch to this learner's lead over the run, and logs a change."""
         lead = self.clock.done - self._run_step if self.clock.total else 0
         # At first the others' tokens are not reported yet, so every learner seems to be ahead.
         if self.steps <= FIRST_CYCLES * self.member.view.inner_steps:
             lead = min(0, lead)
         before = self.division.size
         self.division.follow(self._share, self._learners, lead / self._drift_max)
-        if (size := self.division.size) != before and self.division.direction:
+        size = self.division.size
+        if size != before and self.division.direction:
             REAL_HOST.logger("learner").info(
                 f"takes {size.fraction:.0%} of the batch until it is level with the run", lead=lead
             )
 
     def _scaling(self) -> tuple[float, float]:
-        """For `scale_rates`. A CUDA graph would replay this step's scaling for good."""
-        if is_capturing(self._device):
+        """Returns the factor on the rates and the power of the momentum, for `ScaledSteps`."""
+        if is_capturing(self._device):  # a CUDA graph would replay this step's scaling for good
             return 1.0, 1.0
         self._hooked_step = self.steps + 1
         return self.rate_factor(), self.division.momentum_power
 
     def _warn_of_fixed_rate(self) -> None:
+        """Warns once if the rate should be scaled, but the optimizer's hooks are not called."""
         is_replayed = self.steps - self._hooked_step > MISSED_CALLS_MAX
-        if self.scales_rates and is_replayed and (factor := self.rate_factor()) != 1:
+        if not (self.scales_rates and is_replayed):
+            return
+        factor = self.rate_factor()
+        if factor != 1:
             self.scales_rates = False
             warn(
                 f"the run would multiply this script's learning rate by {factor:.3g}, but its "
@@ -408,9 +468,10 @@ class SharedLength(OwnLength):
 
 
 def reseed(incarnation: int, merges: int, device: torch.device) -> None:
-    """A script that fixes its seed would draw the same batches on each learner and at each start.
+    """Seeds the global generators anew, differently for each incarnation of a learner.
 
-    Each new seed depends on the old state, so ranks that drew alike or differently still do.
+    A script that fixes its seed would otherwise draw the same batches on each learner and at each
+    start. Each new seed depends on the old state, so ranks that drew alike or differently still do.
     """
     offset = incarnation + 65_537 * merges  # a fork's positions begin anew
     backend = torch.get_device_module(device) if is_gpu(device) else None

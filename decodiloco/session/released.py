@@ -19,18 +19,19 @@ from decodiloco.session import warn
 from decodiloco.session.clock import StepClock
 
 SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
-ROUND_STEPS = 50
-# These give way at a lag of USUAL_LAG_MAX steps: with a split batch, and with whole ones.
-SPLIT_PERIODS, WHOLE_PERIODS = (5, 8), (10,)
+ROUND_STEPS = 50  # a multiple of it, and the number before that, are *round* and never skipped
+# Further *usual* periods of a script, which are kept until the clock lags by USUAL_LAG_MAX steps.
+SPLIT_PERIODS = (5, 8)  # with a split batch
+WHOLE_PERIODS = (10,)  # with whole ones
 USUAL_LAG_MAX = 20
 OTHER_STEPS = "this learner does not take each of the script's steps once"
 
 
 def wants_whole_length() -> bool:
-    """For `__len__`: whether the script computes a schedule, as in `epoch * len(loader)`."""
+    """Whether the caller of `len(loader)` computes a schedule, as in `epoch * len(loader)`."""
     caller = sys._getframe(2)
-    frames = (each for each, _ in islice(walk_stack(caller), SCHEDULER_DEPTH_MAX))
-    in_scheduler = any(each.f_code.co_filename.endswith("lr_scheduler.py") for each in frames)
+    frames = (frame for frame, _ in islice(walk_stack(caller), SCHEDULER_DEPTH_MAX))
+    in_scheduler = any(frame.f_code.co_filename.endswith("lr_scheduler.py") for frame in frames)
     if not (in_scheduler or _is_multiplied(caller.f_code, caller.f_lasti)):
         return False
     warn(
@@ -41,7 +42,7 @@ def wants_whole_length() -> bool:
 
 
 def wants_promised_length() -> bool:
-    """For `__next__`: whether the script calls `next`, and so may not expect an early end."""
+    """Whether the caller of `__next__` is `next` and no `for`, and may not expect an early end."""
     caller = sys._getframe(2)
     if "CALL" not in dis.opname[caller.f_code.co_code[caller.f_lasti]]:
         return False
@@ -61,10 +62,11 @@ class RoundNumbers:
     def __init__(self, clock: StepClock, steps: int, is_split: bool) -> None:
         self._usual = SPLIT_PERIODS if is_split else WHOLE_PERIODS
         self._clock = clock
-        self._steps = steps
-        self._last: int | None = None
+        self._steps = steps  # the script's, as it has stated them
+        self._last: int | None = None  # the number that was handed out last
 
     def at(self, position: int, uses_every: bool) -> int:
+        """Returns the number to hand out at this position of the clock, and sets its marks."""
         clock = self._clock
         is_scaled = clock.total != self._steps
         usual = self._usual if clock.lag < USUAL_LAG_MAX else ()
@@ -72,7 +74,8 @@ class RoundNumbers:
         clock.lead = 1
         number = self._scaled(position) if is_scaled else position
         is_last = position + clock.unit >= clock.total  # a run that is closed early skips to it
-        if not (uses_every or is_last) and self._last not in (None, number - 1):
+        has_jumped = self._last not in (None, number - 1)
+        if has_jumped and not (uses_every or is_last):
             warn(
                 f"{OTHER_STEPS}, so `step % n` is right only if n is a multiple of {ROUND_STEPS}; "
                 "use session.every(n)"
@@ -81,10 +84,12 @@ class RoundNumbers:
         return number
 
     def _scaled(self, position: int) -> int:
-        unit, last = self._clock.unit, self._last
-        if position + unit >= self._clock.total:
+        """Maps a position of a stretched clock to the script's steps, and omits no round number."""
+        unit = self._clock.unit
+        last = self._last
+        if position + unit >= self._clock.total:  # the last step has the script's last numbers
             return self._steps - self._clock.total + position
-        if last is not None and (last + 1) % unit:
+        if last is not None and (last + 1) % unit:  # within a group that is accumulated
             return last + 1
         wanted = position * self._steps // self._clock.total // unit
         if last is not None and -ROUND_STEPS < wanted - last // unit < 2 * ROUND_STEPS:
@@ -95,6 +100,7 @@ class RoundNumbers:
 
 
 def _is_round(number: int) -> bool:
+    """Whether `number` or `number + 1` is a multiple of ROUND_STEPS."""
     return -number % ROUND_STEPS <= 1
 
 
@@ -102,19 +108,23 @@ def _is_round(number: int) -> bool:
 def _is_multiplied(code: CodeType, offset: int) -> bool:
     """Whether the result of the call at `offset` is a factor, at once or through a variable."""
     ops = [*_single_instructions(code)]
-    call = sum(each.offset <= offset for each in ops) - 1
+    call = sum(op.offset <= offset for op in ops) - 1
     uses = [call + (ops[call].opname == "PRECALL")]
-    if (stored := ops[uses[0] + 1]).opname.startswith("STORE"):
+    stored = ops[uses[0] + 1]
+    if stored.opname.startswith("STORE"):
         uses = [at for at, x in enumerate(ops) if "LOAD" in x.opname and x.argval == stored.argval]
     following = (ops[at + 1 + ("LOAD" in ops[at + 1].opname)] for at in uses if ops[at + 2 :])
-    return any(each.argrepr == "*" for each in following)
+    return any(op.argrepr == "*" for op in following)
 
 
 def _single_instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    """From Python 3.13 on, one instruction such as STORE_FAST_LOAD_FAST may stand for two."""
-    for each in dis.get_instructions(code):
-        if len(names := re.findall("(?:LOAD|STORE)_FAST", each.opname)) == 2:
-            for name, variable in zip(names, each.argval, strict=True):
-                yield each._replace(opname=name, argval=variable)
-        elif each.opname not in ("LOAD_ATTR", "EXTENDED_ARG"):
-            yield each
+    """Yields the bytecode of a function without attribute loads, one operation at a time.
+
+    From Python 3.13 on, one instruction such as STORE_FAST_LOAD_FAST may stand for two.
+    """
+    for op in dis.get_instructions(code):
+        if len(names := re.findall("(?:LOAD|STORE)_FAST", op.opname)) == 2:
+            for name, variable in zip(names, op.argval, strict=True):
+                yield op._replace(opname=name, argval=variable)
+        elif op.opname not in ("LOAD_ATTR", "EXTENDED_ARG"):
+            yield op

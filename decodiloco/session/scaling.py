@@ -14,9 +14,10 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class ScaledSteps:
-    """`scaling` gives the factor of the rates and the power of the momentum.
+    """Hooks that scale an optimizer's settings before each step, and restore them after it.
 
-    Its hooks enclose the learner's others, to which a change within a step would look like state.
+    `scaling` gives the factor of the rates and the power of the momentum. These hooks enclose the
+    learner's others, to which a change within a step would look like state.
     """
 
     def __init__(
@@ -24,44 +25,53 @@ class ScaledSteps:
     ) -> None:
         self._optimizer = optimizer
         self._scaling = scaling
-        self._changes: list[tuple[Group, str, Any, Any]] = []  # with the old and the new value
-        self._depth = 0  # `super().step()` calls the hooks again
+        self._changes: list[tuple[Group, str, Any, Any]] = []  # group, key, old value and new value
+        self._depth = 0  # of nested steps: `super().step()` calls the hooks again
         before, after = map(torch.compiler.disable, (self._before_step, self._after_step))
         first = hooks.enter_context(optimizer.register_step_pre_hook(before))
         optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)
         hooks.enter_context(optimizer.register_step_post_hook(after))
 
     def recover(self) -> bool:
-        """Call it between steps. Returns whether one has failed, and left its values in place."""
+        """Restores what a failed step has left scaled, and returns whether there was one.
+
+        Call it between steps.
+        """
         has_failed = bool(self._changes)
         self._depth = 0
         self._restore()
         return has_failed
 
     def _before_step(self, _: Any, args: Any, kwargs: Any) -> Arguments | None:
+        """Scales the settings. For a step with a closure, returns arguments that wrap it."""
         self._depth += 1
         if self._depth > 1:
             return None
         self._scale()
         if self._changes and kwargs.get("closure"):
             return args, kwargs | {"closure": partial(self._run_unscaled, kwargs["closure"])}
-        if self._changes and len(args) == 2 and callable(args[1]):
+        if self._changes and len(args) == 2 and callable(args[1]):  # `args[0]` is the optimizer
             return (args[0], partial(self._run_unscaled, args[1])), kwargs
         return None
 
     def _after_step(self, *_: object) -> None:
+        """Restores the settings when the outermost step ends."""
         self._depth = max(0, self._depth - 1)
         if not self._depth:
             self._restore()
 
     def _run_unscaled(self, closure: Callable[[], Any]) -> Any:
-        """Lightning runs the whole `training_step` as a closure, which may set a rate."""
+        """Calls a step's closure with the script's own settings in place.
+
+        Lightning runs the whole `training_step` as a closure, which may set a rate.
+        """
         self._restore()
         loss = closure()
         self._scale()
         return loss
 
     def _scale(self) -> None:
+        """Writes the scaled settings into each parameter group, and remembers the old ones."""
         factor, power = self._scaling()
         if factor == power == 1:
             return
@@ -71,6 +81,7 @@ class ScaledSteps:
                 group[key] = value
 
     def _restore(self) -> None:
+        """Undoes `_scale`."""
         for group, key, old, new in self._changes:
             if group[key] is new:  # otherwise the script has set it since a failed step
                 group[key] = old
@@ -78,6 +89,7 @@ class ScaledSteps:
 
 
 def _scaled(group: Group, factor: float, power: float) -> Group:
+    """Returns the entries of a group with its rate times `factor` and its momentum to `power`."""
     if group.get("lr") is None:
         return {}
     values = {"lr": group["lr"] * factor}

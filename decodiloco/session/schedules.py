@@ -2,6 +2,10 @@
 
 The script steps its schedulers as it would alone. They are stepped further here, for what the
 other learners have trained.
+
+A scheduler's *count* is how often it has stepped. It goes either *by epochs*, and is then placed at
+the start of each, or by steps, and is then placed before each batch. Unless the script declares
+which, its calls are *observed*: the batches between two of them are the scheduler's *period*.
 """
 
 from __future__ import annotations
@@ -20,67 +24,85 @@ from torch.optim.swa_utils import SWALR
 from decodiloco.session import warn
 
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
-LEAD_SHARE = 0.02  # of its length; a schedule that is no further ahead is not turned back
-TIMED_CALLS = 32  # reading ahead, and the end of an epoch, shorten some of their intervals
+LEAD_FRACTION = 0.02  # of its length; a schedule that is no further ahead is not turned back
+TIMED_CALLS = 32  # calls that give the period; reading ahead and an epoch's end shorten some
 MISSED_CALLS_MAX = 20  # a gradient scaler skips about 16 steps to find its scale
 
 
 def followable(schedulers: Iterable[Any]) -> list[Any]:
-    """Those that depend only on how often they have stepped, without Accelerate's wrapper."""
-    found = []
-    for each in (getattr(each, "scheduler", each) for each in schedulers):
-        if step_count(each) is not None and is_replayable(each):
-            found.append(each)
-        elif not (hasattr(each, "patience") or hasattr(each, "t_in_epochs")):  # timm's take a time
+    """Returns the schedulers that depend only on their count, without Accelerate's wrapper.
+
+    It warns of the others, unless they follow a metric or are given the time.
+    """
+    followed = []
+    for given in schedulers:
+        scheduler = getattr(given, "scheduler", given)
+        if step_count(scheduler) is not None and is_replayable(scheduler):
+            followed.append(scheduler)
+            continue
+        needs_no_count = hasattr(scheduler, "patience") or hasattr(scheduler, "t_in_epochs")  # timm
+        if not needs_no_count:
             warn(
-                f"{type(each).__name__} cannot be stepped for the other learners; give it the "
+                f"{type(scheduler).__name__} cannot be stepped for the other learners; give it the "
                 "epoch or session.progress, not a count of this learner's steps"
             )
-    return found
+    return followed
 
 
 class _Saved(NamedTuple):
+    """A scheduler at one count: the settings of its parameter groups, and its `state_dict`."""
+
     steps: int
     rates: Any
     state: Any
 
 
 class FollowedSchedule:
-    """`total` is how often the script alone would step it. If that is 0, `observe` finds it out."""
+    """Moves one scheduler, forward or back, to the count that the script alone would give it.
+
+    `total` is how often the script alone would step it. If that is 0, `observe` finds it out.
+    """
 
     def __init__(self, scheduler: Any, total: float = 0) -> None:
         self.total = total
-        self.origin = 0  # its steps when the run began
-        self.step_batches = 1  # of each optimizer step, if the script has declared them
+        self.origin = 0  # its count when the run began
+        self.step_batches = 1  # the batches of an optimizer step, if the script has declared them
         self._scheduler = scheduler
-        self._built = self._last = self._save()  # a scheduler goes back only by loading a state
-        self._seen = self._count()  # so that any further step is known to be the script's
-        self._calls: list[int] = []  # the batches before each of the script's first ones
+        # A scheduler goes back only by loading a state: that at the join, or after the last move.
+        self._built = self._last = self._save()
+        self._seen = self._count()  # its count at the last look; any further step is the script's
+        self._calls: list[int] = []  # the batches before each of the script's first calls
         self._period = 0  # their median, once there are two
         self._rates = getattr(scheduler, "_last_lr", None)  # a new list after each call
         self._is_given_time = False  # the script calls `step(epoch)`, and so places it by itself
-        self._idle_batches = 0  # since its last call
-        self._early_calls = 0  # without a new batch; the next epoch reads as many ahead again
+        self._idle_batches = 0  # batches since its last call
+        self._early_calls = 0  # calls without a new batch; the next epoch reads as many ahead again
         self._offset = 0  # steps that it lacks, because the script began to step it late
-        self._begun: tuple[int, int] | None = None  # the current epoch, and its steps at the start
-        self._due = 0  # its steps for that epoch; it has more if it was loaded further on
+        self._begun: tuple[int, int] | None = None  # the current epoch, and the count at its start
+        self._due = 0  # the count for that epoch; it has more if it was loaded further on
         self._passed_epochs = 0  # steps within that epoch that are not the script's
-        self._has_paused = self._was_moved = False
+        self._has_paused = False  # whether the script has left it unstepped for a while
+        self._was_moved = False  # whether its count has been corrected here
 
     @property
     def steps_max(self) -> float:
-        """Within this run. OneCycleLR fails beyond them."""
+        """The most steps that it can make within this run. OneCycleLR fails beyond them."""
         return max(1, getattr(self._scheduler, "total_steps", math.inf) - self.origin)
 
     def follow(self, progress: float) -> None:
-        """Call it before a batch. It ends a step short of the total, as the script would."""
+        """Moves a scheduler that goes by steps to this fraction of its total, before a batch.
+
+        It ends a step short of the total, as the script would.
+        """
         if not self._idle_batches and not self._calls:
             self._look()  # a call before an epoch's first batch is one by epochs
-        if not self.total or 0 < self._period <= self._idle_batches:
+        is_call_overdue = 0 < self._period <= self._idle_batches
+        if not self.total or is_call_overdue:
             return
         first = self.origin - self._offset
         due = first + int(progress * self.total + 1e-6)
-        count = self._count() if 0 <= self._count() - due <= LEAD_SHARE * self.total else due
+        is_slightly_ahead = 0 <= self._count() - due <= LEAD_FRACTION * self.total
+        count = self._count() if is_slightly_ahead else due
         self._move_to(min(count, first + math.ceil(self.total) - 1))
 
     def recompute(self) -> None:
@@ -91,43 +113,54 @@ class FollowedSchedule:
             self._advance(count - self._count())
 
     def stay_within_total(self) -> None:
-        """Before a step without a new batch. OneCycleLR fails beyond its end."""
+        """Turns it back by one step if it is at its end, beyond which OneCycleLR fails.
+
+        Call it before a step without a new batch.
+        """
         if self._count() >= getattr(self._scheduler, "total_steps", math.inf):
             self._move_to(self._count() - 1)
 
     def begin_epoch(self, epoch: int) -> None:
+        """Moves a scheduler that goes by epochs to this one, past any that the learner skipped."""
         if self._is_by_epochs:
             if self._begun is None:  # whatever checkpoint the script has loaded into it
                 self._due = self.origin + epoch
             elif steps := self._count() - self._begun[1] - self._passed_epochs:
+                # The script's own steps in the last epoch, and one for each skipped epoch.
                 self._due += steps + epoch - self._begun[0] - 1
             else:
                 self._note_pause()
             if self._due != self._count():
                 self._move_to(self._due)
-            self._idle_batches, self._last = 0, self._save()
-        self._begun, self._passed_epochs = (epoch, self._count()), 0
+            self._idle_batches = 0
+            self._last = self._save()
+        self._begun = epoch, self._count()
+        self._passed_epochs = 0
         self._look()
 
     def acts_alone(self, schedules: Sequence[FollowedSchedule]) -> bool:
         """Whether it can go ahead and back without undoing another phase of the rate."""
         own = self._scheduler
-        sharing = sum(each._scheduler.optimizer is own.optimizer for each in schedules)
+        sharing = sum(schedule._scheduler.optimizer is own.optimizer for schedule in schedules)
         return sharing == 1 and not (self._has_paused or isinstance(own, SWALR))
 
     def pass_epochs(self, count: int) -> None:
-        """The run is so many epochs beyond the one that the loop has to finish."""
+        """Moves a scheduler that goes by epochs `count` epochs beyond the loop's current one."""
         if self._is_by_epochs and count > self._passed_epochs:
             self._move_to(self._count() + count - self._passed_epochs)
             self._passed_epochs = count
 
     def observe(self, script_batches: float, progress: float, batches: int = 1) -> None:
-        """Call it after `batches` more. Two calls of the script tell how often it makes them."""
+        """Notes whether the script has stepped it in the last `batches`, to find period and total.
+
+        Two calls tell how often the script makes them. `script_batches` is the script's whole
+        length.
+        """
         steps, was_called = self._look()
         self._idle_batches += batches
         self._is_given_time |= was_called and not (steps or self.total)
-        is_timed = 0 < len(self._calls) < TIMED_CALLS or not self.total
-        if steps > 0 and is_timed and not self._is_given_time:
+        needs_period = 0 < len(self._calls) < TIMED_CALLS or not self.total
+        if steps > 0 and needs_period and not self._is_given_time:
             interval = self._idle_batches - self._early_calls
             if self.step_batches < interval < 2 * self.step_batches:  # the rest was read ahead
                 interval = self.step_batches
@@ -143,16 +176,19 @@ class FollowedSchedule:
 
     @property
     def _is_by_epochs(self) -> bool:
-        """Until it is seen to step within an epoch, it counts as stepping once in each."""
+        """Whether it steps once in each epoch, as is assumed until it steps within one."""
         return not (self.total or self._calls or self._is_given_time)
 
     def _look(self) -> tuple[int, bool]:
-        """Its steps since the last look, and whether it was called."""
-        seen, rates = self._seen, self._rates
-        self._seen, self._rates = self._count(), getattr(self._scheduler, "_last_lr", None)
+        """Returns its steps since the last look, and whether it was called since."""
+        seen = self._seen
+        rates = self._rates
+        self._seen = self._count()
+        self._rates = getattr(self._scheduler, "_last_lr", None)
         return self._seen - seen, rates is not self._rates
 
     def _set_total(self, total: float, progress: float) -> None:
+        """Sets an observed total. A scheduler that the script began to step late keeps its lag."""
         began_late = self._has_paused or self._calls[0] > MISSED_CALLS_MAX * self._period
         if began_late and not self.total:
             self._offset = self.origin + int(progress * total) - self._count()
@@ -161,6 +197,7 @@ class FollowedSchedule:
         self.total = min(total, self.steps_max + self._offset)
 
     def _note_pause(self) -> None:
+        """Notes that the script does not always step it, and warns if it has been moved here."""
         self._has_paused = True
         if self._was_moved:
             warn(
@@ -170,6 +207,7 @@ class FollowedSchedule:
             )
 
     def _move_to(self, count: int) -> None:
+        """Brings it to `count`. To go back, it loads an earlier state and steps on from there."""
         self._was_moved |= count != self._count()
         if count < self._count():
             self._load(self._last if self._last.steps <= count else self._built)
@@ -181,6 +219,7 @@ class FollowedSchedule:
         return step_count(self._scheduler) or 0
 
     def _advance(self, steps: int) -> None:
+        """Steps it `steps` times, without torch's warning that no optimizer step came first."""
         for _ in range(steps):
             if self._count():
                 self._scheduler.step()
@@ -190,10 +229,12 @@ class FollowedSchedule:
                 self._scheduler.step()
 
     def _save(self) -> _Saved:
+        """Returns a copy of its state and of the settings that it has made."""
         rates = rates_of(self._scheduler.optimizer.param_groups)
         return _Saved(self._count(), _copied(rates), _copied(self._scheduler.state_dict()))
 
     def _load(self, saved: _Saved) -> None:
+        """Restores what `_save` has returned."""
         self._scheduler.load_state_dict(_copied(saved.state))
         load_rates(self._scheduler.optimizer.param_groups, saved.rates)
 
@@ -208,6 +249,7 @@ class PlateauState:
         return [self.scheduler.state_dict(), rates_of(self.scheduler.optimizer.param_groups)]
 
     def load_state_dict(self, state: list[Any]) -> None:
+        """Restores the scheduler and its rates, unless it is at that step or a later one."""
         if state[0]["last_epoch"] > self.scheduler.last_epoch:  # the script may load a newer one
             self.scheduler.load_state_dict(state[0])
             load_rates(self.scheduler.optimizer.param_groups, state[1])
@@ -224,16 +266,19 @@ def step_count(scheduler: Any) -> int | None:
 def is_replayable(scheduler: Any) -> bool:
     """Whether its rates depend only on how often it has stepped."""
     arguments = inspect.signature(scheduler.step).parameters.values()
-    needs_value = any(each.default is each.empty and each.kind <= 1 for each in arguments)
+    needs_value = any(
+        argument.default is argument.empty and argument.kind <= 1 for argument in arguments
+    )
     return not (needs_value or hasattr(scheduler, "patience"))
 
 
 def rates_of(groups: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    return [{key: each[key] for key in SCHEDULED if key in each} for each in groups]
+    """Returns the entries of each parameter group that a scheduler may set."""
+    return [{key: group[key] for key in SCHEDULED if key in group} for group in groups]
 
 
 def load_rates(groups: Sequence[dict[str, Any]], rates: Sequence[Mapping[str, Any]]) -> None:
-    """Raises ValueError if the number of groups differs."""
+    """Writes what `rates_of` has returned. Raises ValueError if the number of groups differs."""
     for group, values in list(zip(groups, rates, strict=True)):
         for key, value in values.items():
             is_shared = isinstance(group[key], torch.Tensor)  # a compiled step refers to it
@@ -241,9 +286,9 @@ def load_rates(groups: Sequence[dict[str, Any]], rates: Sequence[Mapping[str, An
 
 
 def _copied(value: Any) -> Any:
-    """Not a deep copy: a scheduler may refer to a trainer or a model."""
+    """Copies dicts, lists and tensors. Not a deep copy: a scheduler may refer to a model."""
     if type(value) is dict:
-        return {key: _copied(each) for key, each in value.items()}
+        return {key: _copied(item) for key, item in value.items()}
     if type(value) is list:
-        return [_copied(each) for each in value]
+        return [_copied(item) for item in value]
     return value.clone() if isinstance(value, torch.Tensor) else value

@@ -4,6 +4,7 @@ The training thread only copies fragments, applies merged weights and reads smal
 else runs in the background, and the next `step` raises its errors.
 
 Calls go one way: `Session`, then its loop, the policy for the length, and the member of the run.
+The package's docstring defines these terms, and `shown_weights` those for the model's weights.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -29,34 +29,24 @@ from decodiloco.process.launch import Launch
 from decodiloco.session import at_exit, warn
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
-from decodiloco.session.data_order import DataSource, ResumableBatches, has_ranks
+from decodiloco.session.data_order import DataSource, ResumableBatches
 from decodiloco.session.ending import ScriptEnd, State, is_failure
 from decodiloco.session.epoch_loop import EpochLoop
-from decodiloco.session.evaluation import ShownWeights, ValidationResults
+from decodiloco.session.loader_passes import has_ranks
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.session.policy import OwnLength, SharedLength
+from decodiloco.session.session_clock import SessionClock
+from decodiloco.session.shown_weights import ShownWeights, evaluation_mode
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
 from decodiloco.session.step_loop import StepLoop
 from decodiloco.session.stepping import StepReporter, check_reason, pack_cursor
+from decodiloco.session.validation_results import ValidationResults
 from streams.codec import unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class SessionClock:
-    """The run's progress, for schedules, as of the newest merge in this learner's model.
-
-    `step` counts merges, `tokens` is what all learners had trained when that merge's round opened,
-    and `closing` is true when the run is about to end.
-    """
-
-    step: int
-    tokens: int
-    closing: bool
 
 
 Clock = SessionClock  # its released name
@@ -82,7 +72,7 @@ class Session:
         self.length = policy.length
         self._model = trained.module
         self._policy = policy
-        self._shared = policy if isinstance(policy, SharedLength) else None
+        self._shared = policy if isinstance(policy, SharedLength) else None  # if divided
         self._host = host
         self._member = policy.member
         self._loop = loop  # hands out batches or steps; None if the caller draws its own
@@ -91,11 +81,11 @@ class Session:
         self._reporter = StepReporter(trained, policy, host, self._results)
         self._weights = ShownWeights(trained, self._member)
         self._averages = AverageHorizon(trained)
-        stage_file, is_restart = self._weights.turns.stage_file, self._member.view.is_restart
-        self._best = LostBestWatch(trained.state, stage_file, is_restart)
-        self._hook: StepHook | None = None
-        self._report: Callable[[float], None] | None = None  # within `merged_weights`
-        self._end: ScriptEnd | None = None
+        stage_file = self._weights.turns.stage_file
+        self._best = LostBestWatch(trained.state, stage_file, self._member.view.is_restart)
+        self._hook: StepHook | None = None  # after `attach`
+        self._report: Callable[[float], None] | None = None  # records a loss; set while evaluating
+        self._end: ScriptEnd | None = None  # only with `_shared`
         shared_loop = loop if isinstance(loop, SharedLoop) else None
         if shared_loop is not None:
             shared_loop.on_resume = self.resume_training
@@ -191,7 +181,8 @@ class Session:
         Like `clock`, it is as of the newest merge in this model, and the same on every rank.
         """
         self._reporter.knows_settings = True
-        opened, changed = self._member.opened, self._member.view.changed
+        opened = self._member.opened
+        changed = self._member.view.changed
         return changed_settings(opened, changed) if changed else opened
 
     @property
@@ -317,17 +308,12 @@ class Session:
         if self._is_alone:
             return function(*args, **kwargs)
         self._finish_if_due()
-        modes = {module: module.training for module in self._model.modules()}
-        try:
-            self._model.eval()
-            with self.merged_weights() as report, torch.no_grad():
-                result = function(*args, **kwargs)
-                name = getattr(function, "__name__", "the evaluation")
-                if (value := self._results.read(result, name, self.finished)) is not None:
-                    report(value)
-        finally:
-            for module, mode in modes.items():
-                module.training = mode
+        with evaluation_mode(self._model), self.merged_weights() as report, torch.no_grad():
+            result = function(*args, **kwargs)
+            name = getattr(function, "__name__", "the evaluation")
+            value = self._results.read(result, name, self.finished)
+            if value is not None:
+                report(value)
         return result
 
     @contextmanager
@@ -428,14 +414,16 @@ class Session:
         self._finish_if_due()
         self.leave(self.leave_reason or "asked")
 
-    # What a trainer's driver asks. Scripts of 0.4 could call these too, so they keep their names.
+    # What a trainer's driver asks; `SharedLength` describes those that it answers. Scripts of 0.4
+    # could call these too, so they keep their names. A docstring would put them into the manual.
 
     @property
     def has_left_early(self) -> bool:
         return self._member.view.has_ended and not self.finished
 
     def resume_training(self, begins_epoch: bool = False) -> None:
-        # The learner gets its own weights back, and its averages what the others' steps add.
+        # Prepares the next batch or epoch: the learner gets its own weights back, and its averages
+        # what the others' steps add.
         if self.finished:
             self._weights.restore_averages()
         elif self._shared and self._end:
@@ -473,6 +461,7 @@ class Session:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        """Leaves the run. A loop that has trained, and not failed, calls `finish` first."""
         if self._shared:
             self._shared.stages.note_error(error)
         if isinstance(error, Exception) and not self._member.view.has_ended:
@@ -483,6 +472,7 @@ class Session:
         self.leave(self.leave_reason or "asked")
 
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
+        """Raises UsageError if `step` or `record` is not allowed now, or has a bad argument."""
         if self._member.view.has_ended:
             raise UsageError("this session has ended; stop when `session.finished`, or rejoin")
         if self._report is not None:
@@ -493,6 +483,7 @@ class Session:
             check_reason(leave)
 
     def _report_loss(self, value: float) -> None:
+        """Records the result of an evaluation of the merged or the final weights."""
         loss = self._results.sign * float(value)
         self._best.note(loss)
         if not self.finished:
@@ -506,10 +497,12 @@ class Session:
             )
 
     def _stay(self) -> None:
+        """Keeps the learner in the run after its end, until its last evaluation or its exit."""
         at_exit.register(self._on_exit)
         self._reporter.stays = True
 
     def _on_exit(self, error: BaseException | None) -> None:
+        """Ends the session as the process exits, and marks whether the final weights were kept."""
         if self._end and self._loop and error is None:
             with suppress(SystemExit):  # it is exiting already
                 self._end_trial()
@@ -520,6 +513,7 @@ class Session:
         self._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
+        """Reports a checked step from the learner's own weights, and ends the script if due."""
         if self._loop is not None:
             cursor = self._loop.end_step(tokens, cursor)
         self._weights.hide(has_stepped=True)
@@ -535,27 +529,31 @@ class Session:
             self._finish_if_due()
 
     def _counting_loop(self, call: str) -> SharedLoop | AloneLoop:
+        """Returns the loop that counts the script's steps. Raises UsageError without one."""
         if self._loop is None:
             raise UsageError(f"session.{call}: pass `epochs` or `steps` to decodiloco.join")
         return self._loop
 
     def _through(self, items: Iterator[T]) -> Iterator[T]:
+        """Yields the epochs or steps of the script's loop, and then ends its training."""
         yield from self._end.through(items) if self._end else items
         self._end_trial()
         self._exit_if_preempted()
 
     def _finish_if_due(self) -> None:
+        """Calls `finish` if the script has made its last step or left its loop."""
         if self._end and self._report is None and self._end.is_due:
             self.finish()
 
     def _on_finished(self) -> None:
+        """Notes that the model holds the final weights."""
         if self._end:
             self._end.on_finished()
         else:
             self._weights.finish(may_train=False)
 
     def _exit_if_preempted(self) -> None:
-        """Also for a script with a handler of its own, if that has no further step to leave at."""
+        """Leaves and exits after SIGTERM, unless the script's own handler has a step left."""
         if self._shared and self._end and self.leave_reason == "preempted":
             is_ours = self._shared.stages.handles_sigterm or self._end.state is State.PARTED
             if is_ours and not self._member.view.has_ended:
@@ -571,6 +569,7 @@ class Session:
             raise SystemExit(0)
 
     def _report_step(self, done: MicroBatches) -> None:
+        """Reports a step of the attached optimizer, with the micro-batches recorded for it."""
         try:
             self._step(done.tokens, done.loss, done.cursor, done.leave)
         finally:
@@ -578,10 +577,11 @@ class Session:
                 self._detach()
 
     def _detach(self) -> None:
+        """Removes the hooks of `attach`."""
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
 
 
 def _ignore(loss: float) -> None:
-    pass
+    """Stands in for `_report_loss` where a loss is not recorded."""

@@ -2,6 +2,8 @@
 
 A turn is a POSIX lock on one byte of a file: it ends with its process, and no worker of a loader
 inherits it. Only a learner's first rank takes turns; the others wait for it in their collectives.
+
+One learner of a folder is the *main* one, and the others are its *siblings*.
 """
 
 from __future__ import annotations
@@ -20,11 +22,16 @@ from decodiloco.session import warn
 LAST_LINES_SECONDS_MAX = 300.0  # for another script of this machine to end; then: a warning
 SAVE_SECONDS_MAX = 10.0  # for another script of this machine to save; then: both go on
 TURN_POLL_SECONDS = 0.01  # for a turn at the script's files; then: another look
-LAST_LINES, AFTER_EVALUATION = 0, 1
+# The two turns, each as the byte that it locks.
+LAST_LINES = 0  # for what a script does after its training, until it exits
+AFTER_EVALUATION = 1  # for saving the evaluated weights, until training goes on
 
 
 class FileTurns:
-    """The main learner has LAST_LINES from its join on, so the others find what it has saved."""
+    """Takes and ends this learner's turns. Without a launcher's folder, both do nothing.
+
+    The main learner has LAST_LINES from its join on, so the others find what it has saved.
+    """
 
     def __init__(self) -> None:
         launch = Launch.read()
@@ -34,12 +41,14 @@ class FileTurns:
         path = Path(launch.stage_file).parent / "turns.lock"
         # A script in a container may not have the launcher's folder.
         has_turns = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
+        # The launcher's, if this process takes turns.
         self.stage_file = launch.stage_file if has_turns else ""
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if has_turns else None
         if self.is_main:
             self.take(LAST_LINES)
 
     def take(self, turn: int) -> None:
+        """Waits for a turn. After a time limit it goes on without it."""
         if turn == AFTER_EVALUATION and self.is_guarded:
             return
         seconds = LAST_LINES_SECONDS_MAX if turn == LAST_LINES else SAVE_SECONDS_MAX
@@ -58,8 +67,10 @@ class FileTurns:
             )
 
     def end(self, turn: int) -> None:
+        """Gives up a turn, if this process has it."""
         self._lock(fcntl.LOCK_UN, turn)
 
     def _lock(self, command: int, turn: int) -> None:
+        """Applies a `lockf` command to the byte of a turn."""
         if self._file is not None:
             fcntl.lockf(self._file, command, 1, turn)

@@ -1,4 +1,8 @@
-"""Tells the launcher how far a script has come, and notices the signals that it gets."""
+"""Tells the launcher how far a script has come, and notices the signals that it gets.
+
+Each stage is *marked* by a word in the launcher's stage file. From those words the launcher decides
+whether to restart a script that has exited.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +21,18 @@ from streams.errors import RunForked, UsageError
 
 
 class ScriptStages:
-    """Its constructor marks the join."""
+    """The stages and signals of one session. Its constructor marks the join."""
 
     def __init__(self, member: Member, device: torch.device) -> None:
         self.launch = Launch.read()
-        self.has_sigterm = False  # the next step leaves
+        self.has_sigterm = False  # whether our handler has got SIGTERM; the next step then leaves
         self._member = member
-        self._signals: list[int] = []  # that the script's own handlers have got
+        self._signals: list[int] = []  # those that the script's own handlers have got
         self._has_marked_end = False  # the launcher counts ranks, and a session may leave twice
         self.launch.mark("joined", _identity_of(device))
         # Otherwise the script has a handler, or is left without one.
         self.handles_sigterm = not member.view.is_finished and handle_sigterm(self._on_sigterm)
-        self._handler = signal.getsignal(signal.SIGTERM)
+        self._handler = signal.getsignal(signal.SIGTERM)  # to notice if the script replaces it
 
     @property
     def was_signalled(self) -> bool:
@@ -36,7 +40,10 @@ class ScriptStages:
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """Enter it with the loop: a script that stops after a signal does not end the run."""
+        """Records the signals that the script's own handlers get within this block.
+
+        Enter it with the loop: a script that stops after a signal does not end the run.
+        """
         is_ours = self.handles_sigterm and signal.getsignal(signal.SIGTERM) is self._handler
         numbers = [x for x in WATCHED_SIGNALS if x != signal.SIGTERM or not is_ours]
         with watching_signals(numbers) as self._signals:
@@ -44,6 +51,7 @@ class ScriptStages:
 
     @contextmanager
     def following_forks(self) -> Iterator[None]:
+        """Under a launcher, turns RunForked into an exit, so that the next start joins the fork."""
         try:
             yield
         except RunForked:
@@ -53,12 +61,14 @@ class ScriptStages:
             raise SystemExit("the host has moved to a fork; the next start joins it") from None
 
     def note_step(self, steps: int) -> None:
+        """Marks the first step, and the H-th, from which on the script counts as steady."""
         if steps == 1:
             self.launch.mark("stepped")
         if steps == self._member.opened.inner_steps:
             self.launch.mark("steady")
 
     def note_leave(self, reason: LeaveReason) -> None:
+        """Marks a preemption, and that the learner has left."""
         if reason == "preempted":
             self.launch.mark("preempted")
         if not self._has_marked_end:
@@ -66,19 +76,26 @@ class ScriptStages:
             self.launch.mark("left")
 
     def note_error(self, error: BaseException | None) -> None:
-        """A restart helps neither after a usage error nor when the user has quit the debugger."""
+        """Marks an exception after which the launcher must not restart the script.
+
+        A restart helps neither after a usage error nor when the user has quit the debugger.
+        """
         if isinstance(error, UsageError | BdbQuit):
             self.launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
 
     def _on_sigterm(self) -> None:
+        """Has the next step leave the run, or exits at once if the session has ended."""
         if self._member.view.has_ended:
             raise SystemExit(128 + signal.SIGTERM)
         self.has_sigterm = True
 
 
 def _identity_of(device: torch.device) -> str:
-    """The same word in all processes on one GPU; empty if that cannot be told."""
+    """Returns a word that is the same in all processes on one GPU; empty if that cannot be told."""
     ask = getattr(getattr(torch, device.type, None), "get_device_properties", None)
-    if not ask or not hasattr(gpu := ask(device), "uuid") or "MIG" in gpu.name:
+    if not ask:
+        return ""
+    gpu = ask(device)
+    if not hasattr(gpu, "uuid") or "MIG" in gpu.name:
         return ""  # the instances of a divided GPU may have its UUID
     return f"{gpu.uuid}/{getattr(gpu, 'pci_bus_id', '')}"  # some of AMD's have no UUID of their own

@@ -1,4 +1,4 @@
-"""A learner's throughput, and what a step of the script would take on its machine alone."""
+"""Measures a learner's throughput, and how the time of its steps grows with their rows."""
 
 from __future__ import annotations
 
@@ -24,27 +24,29 @@ class TimedStep(NamedTuple):
 
 
 class StepTimes:
-    """It reads no clock, so all ranks of a learner have the same figures."""
+    """The speed of the last steps. It reads no clock, so all ranks have the same figures."""
 
     def __init__(self) -> None:
         self.speed = 0.0  # tokens per second; 0 at first
         self.steps_per_second = 0.0  # the most so far, so that a limit based on it never falls
         self._steps: deque[TimedStep] = deque(maxlen=SPEED_STEPS)
-        self._seen_rows: set[int] = set()
+        self._seen_rows: set[int] = set()  # the batch sizes so far
 
     def forget(self) -> None:
+        """Drops the measured steps, so that the speed is measured anew."""
         self.speed = 0.0
         self._steps.clear()
 
     def note(self, step: TimedStep) -> None:
+        """Adds a step and updates the speed, leaving out a few long pauses."""
         if step.rows not in self._seen_rows:  # a new shape may compile
             self._seen_rows.add(step.rows)
             return
         self._steps.append(step)
         if len(self._steps) < TIMED_STEPS:
             return
-        longest = PAUSE_STEPS * median(each.seconds for each in self._steps)
-        counted = [each for each in self._steps if each.seconds <= longest]
+        longest = PAUSE_STEPS * median(timed.seconds for timed in self._steps)
+        counted = [timed for timed in self._steps if timed.seconds <= longest]
         if len(self._steps) - len(counted) > PAUSES_MAX:
             counted = [*self._steps]
         _, tokens, seconds = map(sum, zip(*counted, strict=True))
@@ -65,15 +67,17 @@ class SizeProbe:
         self.rows = rows
         self.speedup = 0.0  # the time of a larger step over that of a usual one; 0 until known
         self._seconds: dict[int, list[float]] = defaultdict(list)  # by rows
-        self._losses: dict[int, list[float]] = defaultdict(list)
+        self._losses: dict[int, list[float]] = defaultdict(list)  # by rows
         self._steps = 0
 
     @property
     def is_running(self) -> bool:
+        """Whether it still needs steps."""
         return not self.speedup and self._steps < self.STEPS_MAX
 
     @property
     def wants_double(self) -> bool:
+        """Whether the next batch should have twice the rows."""
         return self._steps in self.DOUBLED
 
     @property
@@ -81,13 +85,16 @@ class SizeProbe:
         """Whether the loss doubled as the rows did."""
         if not self.speedup:
             return False
-        few, many = self._losses[self.rows], self._losses[2 * self.rows]
+        few = self._losses[self.rows]
+        many = self._losses[2 * self.rows]
         return 0 < max(few) < min(many) and 1.6 < fmean(many) / fmean(few) < 2.4
 
     def note(self, step: TimedStep, loss: float) -> None:
+        """Adds a step, and sets `speedup` once enough steps of both sizes are timed."""
         self._steps += 1
         self._losses[step.rows].append(loss)
         self._seconds[step.rows].append(step.seconds * step.rows / max(1, step.tokens))
-        few, many = self._seconds[self.rows][1:], self._seconds[2 * self.rows][1:]
+        few = self._seconds[self.rows][1:]
+        many = self._seconds[2 * self.rows][1:]
         if min(len(few), len(many)) >= TIMED_STEPS:
             self.speedup = min(many) / max(min(few), 1e-12)  # noise only adds time

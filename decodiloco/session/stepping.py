@@ -1,4 +1,8 @@
-"""Turns a step of the training loop into a report to the run."""
+"""Turns a step of the training loop into a `StepReport`, and hands it to the run's member.
+
+Within that call the learner copies fragments for deltas and applies merged weights. The run may
+then *hold* the learner: make it wait, because further steps would be wasted.
+"""
 
 from __future__ import annotations
 
@@ -14,24 +18,26 @@ from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.signals import watching_signals
 from decodiloco.session.alone import AloneMember
 from decodiloco.session.check.trial import Trial
-from decodiloco.session.evaluation import ValidationResults
 from decodiloco.session.outside import OutsideWatch
 from decodiloco.session.policy import OwnLength, SharedLength
+from decodiloco.session.validation_results import ValidationResults
 from streams.codec import pack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 
 class StepReporter:
-    """Adds what the session has measured, and waits where further steps would be wasted."""
+    """Reports each step with what the session has measured, and waits while the learner is held."""
 
     def __init__(
         self, trained: UserModel, policy: OwnLength, host: Host, results: ValidationResults
     ) -> None:
-        self.stays = False  # in the run after its end, to evaluate the final model
-        self.has_paused = False  # for an evaluation or a new epoch, since the last step
-        self.knows_settings = policy.scales_rates  # or the loop reads them, or was told to
-        self.trial: Trial | None = None
+        self.stays = False  # whether to stay in the run after its end, to evaluate the final model
+        self.has_paused = False  # whether an evaluation or a new epoch came since the last step
+        # Whether a changed learning rate needs no warning: the session applies it, the loop reads
+        # the settings, or it has been warned.
+        self.knows_settings = policy.scales_rates
+        self.trial: Trial | None = None  # under `up --check`
         self._trained = trained
         self._policy = policy
         self._member = policy.member
@@ -40,6 +46,7 @@ class StepReporter:
         self._losses = LossReader()
         self._rate = InnerRate(trained.optimizers)
         self._numbers: list[float] = []  # of the registered state, after the last pause
+        # Searches for state that a restart would lose.
         self._watch: OutsideWatch | Trial | None = None
         if isinstance(policy, SharedLength) and policy.stages.launch.check:
             self._watch = self.trial = Trial(trained, policy)
@@ -47,7 +54,7 @@ class StepReporter:
             self._watch = OutsideWatch(trained)
 
     def report(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
-        """Returns when the loop may train on, or the model is the final one."""
+        """Reports one step. Returns when the loop may train on, or the model is the final one."""
         policy = self._policy
         factor = policy.rate_factor()
         report = StepReport(
@@ -72,6 +79,7 @@ class StepReporter:
             self._watch.after_step()
 
     def _report_shared(self, policy: SharedLength, report: StepReport) -> None:
+        """Reports a step of a script whose length is divided, and moves its clock on."""
         tokens, work = policy.begin_report(report.tokens)
         leave = "preempted" if policy.stages.has_sigterm else report.leave
         pace = round(policy.report.times.steps_per_second)
@@ -85,6 +93,7 @@ class StepReporter:
         policy.end_report(report.loss)
 
     def _hold(self) -> None:
+        """Waits while the run holds this learner, and tells the member of any signal."""
         if self._member.view.is_held:
             with watching_signals() as signals:
                 while self._member.view.is_held:
@@ -99,6 +108,7 @@ class StepReporter:
         return self._numbers != before
 
     def _warn_of_unread_rate(self) -> None:
+        """Warns once if the run's rate or schedule was changed, and this loop would not notice."""
         changed = () if self.knows_settings else self._member.view.changed
         if any(key in ("training.lr", *SCHEDULE_KEYS) for key, _ in changed):
             self.knows_settings = True

@@ -19,16 +19,19 @@ from streams.errors import UsageError
 
 
 class Stripe(NamedTuple):
-    """What a learner takes now. With `rows` of 0, a place is a whole batch; otherwise a row."""
+    """The places that a learner takes now. With `rows` of 0, a place is a batch; else a row."""
 
     low: float
     high: float
-    rows: int
-    run_passes: float
+    rows: int  # of its next batch
+    run_passes: float  # the passes over the data that the run's tokens amount to
 
 
 class StripeSource(NamedTuple):
-    """A learner that is over `slack_steps` behind the run skips what the others have taken."""
+    """What `StripedBatches` must know of script and run.
+
+    A learner that is over `slack_steps` behind the run skips what the others have taken.
+    """
 
     length: ScriptLength
     stripe: Callable[[], Stripe]
@@ -38,17 +41,22 @@ class StripeSource(NamedTuple):
 
 
 class StripedBatches(ResumableBatches):
-    """Its cursor counts the places that it has passed, so it holds for any part of the batch."""
+    """Yields the batches of this learner's stripe, without end.
+
+    Its cursor counts the places that it has passed, so it holds for any part of the batch.
+    """
 
     def __init__(self, data: DataSource, slot: int, cursor: Any, source: StripeSource) -> None:
-        length, self._source = source.length, source
-        self._rows = length.batch.rows
+        length = source.length
+        self._source = source
+        self._rows = length.batch.rows  # of the script's batch; 0 if they are not divided
         super().__init__(data, slot, cursor)
         batches = (length.pass_batches and len(self.loader)) or ENDLESS_BATCHES
-        self._places = length.pass_rows if self._rows else batches // source.repeats
-        self._slack = source.slack_steps * length.step_batches * (self._rows or 1)
-        self._ahead: deque[tuple[DataCursor, int]] = deque()  # with rows; workers read ahead
-        self._chosen: list[int] = []  # rows that fill no batch wait for the next pass
+        self._places = length.pass_rows if self._rows else batches // source.repeats  # in one pass
+        self._slack = source.slack_steps * length.step_batches * (self._rows or 1)  # in places
+        # Cursor and rows of each batch that is chosen but not handed out, since workers read ahead.
+        self._ahead: deque[tuple[DataCursor, int]] = deque()
+        self._chosen: list[int] = []  # the next batch's indices; too few wait for the next pass
         self._endless = self._read(slack=0 if cursor is None else self._slack)
 
     def __next__(self) -> Any:
@@ -58,33 +66,47 @@ class StripedBatches(ResumableBatches):
         return self._passes.ranks if self._rows else self._passes.samples_per_batch
 
     def _read(self, slack: float | None) -> Iterator[Any]:
-        passes, first, order, drawn = self.passes, self._at.batches, self._passes.order, 0
+        """Yields the loaded batches from the cursor on, and moves the cursor with each.
+
+        It begins at the run's place instead if that is more than `slack` places ahead.
+        """
+        passes = self.passes
+        first = self._at.batches  # the place in that pass to begin at
+        order = self._passes.order
+        drawn = 0  # passes whose order has been drawn
         # A sampler may shuffle in place, or keep a generator. Then each pass depends on all before.
         has_state = [*islice(order(0), 2)] != [*islice(order(0), 2)]
         while True:
-            passes, first = divmod(
-                self._caught_up(passes * self._places + first, slack), self._places
-            )
-            for missed in range(drawn, passes) if has_state else ():
-                deque(order(missed), maxlen=0)
+            place = self._caught_up(passes * self._places + first, slack)
+            passes, first = divmod(place, self._places)
+            if has_state:
+                for missed in range(drawn, passes):
+                    deque(order(missed), maxlen=0)  # draws the order, and drops it
             for batch in self._passes.choose(self._indices(order(passes), passes, first)):
                 self._at, rows = self._ahead.popleft()
                 if self._rows:
                     self._source.on_rows(rows)
                 yield from [batch] * self._source.repeats
-            passes, drawn, first, slack = passes + 1, passes + 1, 0, None
+            passes += 1
+            drawn = passes
+            first = 0
+            slack = None
 
     def _indices(self, order: Iterator[list[int]], passes: int, first: int) -> Iterator[list[int]]:
+        """Yields the sample indices of this learner's batches in a pass, from place `first` on."""
         batches = islice(order, 0, None, self._source.repeats)
         block = 1 if self._rows else self._passes.block
         places = ([row] for batch in batches for row in batch) if self._rows else batches
-        stripe, start, place = self._source.stripe(), passes * self._places, -1
+        stripe = self._source.stripe()
+        start = passes * self._places
+        place = -1
         for place, rows in enumerate(places):
             if place >= first and is_in_stripe((start + place) // block, stripe.low, stripe.high):
                 self._chosen += rows
                 if len(self._chosen) >= stripe.rows:
                     yield self._take(passes, place)
-                    stripe, first = self._source.stripe(), self._caught_up(start + place) - start
+                    stripe = self._source.stripe()
+                    first = self._caught_up(start + place) - start
         if place < 0:
             raise UsageError(f"pass {passes + 1} over the data has no batch")
         is_alone = stripe[:3] == (0, 1, self._rows)
@@ -92,12 +114,18 @@ class StripedBatches(ResumableBatches):
             yield self._take(passes, place)  # the script's own short batch
 
     def _take(self, passes: int, place: int) -> list[int]:
-        rows, self._chosen = self._chosen, []
+        """Returns the chosen indices as a batch, and queues the cursor after its last `place`."""
+        rows = self._chosen
+        self._chosen = []
         self._ahead.append((self._at._replace(passes=passes, batches=place + 1), len(rows)))
         return rows
 
     def _caught_up(self, place: int, slack: float | None = None) -> int:
-        """Counts over all passes. The more others train, the less certain is the run's place."""
+        """Returns the run's place if it is over `slack` ahead of `place`, and otherwise `place`.
+
+        Both count over all passes. The default slack grows as the stripe narrows: the more others
+        train, the less certain is the run's place.
+        """
         low, high, _, run_passes = self._source.stripe()
         reached = round(run_passes * self._places)
         slack = self._slack / (high - low) if slack is None else slack

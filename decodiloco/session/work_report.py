@@ -22,26 +22,32 @@ class WorkReport:
     def __init__(
         self, length: ScriptLength, optimizers: Sequence[Any], shares_device: bool
     ) -> None:
-        self.probe: SizeProbe | None = None
+        self.probe: SizeProbe | None = None  # only in the learner that begins the run
         self.epoch = 0  # of a plain loop; its step does not tell it if epochs are cut short
-        self.draws_batches = False  # then two learners may draw the same ones
+        # Whether the loop draws its own, so that two learners may draw the same.
+        self.draws_batches = False
         self.batch_checksum = 0  # of the first ones, if `up --check` has found them
         self._length = length
-        self._shares_device = shares_device
+        self._shares_device = shares_device  # with another learner, which lowers its speed
         self.times = StepTimes()
         self._first_losses: list[float] = []
         self._rate = InnerRate(optimizers)
-        self._section = 0
-        self._rates: list[float] = []  # the lowest and the highest in that section
+        self._section = 0  # the current one of RATE_SECTIONS equal parts of the run
+        self._rates: list[float] = []  # the lowest and the highest learning rate in that section
 
     def note_rate(self, progress: float, is_placed: bool) -> None:
-        """A scheduler that is not placed yet counts for section 0, which is not compared."""
+        """Widens the range of learning rates of the current section by this step's.
+
+        A scheduler that is not placed at the run's step yet counts for section 0, which is not
+        compared.
+        """
         section = int(progress * RATE_SECTIONS) if is_placed else 0
         rates = [self._rate.current, *(self._rates if section == self._section else ())]
         self._section = section
         self._rates = [min(rates), max(rates)]
 
     def note_step(self, step: TimedStep, loss: float) -> None:
+        """Notes a step's time and loss, and warns if SGD's loss seems to be a sum over rows."""
         self.times.note(step)
         self._first_losses = [*self._first_losses, loss][:FIRST_STEPS]
         if not (self.probe and self.probe.is_running):
@@ -55,6 +61,7 @@ class WorkReport:
             )
 
     def work(self, part: BatchPart, step: int, end_tokens: int | None) -> ScriptWork:
+        """Returns the figures to report with the script's `step`, for a run of `end_tokens`."""
         speedup = self.probe.speedup if self.probe else 0.0
         speed = self.times.speed
         # Otherwise the script alone would have a throughput that this learner has not seen.

@@ -248,7 +248,7 @@ def finish_script(device):
         for _ in session.steps():
             step(optimizer)
             session.step(loss=1.0)
-        copies = [each for each in sim_log().waits if "session.evaluation" in each]
+        copies = [each for each in sim_log().waits if "session.shown_weights" in each]
         final = [each.detach().cpu() for each in model.parameters()]
         step(optimizer)  # as on a batch that was read ahead
         session.step(loss=1.0)

@@ -22,9 +22,9 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.open_run import append_opening
 from decodiloco.process import kernel_loading
 from decodiloco.process.launch import Launch
-from decodiloco.session.join import join_script
 from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.session.outside import OutsideWatch
+from decodiloco.session.run_entry import join_script
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from replay.world import ports
@@ -81,7 +81,7 @@ class VirtualRun:
                 module = import_module(f"decodiloco.{name}")
                 patch.setattr(module, "join_script", self._join)
                 patch.setattr(module, "is_alone", lambda _: False)
-            patch.setattr(module, "ensure_run", self._create)
+            patch.setattr("decodiloco.session.run_entry.ensure_run", self._create)
             # These are for a process with one learner.
             patch.setattr("decodiloco.session.stages.handle_sigterm", lambda _: False)
             for name in ("stages", "stepping", "ending"):

@@ -1,4 +1,4 @@
-"""Runs the searches during a script's first steps."""
+"""Runs the searches of `up --check` during a script's first steps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ CHECKED_STEPS = 64
 
 
 class Trial:
-    """The session ends the script once it `is_over`."""
+    """A trial run of `CHECKED_STEPS` steps. The session ends the script once it `is_over`."""
 
     def __init__(self, trained: UserModel, policy: SharedLength) -> None:
         self._policy = policy
@@ -23,6 +23,7 @@ class Trial:
         return self._policy.steps >= CHECKED_STEPS
 
     def after_step(self) -> None:
+        """Runs both searches, and puts the checksum of the first batches into the work report."""
         self._heap.after_step()
         self._variables.after_step()
         self._policy.report.batch_checksum = self._variables.batch_checksum

@@ -6,10 +6,10 @@ import pytest
 
 from decodiloco.learner.checkpoint.registered import RegisteredState
 from decodiloco.session.averages import AverageHorizon
-from decodiloco.session.data_order import LoaderPasses
-from decodiloco.session.evaluation import ShownWeights
 from decodiloco.session.handed_loader import EpochBatches, LoaderProxy
+from decodiloco.session.loader_passes import LoaderPasses
 from decodiloco.session.schedules import FollowedSchedule
+from decodiloco.session.shown_weights import ShownWeights
 from tests.scripts.generated.comparison import compare
 from tests.scripts.generated.parts import MISTAKES, Recipe
 from tests.support.cases import sampled

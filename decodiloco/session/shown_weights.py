@@ -1,12 +1,14 @@
-"""Which weights a script's model holds, so that it saves those that it has evaluated.
+"""Tracks which weights a script's model holds, so that it saves those that it has evaluated.
 
-Where the session hands out batches or steps, the merged weights stay after an evaluation until
-training goes on. After the run's end, the model holds the final weights.
+A model usually holds the learner's *own* weights. For an evaluation, the merged weights are *shown*
+in their place, and later *hidden* again. Where the session hands out batches or steps, they stay
+until training goes on. The script may also have *loaded* weights, such as its best ones, which must
+not be lost. After the run's end, the model holds the *final* weights.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -23,26 +25,29 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.session import warn
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
 
-LOSS_KEYS = ("val_loss", "eval_loss", "val", "loss")
-SCORE_KEYS = ("score", "accuracy", "val_acc", "acc", "acc1")
-STALE_STEPS_MIN, STALE_SHARE_MAX = 16, 0.25  # of steps whose gradient is at the merged weights
-EARLY_PROGRESS = 0.1  # from a later start, a true loss may only rise
-RISING_EVALUATIONS, SERIES_MAX, TRAINING_GAIN_MIN = 3, 64, 0.05
+# A stale step takes its gradient at the merged weights. So many are tolerated, plus this fraction.
+STALE_STEPS_MIN = 16
+STALE_FRACTION_MAX = 0.25
 
 
 class ShownWeights:
-    """Every rank must make the same calls."""
+    """Swaps a model between own, merged and final weights. Every rank must make the same calls."""
 
     def __init__(self, trained: UserModel, member: Member) -> None:
-        self.turns = FileTurns()
-        self._trained, self._member = trained, member
-        self._is_shown = False
+        self.turns = FileTurns()  # at the script's files, with the other learners of this machine
+        self._trained = trained
+        self._member = member
+        self._is_shown = False  # whether the model holds the merged weights
         self._marked: list[object] = []  # fingerprints, as the script got the weights
         self._copies: Pairs = []  # live tensors and their values, if the script may train them
-        self._own: Pairs = []  # see `set_aside`
-        self._writes: list[int] = []  # torch's count for each parameter, as the script got them
-        self._writes_between_steps = False  # after the last step, too, as when it clamps them
-        self._steps = self._stale_steps = 0
+        self._own: Pairs = []  # the parameters and their values when the script left its loop
+        # Torch's count of writes to each parameter, as the script got them.
+        self._writes: list[int] = []
+        # Whether the script writes all parameters between its steps, as when it clamps them; then
+        # such a write after the last step is no load either.
+        self._writes_between_steps = False
+        self._steps = 0
+        self._stale_steps = 0  # those of them that were made from the merged weights
 
     @property
     def are_loaded(self) -> bool:
@@ -61,13 +66,17 @@ class ShownWeights:
         return any(old.data_ptr() != new.data_ptr() for (old, _), new in pairs)
 
     def mark(self, is_training: bool = False) -> None:
-        """From here on, a write to all parameters is a load, unless the script `is_training`."""
+        """Notes the parameters' counts of writes, so that a later write to all shows as a load.
+
+        If the script `is_training`, writes are expected, and the counts are forgotten instead.
+        """
         if is_training and self._writes:
             self._writes_between_steps = self._are_overwritten
         parameters = () if is_training else self._trained.state.trained
-        self._writes = [each._version for each in parameters]
+        self._writes = [parameter._version for parameter in parameters]
 
     def show(self) -> None:
+        """Puts the merged weights into the model, unless it has them already."""
         self.turns.end(AFTER_EVALUATION)
         if not self._is_shown:
             self._own = []
@@ -75,14 +84,17 @@ class ShownWeights:
             self._is_shown = True
 
     def set_aside(self) -> None:
-        """When the loop is left: keeps its work for the last merge, in case the script loads."""
+        """Copies the weights for the last merge when the loop is left, in case the script loads."""
         if not self.are_loaded:
             self.mark()
             self._own = _copies_of(self._parameters())
 
     @contextmanager
     def own(self) -> Iterator[None]:
-        """For the last merges. Weights that the script has loaded come back afterwards."""
+        """In this block the model holds the learner's own weights, for the last merges.
+
+        Weights that the script has loaded come back afterwards.
+        """
         statistics = running_statistics(self._trained.module).values()
         loaded = _copies_of([*self._parameters(), *statistics]) if self.are_loaded else []
         if loaded and not (self._own or self._is_shown):
@@ -99,12 +111,17 @@ class ShownWeights:
         _write(loaded)
 
     def keep(self, has_batch: bool) -> None:
-        """Until `hide`. A loop that `has_batch` makes its next step from the merged weights."""
-        if has_batch and self._stale_steps > STALE_STEPS_MIN + STALE_SHARE_MAX * self._steps:
+        """Leaves the merged weights in the model after an evaluation, until `hide`.
+
+        A loop that `has_batch` makes its next step from them; `hide` moves that to its own weights.
+        """
+        is_too_frequent = self._stale_steps > STALE_STEPS_MIN + STALE_FRACTION_MAX * self._steps
+        if has_batch and is_too_frequent:
             warn("evaluations are too frequent for saving their weights; evaluate after the step")
             self.hide()
             return
-        self._marked = [*map(fingerprint, parameters := self._parameters())]
+        parameters = self._parameters()
+        self._marked = [*map(fingerprint, parameters)]
         self._copies = _copies_of(parameters if has_batch else [])
         self.mark(is_training=has_batch)
 
@@ -132,23 +149,25 @@ class ShownWeights:
             )
 
     def changed(self) -> list[torch.Tensor]:
-        """The parameters that are no longer as the script got them."""
+        """Returns the parameters whose values differ from those at the last `keep` or `finish`."""
         marked = zip(self._parameters() if self._marked else (), self._marked, strict=False)
-        return [each for each, mark in marked if fingerprint(each) != mark]
+        return [parameter for parameter, mark in marked if fingerprint(parameter) != mark]
 
     def finish(self, may_train: bool, is_lazy: bool = False) -> None:
-        """When the model has the final weights. A loop `may_train` on batches read ahead.
+        """Remembers the final weights, which the model holds now, and waits for the turn to save.
 
-        Each replica holds a whole copy for that. With `is_lazy`, for a loop that has shown no
-        sign of it, the weights are copied only when another step comes.
+        A loop that `may_train` on batches read ahead needs a whole copy for `restore_final`, on
+        each replica. With `is_lazy`, for a loop that has shown no sign of reading ahead, the
+        parameters are copied only when another step comes.
         """
 
         def copy_weights(*_: object) -> None:
-            if len(self._copies) == len(others):
+            if len(self._copies) == len(others):  # the parameters are not copied yet
                 self._copies += _copies_of(self._parameters())
 
         self._marked = [*map(fingerprint, self._parameters())]
-        self._copies = _copies_of(others := self._statistics() if may_train else [])
+        others = self._statistics() if may_train else []
+        self._copies = _copies_of(others)
         if may_train and is_lazy:
             untraced: Any = torch.compiler.disable
             for optimizer in self._trained.optimizers:
@@ -164,29 +183,49 @@ class ShownWeights:
             live.data.copy_(values)
 
     def restore_averages(self) -> None:
-        """A loop updates them once more after its last step. Loaded weights keep their own."""
+        """Undoes the update that a loop gives its averages after its last step.
+
+        If the script has loaded weights since, those keep their own averages.
+        """
         if not self.changed():
             self.restore_final()
 
     @property
     def _are_overwritten(self) -> bool:
+        """Whether every parameter was written to since `mark`."""
         counts = zip(self._trained.state.trained, self._writes, strict=False)
-        return bool(self._writes) and all(each._version != old for each, old in counts)
+        return bool(self._writes) and all(parameter._version != old for parameter, old in counts)
 
     def _statistics(self) -> list[torch.Tensor]:
+        """Returns the model's running statistics and the averages in the script's `state`."""
         others = running_statistics(self._trained.module) | self._trained.state.averages()
         return [*others.values()]
 
     def _parameters(self) -> list[torch.Tensor]:
+        """Returns this rank's shard of each trained parameter."""
         reshard(self._trained.module)
         return [*map(local_tensor, self._trained.state.trained)]
 
 
+@contextmanager
+def evaluation_mode(model: torch.nn.Module) -> Iterator[None]:
+    """In this block the model is in evaluation mode. Then each module gets its own mode back."""
+    modes = {module: module.training for module in model.modules()}
+    try:
+        model.eval()
+        yield
+    finally:
+        for module, mode in modes.items():
+            module.training = mode
+
+
 def _copies_of(tensors: list[torch.Tensor]) -> Pairs:
-    return [(each, each.to("cpu", copy=True)) for each in tensors]
+    """Pairs each tensor with a copy of its values on the CPU."""
+    return [(tensor, tensor.to("cpu", copy=True)) for tensor in tensors]
 
 
 def _write(pairs: Pairs) -> None:
+    """Writes the saved values of each pair back into its live tensor."""
     for live, values in pairs:
         live.copy_(values)
 
@@ -196,49 +235,3 @@ def _take_back(live: torch.Tensor, old: torch.Tensor) -> torch.Tensor:
     move = live.cpu() - old
     live.copy_(old)
     return old.copy_(move)
-
-
-class ValidationResults:
-    """Takes the loss from what an evaluation returns, and notices if that is a score."""
-
-    def __init__(self, greater_is_better: bool, progress: float) -> None:
-        self._may_be_score = not greater_is_better and progress < EARLY_PROGRESS
-        self.sign = -1 if greater_is_better else 1
-        self._sum, self._steps = 0.0, 0  # of the training loss, since the last evaluation
-        self._series: list[tuple[float, float]] = []  # results, and mean training losses
-
-    def note_step(self, loss: float) -> None:
-        self._sum, self._steps = self._sum + loss, self._steps + 1
-
-    def read(self, result: Any, name: str, is_final: bool) -> float | None:
-        """`name` is that of the function. One that returns nothing has nothing to record."""
-        keys = LOSS_KEYS if self.sign > 0 else SCORE_KEYS
-        if isinstance(result, Mapping):
-            name, result = next(((x, result[x]) for x in keys if x in result), (name, result))
-        try:
-            value = float(result[0] if isinstance(result, tuple) else result)
-        except (TypeError, ValueError, IndexError, RuntimeError):
-            if result is not None:
-                warn(
-                    f"the run cannot record the result of `{name}`; return a number, a tuple that "
-                    f"begins with it, or a dict with one of the keys {', '.join(keys)}"
-                )
-            return None
-        if self._steps and self._may_be_score and "loss" not in name:
-            self._series.append((value, self._sum / self._steps))
-            self._sum, self._steps = 0.0, 0
-            self._warn_of_score(name, is_final)
-        return value
-
-    def _warn_of_score(self, name: str, is_final: bool) -> None:
-        del self._series[SERIES_MAX:-1]
-        (first, trained), *later = self._series
-        if (
-            len(later) >= (1 if is_final else RISING_EVALUATIONS)
-            and later[-1][1] < trained - TRAINING_GAIN_MIN * abs(trained)
-            and min(later)[0] >= first < later[-1][0]
-        ):
-            warn(
-                f"the result of `{name}` rises while the training loss falls. If it is not a loss, "
-                "pass greater_is_better=True to join, or the worst model counts as the best"
-            )

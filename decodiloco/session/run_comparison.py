@@ -1,0 +1,126 @@
+"""Warns a script that has joined a run of what the run will do otherwise than the script says.
+
+The run's settings always apply. `identity` compares the script's files and optimizers.
+"""
+
+from __future__ import annotations
+
+import math
+
+from torch import nn
+
+from decodiloco.config import Config, RunConfig
+from decodiloco.config.changes import changed_settings
+from decodiloco.config.settings import EndConfig
+from decodiloco.connect.close import may_steer, random_incarnation
+from decodiloco.connect.run_connection import RunAddress, connect_run
+from decodiloco.health.script_differences import SAME_DATA, data_difference
+from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.learner.membership import Member
+from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.process.threads import run_blocking
+from decodiloco.session import warn
+from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
+from streams.event_parts import ChangedSetting
+from streams.events import SettingsChanged
+
+
+def compare_with_run(
+    config: Config, member: Member, trained: UserModel, length: ScriptLength, may_set_end: bool
+) -> None:
+    """Warns where the run's length, rate or data differ from the script's.
+
+    If it `may_set_end`, it first gives the script's length to a run that has no end.
+    """
+    run = changed_settings(member.opened, member.view.changed)
+    lacks_end = member.view.progress is None and length.tokens and not run.is_scripted
+    if lacks_end and may_set_end and run_blocking(_propose_end(config, length.tokens)):
+        run = run.model_copy(update={"end": EndConfig(tokens=length.tokens)})
+    # After a restart, the rate may be a decayed one from a checkpoint.
+    _compare_end_and_rate(
+        run, length, 0 if member.view.is_restart else InnerRate(trained.optimizers).peak
+    )
+    what = None if config.here.fork_of else data_difference(length.data, run.script.data)
+    if what:
+        warn(f"this script has other data than run {run.name} began with ({what}); {SAME_DATA}")
+    if config.here.batch_size_max and not length.batch.may_split:
+        warn(
+            "here.batch_size_max is ignored, since this script's batches stay whole; pass "
+            "split_batches=True, or give the script a smaller batch"
+        )
+    if member.view.learners > 1 and any(map(_is_sparse, trained.module.modules())):
+        warn(
+            "a sparse embedding may learn less than alone, since each learner updates a row only "
+            "for its own samples; compare its validation loss with that of the script alone"
+        )
+
+
+def compare_reference(run: RunConfig, digest: str | None) -> None:
+    """Warns if the script's reference model has another digest than the run has recorded.
+
+    A join replaces the trained weights, but not a reference model that was copied from them.
+    """
+    if len({run.reference_digest, digest} - {None}) > 1:
+        warn(
+            f"this script's reference model is not that of the script which created run {run.name}"
+            "; start every learner from the same weights, never from a checkpoint of this run"
+        )
+
+
+def _is_sparse(module: nn.Module) -> bool:
+    """Whether this is a trained embedding with sparse gradients."""
+    is_table = isinstance(module, nn.Embedding | nn.EmbeddingBag)
+    return is_table and bool(module.sparse and module.weight.requires_grad)
+
+
+def _compare_end_and_rate(run: RunConfig, length: ScriptLength, rate: float) -> None:
+    """Warns if the run's end or learning rate is not the script's. A `rate` of 0 is unknown."""
+    end = run.end
+    tokens = length.tokens
+    creator_rate = run.training.script_lr  # of the script that created the run
+    if end == EndConfig() and not tokens:
+        warn(
+            f"run {run.name} has no end, so this script trains until `decodiloco close`; give it "
+            "one with `decodiloco set RUN end.tokens=N`"
+        )
+    elif tokens and _is_other_end(end, tokens):
+        ends = {"merges": end.steps, "tokens": end.tokens}
+        stated = " or ".join(f"{count:,} {unit}" for unit, count in ends.items() if count)
+        warn(
+            f"this script would train {tokens:,} tokens, but run {run.name} ends after {stated}; "
+            "the run's length applies, and the script's epochs and schedule are fitted to it"
+        )
+    if creator_rate and rate and not math.isclose(rate, creator_rate):
+        warn(
+            f"this script's learning rate is {rate:g}, but that of the script which created run "
+            f"{run.name} was {creator_rate:g}; each keeps its own, so check the arguments"
+        )
+    if creator_rate and run.training.lr != creator_rate:
+        warn(
+            f"run {run.name} has training.lr = {run.training.lr:g}, so this script's learning "
+            f"rates are multiplied by {run.training.lr / creator_rate:.3g}"
+        )
+
+
+def _is_other_end(end: EndConfig, tokens: int) -> bool:
+    """Whether the run ends by a number of merges, or at clearly other than these `tokens`."""
+    return bool(end.steps) or abs((end.tokens or tokens) / tokens - 1) > SAME_LENGTH_FRACTION
+
+
+async def _propose_end(config: Config, tokens: int) -> bool:
+    """Asks a run that was created by hand to end at `tokens`. False if this key may not."""
+    here = config.here
+    if not may_steer(here):
+        return False
+    address = RunAddress(here.nats_endpoint, config.run.name, here.store, here.store_endpoint)
+    async with connect_run(address, "script") as connection:
+        change = SettingsChanged(
+            speaker="script",
+            round=0,
+            values=(ChangedSetting(key="end.tokens", value=str(tokens)),),
+            reason="the length of the script",
+            life=random_incarnation(),
+            said=1,
+        )
+        await connection.inbox.send(change)
+    return True
