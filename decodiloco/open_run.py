@@ -43,7 +43,7 @@ from decodiloco.learner.ranks.wire import Wire, find_group, prefixed
 from decodiloco.merge.outer_steps.registry import check_outer, with_chosen_outer
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.logs import get_logger
-from decodiloco.process.threads import run_blocking
+from decodiloco.process.network_thread import run_blocking
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.open_store import url_to_record
 from decodiloco.store.blobs import BlobStore

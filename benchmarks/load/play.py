@@ -18,7 +18,7 @@ from benchmarks.load.deltas import Deltas
 from benchmarks.load.player import LoadLearner
 from decodiloco.config import load_config
 from decodiloco.connect.backends import Backends, open_backends
-from decodiloco.process.threads import ChangeNotifier
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.stored_opening import read_opening
 from streams.events import DeltaOffered, RunOpened, learner_of

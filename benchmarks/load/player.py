@@ -38,7 +38,7 @@ from decodiloco.learner.machine.state import (
     StoreCheckpoint,
     SubmitDelta,
 )
-from decodiloco.process.threads import ChangeNotifier
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.store.keys import delta_key
 from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope

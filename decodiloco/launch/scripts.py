@@ -33,8 +33,8 @@ from decodiloco.launch.placement import GpuWatch
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
 from decodiloco.launch.working_folder import MainLock
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.process.launch import Launch, Stage
-from decodiloco.process.threads import ChangeNotifier
 from streams.errors import Failure, UsageError
 
 JOIN_POLL_SECONDS = 0.05  # for the first script to join, while others wait; then: another look

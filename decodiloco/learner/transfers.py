@@ -45,7 +45,7 @@ from decodiloco.learner.jobs import (
 )
 from decodiloco.learner.machine.local_events import LatencyMeasured
 from decodiloco.learner.wait_log import WaitLog
-from decodiloco.process.threads import ChangeNotifier
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.protocol.pace import DOWNLOADS_AT_ONCE
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import progress_of

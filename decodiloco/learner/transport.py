@@ -22,7 +22,7 @@ from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.machine.state import LearnerState
 from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
-from decodiloco.process.threads import ChangeNotifier
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.store.run.sweep import UploadCleaner
 from streams.errors import PermissionDenied, TransientError
 from streams.event_parts import Moments

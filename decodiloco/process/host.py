@@ -13,13 +13,9 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
+from decodiloco.process.daemon_executor import DaemonExecutor, wait_until_done
 from decodiloco.process.logs import get_logger
-from decodiloco.process.threads import (
-    BackgroundLoop,
-    DaemonExecutor,
-    NetworkThread,
-    wait_until_done,
-)
+from decodiloco.process.network_thread import BackgroundLoop, NetworkThread
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from decodiloco.health.script_differences import SAME_DATA, data_difference
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.membership import Member
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.process.threads import run_blocking
+from decodiloco.process.network_thread import run_blocking
 from decodiloco.session import warn
 from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
 from streams.event_parts import ChangedSetting

@@ -26,9 +26,9 @@ from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
 from decodiloco.learner.joining import read_opening
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.versions import VersionReader
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import first_error, run_until_stopped
-from decodiloco.process.threads import ChangeNotifier
 from decodiloco.protocol.machine import initial_state
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import manifests_of

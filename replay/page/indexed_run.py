@@ -27,8 +27,8 @@ from decodiloco.errors import BlobMissing
 from decodiloco.monitor.rounds import RoundFold
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
+from decodiloco.process.daemon_executor import DaemonExecutor
 from decodiloco.process.progress import Notify, ReportProgress, ignore_progress, progress
-from decodiloco.process.threads import DaemonExecutor
 from decodiloco.store.blobs import BlobStore, hide_credentials
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.retention import KeptStates

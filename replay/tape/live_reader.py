@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 
 from decodiloco.connect.run_connection import check_reader_key
-from decodiloco.process.threads import NetworkThread
+from decodiloco.process.network_thread import NetworkThread
 from streams.address import redacted_address
 from streams.chain import Chain
 from streams.envelope import Envelope

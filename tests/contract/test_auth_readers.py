@@ -20,7 +20,7 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.launch.config import explicit_settings
 from decodiloco.launch.folder import write_config
 from decodiloco.operate.keys import ACCOUNTS_FILE, KeyRequest, make_keys, store_policies
-from decodiloco.process.threads import NetworkThread
+from decodiloco.process.network_thread import NetworkThread
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.syncer.service import run_syncer
 from decodiloco.training.gpt import build_gpt

@@ -18,7 +18,7 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.merger.service import run_merger
 from decodiloco.operate.keys import read_roster
 from decodiloco.process.logs import configure_logging
-from decodiloco.process.threads import NetworkThread
+from decodiloco.process.network_thread import NetworkThread
 from decodiloco.session.session import Session
 from decodiloco.syncer.service import run_syncer
 from decodiloco.training.evaluator import _run as run_evaluator

@@ -18,7 +18,7 @@ from decodiloco.errors import StoreDenied
 from decodiloco.health.waits import retry_denied_blocking
 from decodiloco.learner.joining import read_run_opened
 from decodiloco.open_run import ensure_run
-from decodiloco.process.threads import run_blocking
+from decodiloco.process.network_thread import run_blocking
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from decodiloco.training import evaluator, trainer

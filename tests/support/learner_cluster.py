@@ -12,7 +12,7 @@ import torch
 import decodiloco
 from decodiloco.config import parse_config
 from decodiloco.connect.backends import Backends
-from decodiloco.process.threads import NetworkThread
+from decodiloco.process.network_thread import NetworkThread
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope

@@ -35,7 +35,7 @@ from decodiloco.learner.machine.residuals import (
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, split_range
 from decodiloco.process import kernel_loading
-from decodiloco.process.threads import run_tasks
+from decodiloco.process.shared_work import run_tasks
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import Bytes, allocate_bytes
 from decodiloco.store.formats.codecs import (

@@ -25,7 +25,7 @@ from decodiloco.exact import TILE_ELEMENTS, Floats, checksum
 from decodiloco.learner.device_link import HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, Share, split_range
-from decodiloco.process.threads import SharedWork, run_tasks
+from decodiloco.process.shared_work import SharedWork, run_tasks
 from decodiloco.store.blobs import LazyParts, Part
 from decodiloco.store.byte_buffer import allocate_floats
 from decodiloco.store.formats.codecs import LOSSLESS

@@ -27,7 +27,7 @@ from decodiloco.errors import (
     StoreUnreachable,
 )
 from decodiloco.health.growth import DiskSpace
-from decodiloco.process.threads import DaemonExecutor, wait_until_done
+from decodiloco.process.daemon_executor import DaemonExecutor, wait_until_done
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, hide_credentials, progress_of
 from streams.address import strip_credentials

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Protocol, runtime_checkable
 
 from decodiloco.errors import StoreUnreachable, warn
-from decodiloco.process.threads import DaemonExecutor
+from decodiloco.process.daemon_executor import DaemonExecutor
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from streams.errors import Failure

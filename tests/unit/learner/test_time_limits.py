@@ -10,7 +10,7 @@ from decodiloco.learner import retries
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
-from decodiloco.process.threads import ChangeNotifier
+from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import CallProgress, LazyParts
 from replay.world.draws import Draws

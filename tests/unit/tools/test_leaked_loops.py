@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from decodiloco.process.threads import NetworkThread
+from decodiloco.process.network_thread import NetworkThread
 from tests.support.connections import no_leaked_loops
 
 

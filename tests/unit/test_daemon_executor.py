@@ -5,7 +5,7 @@ import weakref
 
 import numpy as np
 
-from decodiloco.process.threads import DaemonExecutor
+from decodiloco.process.daemon_executor import DaemonExecutor
 
 
 def test_an_idle_thread_keeps_nothing_of_its_last_call():
