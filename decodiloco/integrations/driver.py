@@ -17,13 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.config import Config
+from decodiloco.errors import warn
 from decodiloco.fragments.part import local_tensor
 from decodiloco.integrations.progress import TrainerCounters, TrainerProgress
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.step_hook import Loss, SkippedSteps
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import open_run
-from decodiloco.session import warn
 from decodiloco.session.alone import AloneMember, is_alone
 from decodiloco.session.join import join
 from decodiloco.session.length import ScriptLength

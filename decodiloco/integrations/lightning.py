@@ -22,6 +22,7 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from decodiloco.config import Config
+from decodiloco.errors import warn
 from decodiloco.integrations.driver import Phase, TrainerDriver, comes_from, has_stopped
 from decodiloco.integrations.lightning_counters import (
     DividedSteps,
@@ -36,7 +37,6 @@ from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounter
 from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
-from decodiloco.session import warn
 from decodiloco.session.alone import LateLoader
 from decodiloco.session.data_order import DataSource, ResumableBatches
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in

@@ -18,7 +18,7 @@ import msgpack
 import numpy as np
 import torch
 
-from decodiloco.session import warn
+from decodiloco.errors import warn
 from decodiloco.session.data_order import foreign_cursor
 from decodiloco.session.schedules import is_replayable, load_rates, rates_of, step_count
 from streams.codec import pack

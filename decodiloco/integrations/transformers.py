@@ -19,6 +19,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
 from decodiloco.config import Config
+from decodiloco.errors import warn
 from decodiloco.integrations.driver import Phase, TrainerDriver, has_stopped
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
 from decodiloco.integrations.transformers_batches import StepBatches
@@ -28,7 +29,6 @@ from decodiloco.integrations.trl import Generations, run_defaults, state_of_trl
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
 from decodiloco.process.signals import handle_sigterm
-from decodiloco.session import warn
 from decodiloco.session.alone import endless
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from decodiloco.session import warn
+from decodiloco.errors import warn
 from streams.errors import UsageError
 
 

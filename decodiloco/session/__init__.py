@@ -25,15 +25,8 @@ fragments and applies merged weights. The modules of this folder share these ter
 
 import importlib
 import random
-import warnings
-
-__all__ = ["warn"]
 
 # structlog imports rich, which draws a number. A script that has set its seed must not notice.
 _state = random.getstate()
 importlib.import_module("structlog")
 random.setstate(_state)
-
-
-def warn(message: str) -> None:
-    warnings.warn(f"decodiloco: {message}", RuntimeWarning, stacklevel=3)

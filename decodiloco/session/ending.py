@@ -18,9 +18,9 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import TypeVar
 
+from decodiloco.errors import warn
 from decodiloco.learner.membership import Ending
 from decodiloco.process.signals import STOP_SIGNALS, watching_signals
-from decodiloco.session import warn
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.policy import SharedLength
 from decodiloco.session.shown_weights import ShownWeights

@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-from decodiloco.session import warn
+from decodiloco.errors import warn
 from decodiloco.session.data_order import DataSource, ResumableBatches
 from decodiloco.session.handed_loader import EpochBatches
 from decodiloco.session.loop import SharedLoop

@@ -12,7 +12,8 @@ from copy import copy, deepcopy
 from typing import Any, Protocol
 from weakref import WeakSet
 
-from decodiloco.session import released, warn
+from decodiloco.errors import warn
+from decodiloco.session import released
 
 
 class EpochSource(Protocol):

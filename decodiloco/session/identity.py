@@ -18,11 +18,11 @@ from typing import Any
 from blake3 import blake3
 
 from decodiloco.config import Config, RunConfig
+from decodiloco.errors import warn
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import opening_of
 from decodiloco.process.launch import ARGUMENTS_MARK, Launch
-from decodiloco.session import warn
 from streams.errors import UsageError
 from streams.sanitize import sanitize
 

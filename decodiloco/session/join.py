@@ -25,6 +25,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends
+from decodiloco.errors import warn
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.tensors.user_model import (
     Masters,
@@ -34,7 +35,6 @@ from decodiloco.learner.tensors.user_model import (
 )
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
-from decodiloco.session import warn
 from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.epoch_loop import EpochLoop

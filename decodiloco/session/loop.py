@@ -15,8 +15,8 @@ from typing import Any
 
 import torch
 
+from decodiloco.errors import warn
 from decodiloco.learner.step_hook import with_hooks
-from decodiloco.session import warn
 from decodiloco.session.loop_schedules import LoopSchedules
 from decodiloco.session.policy import SharedLength
 from streams.errors import UsageError

@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Literal
 
+from decodiloco.errors import warn
 from decodiloco.learner.inner_rate import InnerRate
-from decodiloco.session import warn
 from decodiloco.session.policy import OBSERVED_STEPS, SharedLength
 from decodiloco.session.schedules import FollowedSchedule
 

@@ -9,8 +9,8 @@ import math
 from contextlib import suppress
 from pathlib import Path
 
+from decodiloco.errors import warn
 from decodiloco.learner.checkpoint.registered import RegisteredState
-from decodiloco.session import warn
 
 
 class LostBestWatch:

@@ -9,11 +9,11 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from decodiloco.errors import warn
 from decodiloco.fragments.part import local_tensor
 from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import address
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session import warn
 
 # `OutsideWatch` looks only after steps 1, 8, 64 and so on, since each look may wait for the device.
 STEPS_FACTOR = 8

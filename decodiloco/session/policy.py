@@ -23,12 +23,12 @@ import torch
 from blake3 import blake3
 
 from decodiloco.config.changes import changed_settings
+from decodiloco.errors import warn
 from decodiloco.learner.device_link import compute_device, is_capturing, is_gpu, synchronize
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.process.host import REAL_HOST
-from decodiloco.session import warn
 from decodiloco.session.clock import StepClock
 from decodiloco.session.data_order import DataShard, DataSource, ResumableBatches, ShardedBatches
 from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength

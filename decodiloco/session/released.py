@@ -15,7 +15,7 @@ from itertools import islice
 from traceback import walk_stack
 from types import CodeType
 
-from decodiloco.session import warn
+from decodiloco.errors import warn
 from decodiloco.session.clock import StepClock
 
 SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function

@@ -14,12 +14,12 @@ from decodiloco.config.changes import changed_settings
 from decodiloco.config.settings import EndConfig
 from decodiloco.connect.close import may_steer, random_incarnation
 from decodiloco.connect.run_connection import RunAddress, connect_run
+from decodiloco.errors import warn
 from decodiloco.health.script_differences import SAME_DATA, data_difference
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.membership import Member
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.network_thread import run_blocking
-from decodiloco.session import warn
 from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged

@@ -20,7 +20,7 @@ from decodiloco.config import Config
 from decodiloco.config.resolving import with_defaults
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.guest import await_host
-from decodiloco.errors import ConfigDiffers
+from decodiloco.errors import ConfigDiffers, warn
 from decodiloco.fragments.untrained import add_shards, untrained_shards
 from decodiloco.learner.joining import as_config
 from decodiloco.learner.journal import JournaledMembership
@@ -33,7 +33,6 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import ensure_run, open_run
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
-from decodiloco.session import warn
 from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.fitting import allowed_batch, fitted_run, with_resumed_epochs
 from decodiloco.session.identity import ScriptIdentity, check_first_training, check_model

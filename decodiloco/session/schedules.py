@@ -21,7 +21,7 @@ from warnings import catch_warnings, filterwarnings
 import torch
 from torch.optim.swa_utils import SWALR
 
-from decodiloco.session import warn
+from decodiloco.errors import warn
 
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
 LEAD_FRACTION = 0.02  # of its length; a schedule that is no further ahead is not turned back

@@ -21,12 +21,13 @@ from decodiloco.config import RunConfig
 from decodiloco.config.changes import changed_settings
 from decodiloco.config.rate_schedule import learning_rate
 from decodiloco.config.times import LEAVE_SECONDS_MAX
+from decodiloco.errors import warn
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.launch import Launch
-from decodiloco.session import at_exit, warn
+from decodiloco.session import at_exit
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches

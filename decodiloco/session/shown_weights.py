@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from decodiloco.errors import warn
 from decodiloco.fragments.part import local_tensor
 from decodiloco.fragments.trained_tensors import reshard
 from decodiloco.fragments.untrained import running_statistics
@@ -22,7 +23,6 @@ from decodiloco.learner.checkpoint.registered import Pairs
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session import warn
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
 
 # A stale step takes its gradient at the merged weights. So many are tolerated, plus this fraction.

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import torch.distributed as dist
 
+from decodiloco.errors import warn
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
-from decodiloco.session import warn
 
 LAST_LINES_SECONDS_MAX = 300.0  # for another script of this machine to end; then: a warning
 SAVE_SECONDS_MAX = 10.0  # for another script of this machine to save; then: both go on

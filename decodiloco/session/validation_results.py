@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from decodiloco.session import warn
+from decodiloco.errors import warn
 
 LOSS_KEYS = ("val_loss", "eval_loss", "val", "loss")
 SCORE_KEYS = ("score", "accuracy", "val_acc", "acc", "acc1")

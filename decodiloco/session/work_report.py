@@ -7,8 +7,8 @@ import zlib
 from collections.abc import Sequence
 from typing import Any
 
+from decodiloco.errors import warn
 from decodiloco.learner.inner_rate import InnerRate
-from decodiloco.session import warn
 from decodiloco.session.length import ScriptLength
 from decodiloco.session.step_times import PROPORTIONAL_SPEEDUP, SizeProbe, StepTimes, TimedStep
 from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork

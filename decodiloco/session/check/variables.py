@@ -18,11 +18,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from decodiloco.errors import warn
 from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import BEST_NAME, address
 from decodiloco.learner.tensors.masters import sample_of
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session import warn
 from decodiloco.session.outside import STEPS_FACTOR
 from decodiloco.session.work_report import FIRST_STEPS
 
