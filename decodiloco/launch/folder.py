@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import socket
@@ -33,6 +32,7 @@ from streams.access.key_file import read_key
 from streams.address import redacted_address
 from streams.atomic_file import write_atomically
 from streams.errors import TransientError, UsageError, os_errors_as
+from streams.file_lock import try_lock
 from streams.json_text import to_json
 from streams.nats.server import NatsServer, stop_orphan
 
@@ -96,14 +96,12 @@ def lock_folder(
         (folder / "logs").mkdir(parents=True, exist_ok=True)
         lock = (folder / "lock").open("a")
     with lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not try_lock(lock):
             raise FolderInUse(
                 refusal
                 or f"folder {folder}: another demo or up runs in it; stop that one, or choose "
                 "another folder with --dir"
-            ) from None
+            )
         yield
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from streams.file_lock import try_lock
 from streams.tape import Tape, read_existing
 
 SHARED_FOLDER = Path(".decodiloco")
@@ -93,8 +94,7 @@ def wait_for_creator(name: str) -> None:
     """Call it once the run exists. The limit is for an `up` of another run with this name."""
     with suppress(OSError), (SHARED_FOLDER / f"{name}.lock").open("r+") as file:
         for _ in range(round(CREATOR_SECONDS_MAX / CREATOR_POLL_SECONDS)):
-            with suppress(BlockingIOError):
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if try_lock(file):
                 return
             time.sleep(CREATOR_POLL_SECONDS)
 

@@ -5,7 +5,6 @@ The writer holds an exclusive lock. Readers need none: they trust only a sealed 
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -21,6 +20,7 @@ from streams.chain import Chain
 from streams.codec import encode_envelope
 from streams.envelope import Envelope
 from streams.errors import os_errors_as
+from streams.file_lock import try_lock
 from streams.framing import encode_record, encode_seal
 
 
@@ -105,13 +105,11 @@ def open_writer(path: Path, header: TapeFileHeader) -> TapeFileWriter:
 
 
 def _lock(file: BinaryIO, path: Path) -> None:
-    try:
-        fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    if not try_lock(file):
         raise TapeFileBusy(
             f"tape file {path}: another process is recording into it; stop that one, or name "
             "another file with -o"
-        ) from None
+        )
 
 
 @contextmanager

@@ -7,7 +7,6 @@ Each tracker imports its package only when it is used, since a user installs jus
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,6 +25,7 @@ from streams.address import strip_credentials
 from streams.atomic_file import write_atomically
 from streams.errors import Corrupt, UsageError
 from streams.event_parts import Count
+from streams.file_lock import try_lock
 from streams.sanitize import describe_first_error
 
 TRACKER_FINISH_SECONDS = 300.0  # for W&B to upload its last rows; then: `track` exits with 3
@@ -86,10 +86,8 @@ def locked_cursor(folder: Path) -> Iterator[TrackCursor]:
     """Creates and locks the folder, and yields its cursor. Raises UsageError if it is in use."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UsageError(f"{folder}: another `decodiloco track` uses it; stop it") from None
+        if not try_lock(lock):
+            raise UsageError(f"{folder}: another `decodiloco track` uses it; stop it")
         yield _read_cursor(folder / CURSOR_NAME)
 
 

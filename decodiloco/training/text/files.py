@@ -8,7 +8,6 @@ traffic.
 
 from __future__ import annotations
 
-import fcntl
 import io
 import os
 import re
@@ -33,6 +32,7 @@ from decodiloco.process.logs import get_logger
 from decodiloco.training.text.hf_source import summary_of
 from streams.atomic_file import write_atomically
 from streams.errors import Failure, TransientError, UsageError
+from streams.file_lock import try_lock
 from streams.sanitize import sanitize
 
 SOURCE_RETRY_SECONDS = 5.0  # for a server with training text to recover; then: another attempt
@@ -307,8 +307,7 @@ class _Cache:
                 folder.mkdir(exist_ok=True)
                 stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY))
                 while time.monotonic() < end_seconds:
-                    with suppress(BlockingIOError):
-                        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    if try_lock(descriptor):
                         break
                     time.sleep(DOWNLOAD_LOCK_SECONDS / 1000)
             yield
