@@ -49,7 +49,8 @@ from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.protocol.pace import DOWNLOADS_AT_ONCE
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import progress_of
-from decodiloco.store.keys import initial_blobs, prefixes_of
+from decodiloco.store.keys import prefixes_of
+from decodiloco.store.run.named_blobs import initial_blobs
 from streams.errors import Corrupt, Failure, ServerUnreachable, TransientError
 from streams.value import Value
 

@@ -73,9 +73,10 @@ from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobReader, BlobStore, LazyParts
 from decodiloco.store.formats.codecs import LOSSLESS
-from decodiloco.store.keys import checkpoint_key, initial_blobs, opening_key, prefixes_of
+from decodiloco.store.keys import checkpoint_key, opening_key, prefixes_of
 from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.model_files import ModelFiles
+from decodiloco.store.run.named_blobs import initial_blobs
 from decodiloco.store.run.opening import (
     Opening,
     Parent,

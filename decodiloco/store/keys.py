@@ -7,25 +7,16 @@ grouped by kind and learner, so access can be granted by prefix.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple, Protocol
 
 from streams.events import (
     BuffersStored,
     CheckpointStored,
-    DeltaOffered,
-    Event,
     FragmentMerged,
-    RunOpened,
-    SnapshotStored,
-    VersionStored,
 )
 from streams.manifest import Manifest
 from streams.subjects import check_name
-
-if TYPE_CHECKING:
-    from decodiloco.protocol.state import PendingDelta
-    from decodiloco.store.run.opening import Opening
 
 AVERAGE_PREFIX = "state/"  # of the arrays in a blob of buffers that are no part of the model
 
@@ -87,7 +78,26 @@ def origin_of_delta(run: str, key: str) -> DeltaOrigin | None:
     return DeltaOrigin(found[2], int(found[3]), int(found[4]), int(found[5]))
 
 
-def key_of_offer(run: str, offer: DeltaOffered | PendingDelta) -> str:
+class SubmittedDelta(Protocol):
+    """What determines the key of a delta. Its event has this, and so has the run's state."""
+
+    @property
+    def learner(self) -> str: ...
+
+    @property
+    def incarnation(self) -> int: ...
+
+    @property
+    def fragment(self) -> int: ...
+
+    @property
+    def learner_step(self) -> int: ...
+
+    @property
+    def manifest(self) -> Manifest: ...
+
+
+def key_of_offer(run: str, offer: SubmittedDelta) -> str:
     return delta_key(
         run, offer.learner, offer.incarnation, offer.fragment, offer.learner_step, offer.manifest
     )
@@ -196,45 +206,3 @@ def state_blobs(
     """Key and manifest of parameters, momentum and residual, as far as they are given."""
     named = zip((global_key, outer_key, residual_key), manifests, strict=True)
     return tuple((key_of(run, fragment, version, each), each) for key_of, each in named if each)
-
-
-def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
-    """Key and manifest of the tensors that a run begins with: first those of each fragment."""
-    run = opening.run.name
-    for index, (parameters, outer) in enumerate(
-        zip(opening.fragments, opening.outer_states, strict=True)
-    ):
-        manifests = parameters, outer.momentum, outer.residual
-        yield from state_blobs(run, index, outer.version, manifests)
-    for name, learner in opening.inherited.items():
-        for each in learner.stored.manifests if learner.stored else ():
-            yield checkpoint_key(run, name, 0, each), each
-    if opening.buffers:
-        yield key_of_buffers(run, opening.buffers), opening.buffers.manifest
-
-
-def blobs_named_by(
-    run: str, event: Event, opening: Opening | None = None
-) -> tuple[tuple[str, Manifest], ...]:
-    """Key and manifest of each blob that an event declares stored; `RunOpened` by `opening`."""
-    match event:
-        case RunOpened():
-            initial = initial_blobs(opening) if opening else ()
-            return (opening_key(run, event.opening), event.opening), *initial
-        case DeltaOffered():
-            return ((key_of_offer(run, event), event.manifest),)
-        case FragmentMerged():
-            names = stored_names(event.stored == "whole", event.patch is not None)
-            return tuple(blob for name, blob in blobs_made_by(run, event).items() if name in names)
-        case VersionStored():
-            state = event.parameters, event.momentum, event.residual
-            return state_blobs(run, event.fragment, event.version, state)
-        case CheckpointStored(learner=learner, learner_step=step):
-            manifests = (event.manifest, *event.parts)
-            return tuple((checkpoint_key(run, learner, step, each), each) for each in manifests)
-        case BuffersStored():
-            return ((key_of_buffers(run, event), event.manifest),)
-        case SnapshotStored():
-            return ((snapshot_key(run, event.position, event.manifest), event.manifest),)
-        case _:
-            return ()

@@ -31,8 +31,9 @@ from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import stored_of
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore, put_small
-from decodiloco.store.keys import blobs_named_by, prefixes_of, report_key, snapshot_key
+from decodiloco.store.keys import prefixes_of, report_key, snapshot_key
 from decodiloco.store.run.inventory import Inventory
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.retention import (
     OlderStates,
     PositionedBlobEvent,

@@ -16,7 +16,7 @@ from decodiloco.protocol.rounds import version_made_by
 from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
 from replay.diff.blobs import BlobComparison, compare_copies, compare_merges
 from replay.diff.comparison import ComparedTape, Comparison

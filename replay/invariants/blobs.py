@@ -21,7 +21,6 @@ from decodiloco.merge.versions import VersionReader
 from decodiloco.store.blobs import BlobReader, BlobStore, read_small
 from decodiloco.store.formats.tensors import open_tensors, read_tensors
 from decodiloco.store.keys import (
-    blobs_named_by,
     global_key,
     key_of_offer,
     outer_key,
@@ -29,6 +28,7 @@ from decodiloco.store.keys import (
     report_key,
     residual_key,
 )
+from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.invariants.reference_merge import (

@@ -9,7 +9,8 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from decodiloco.store.keys import blobs_named_by, origin_of_delta
+from decodiloco.store.keys import origin_of_delta
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
 from decodiloco.store.run.retention import KeptStates
 from replay.invariants.invariant import Invariant

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from decodiloco.merge.order import VersionName
-from decodiloco.store.keys import blobs_made_by, blobs_named_by, key_of_offer
+from decodiloco.store.keys import blobs_made_by, key_of_offer
+from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import BlobHorizon

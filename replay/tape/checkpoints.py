@@ -7,7 +7,8 @@ import threading
 from decodiloco.config import RunConfig
 from decodiloco.protocol.stored_versions import LASTING_EVERY
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import blobs_named_by, prefixes_of
+from decodiloco.store.keys import prefixes_of
+from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.errors import BeyondHorizon
 from streams.envelope import Envelope
 from streams.events import CheckpointStored, Event, RunClosed, VersionStored

@@ -18,15 +18,10 @@ from decodiloco.protocol.state import RunState
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import read_tensors
-from decodiloco.store.keys import (
-    blobs_named_by,
-    initial_blobs,
-    key_of_buffers,
-    key_of_offer,
-    snapshot_key,
-)
+from decodiloco.store.keys import key_of_buffers, key_of_offer, snapshot_key
 from decodiloco.store.run.inventory import Inventory
 from decodiloco.store.run.model_files import ModelFiles
+from decodiloco.store.run.named_blobs import blobs_named_by, initial_blobs
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.state.blob_checks import (

@@ -27,9 +27,10 @@ from decodiloco.protocol.state import RunState
 from decodiloco.protocol.tape_recipes import TapeRecipes
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import blobs_named_by, prefixes_of
+from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run import stored_opening
 from decodiloco.store.run.lost_states import describe_lost_states
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.state.checked_fold import fold_checked

@@ -12,13 +12,13 @@ from pathlib import Path
 from blake3 import blake3
 
 from decodiloco.store.keys import (
-    blobs_named_by,
     global_key,
     key_of_checkpoint,
     key_of_offer,
     opening_key,
     snapshot_key,
 )
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import decode_opening
 from replay.tape.file import MAGIC
 from replay.tape.source import find_source

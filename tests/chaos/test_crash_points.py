@@ -16,7 +16,7 @@ import pytest
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.syncer.service import run_syncer
 from replay.tape.horizon import horizon_of
 from streams.envelope import Envelope

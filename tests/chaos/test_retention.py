@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.retention import KeptStates
 from replay.state.rebuild import read_opening
 from replay.tape.horizon import horizon_of

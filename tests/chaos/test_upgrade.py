@@ -16,7 +16,7 @@ import pytest
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.launch.folder import write_config
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.stored_opening import read_opening
 from replay.tape.source import find_source
 from streams.events import FragmentMerged, SyncerTookOver

@@ -10,8 +10,8 @@ import pytest
 from decodiloco.protocol import horizon, stored_versions
 from decodiloco.protocol.machine import TRANSITIONS, initial_state
 from decodiloco.protocol.rounds import version_made_by
-from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.inventory import FILE_BYTES, HistoryEvent, Inventory
+from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.invariants.versions import PromisedStatesCanBeRebuilt
 from streams.events import DeltaOffered, FragmentMerged, StoreSwept
 from tests.support import builders

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.store.keys import blobs_named_by
 from decodiloco.store.run.inventory import Inventory
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,
     RetainedVersions,

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from decodiloco.process.progress import ignore_progress
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.keys import blobs_made_by, blobs_named_by
+from decodiloco.store.keys import blobs_made_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.tape.file import TapeFileHeader
 from replay.tape.file_writer import open_writer
 from replay.tape.source import find_source

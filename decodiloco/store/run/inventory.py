@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterable
 from itertools import takewhile
 from typing import NamedTuple
 
-from decodiloco.store.keys import blobs_named_by, manifests_of, prefixes_of
+from decodiloco.store.keys import manifests_of, prefixes_of
+from decodiloco.store.run.named_blobs import blobs_named_by
 from streams.envelope import Envelope
 from streams.events import (
     BuffersStored,

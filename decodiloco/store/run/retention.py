@@ -23,7 +23,8 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeGuard
 
 from decodiloco.config.settings import RetentionConfig
-from decodiloco.store.keys import blobs_named_by, key_of_offer, manifests_of, origin_of_delta
+from decodiloco.store.keys import key_of_offer, manifests_of, origin_of_delta
+from decodiloco.store.run.named_blobs import blobs_named_by
 from streams.envelope import Envelope
 from streams.event_parts import KEPT_MAX
 from streams.events import (

@@ -24,7 +24,7 @@ from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, admitted_change
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.keys import initial_blobs
+from decodiloco.store.run.named_blobs import initial_blobs
 from decodiloco.store.run.opening import ParentCheckpoint
 from decodiloco.store.run.stored_opening import find_opening, read_opening
 from replay import open_tape, state_at

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.policies import DELETABLE_KINDS
 from decodiloco.store.run.retention import (
     PositionedBlobEvent,

@@ -10,7 +10,7 @@ from decodiloco.errors import StoreDenied
 from decodiloco.protocol.state import RetentionState
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats.tensors import encode_raw
-from decodiloco.store.keys import blobs_named_by
+from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.retention import checkpoint_keys, split_superseded
 from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from replay.tape.source import find_source
