@@ -78,10 +78,7 @@ class ResumableBatches:
         return self._passes.can_choose
 
     def seeded(self, seed: int) -> ResumableBatches:
-        """Sets the seed for shuffling, and returns `self`. Call it before the first batch.
-
-        A loader with a generator keeps the seed of that.
-        """
+        """Seeds a loader that has no generator. Call it before the first batch; returns `self`."""
         self._passes.script_seed = seed
         return self
 
