@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from dataclasses import asdict
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from decodiloco.cli import from_replay
 from decodiloco.cli.options import (
     ConfigArgument,
     ConfigOption,
@@ -169,14 +169,14 @@ def retain(
 
         if not is_unchanged or pin or unpin:
             raise UsageError("--shrink decides what is kept; omit the other options")
-        shrunk = shrink_folder(Path(run).parent if run.endswith(".toml") else Path(run))
+        folder = Path(run).parent if run.endswith(".toml") else Path(run)
+        shrunk = shrink_folder(folder, from_replay.Replay())
         typer.echo(to_json(shrunk._asdict()) if as_json else str(shrunk))
         return
     if apply and is_unchanged and not (pin or unpin):
         raise UsageError("--apply needs --keep-merges or --budget-mb")
     request = keep_merges, apply, pin or (), unpin or (), budget_mb
-    recordings = import_module("replay.state.stopped_run")  # only replay reads tape files
-    if stopped := recordings.read_stopped_run(run, store_endpoint, partial(typer.echo, err=True)):
+    if stopped := from_replay.read_stopped_run(run, store_endpoint, partial(typer.echo, err=True)):
         plan = retain_stopped(stopped, *request)
     else:
         plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), *request))

@@ -5,13 +5,13 @@ from __future__ import annotations
 import shlex
 from dataclasses import asdict
 from enum import StrEnum
-from importlib import import_module
 from math import isnan
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
+from decodiloco.cli import from_replay
 from decodiloco.cli.options import (
     ConfigArgument,
     ConfigOption,
@@ -58,12 +58,11 @@ def status(
     if wait_seconds is not None and isnan(wait_seconds):
         raise typer.BadParameter("nan is not a number of seconds", param_hint="--wait")
     address = resolve_run(run, store_endpoint)
-    if address.recorded_folder and address.is_stopped():
-        finished = import_module("replay.page.finished_status")  # only replay reads tape files
-        if report := finished.finished_status(run, store_endpoint):
-            lines = [*problem_lines(report["problems"]), *format_report(report)]
-            typer.echo(to_json(report) if as_json else "\n".join(lines))
-            return
+    is_recorded = address.recorded_folder and address.is_stopped()
+    if is_recorded and (report := from_replay.finished_status(run, store_endpoint)):
+        lines = [*problem_lines(report["problems"]), *format_report(report)]
+        typer.echo(to_json(report) if as_json else "\n".join(lines))
+        return
     if watch:
         run_until_stopped(watch_status(address, as_json, wait_seconds or STATUS_SLOW_STORE_SECONDS))
     else:
@@ -239,9 +238,6 @@ def doctor(
 
 
 def run_replay(context: typer.Context) -> None:
-    """Runs the command of `replay` that has this name.
-
-    That package builds on this one, so it is named here like a plug-in and not imported.
-    """
-    app = import_module("replay.cli").app
-    app([context.info_name, *context.args], prog_name="decodiloco")
+    """Runs the command of `replay` that has this name."""
+    assert context.info_name is not None
+    from_replay.run_command([context.info_name, *context.args])

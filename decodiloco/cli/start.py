@@ -6,12 +6,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
-from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from decodiloco.cli import from_replay
 from decodiloco.cli.options import (
     ConfigArgument,
     ConfigOption,
@@ -140,7 +140,7 @@ def demo(
     merges = either_spelling({"--merges": merges, "--steps": steps}) or DEMO_MERGES
     options = DemoOptions(folder, learners, merges, data, store, store_endpoint, nats, overrides)
     size = ClusterSize(learners, syncers=2, page=page, page_port=page_port)
-    raise typer.Exit(demo(options, size, kill or (), as_json))
+    raise typer.Exit(demo(options, size, kill or (), as_json, from_replay.Replay()))
 
 
 def up(
@@ -203,9 +203,10 @@ def up(
     path = None
     if run or config or not command or Path(DEFAULT_RUN).exists():
         folder, path = find_folder(run, folder, config, settings), find_config(run, config)
+    replay = from_replay.Replay()
     if check:
-        raise typer.Exit(check_script(path, settings or (), size, command, as_json))
-    raise typer.Exit(up(path, settings or (), folder, size, command, as_json))
+        raise typer.Exit(check_script(path, settings or (), size, command, as_json, replay))
+    raise typer.Exit(up(path, settings or (), folder, size, command, as_json, replay))
 
 
 def _listen_address(
@@ -238,8 +239,7 @@ def _with_faults(
     if kills:
         raise UsageError("--faults and --kill are two schedules; give only one of them")
     notify = partial(typer.echo, err=True)
-    # That package builds on this one, so it is named here like a plug-in and not imported.
-    recorded = import_module("replay.state.faults").faults_of(tape, notify)
+    recorded = from_replay.faults_of(tape, notify)
     faults = recorded.for_learners(size.learner_ids[: size.learners])
     if not faults:
         raise UsageError(

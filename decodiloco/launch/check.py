@@ -29,6 +29,7 @@ from decodiloco.launch.folder import lock_folder
 from decodiloco.launch.logs import append_entry
 from decodiloco.launch.plan import ClusterSize, ProcessSpec
 from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.scripts import SECOND_TRAINING, ScriptLearners, check_own_model, check_port
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.launch.user_script import script_processes, until_created
@@ -52,6 +53,7 @@ def check_script(
     size: ClusterSize,
     command: Sequence[str],
     as_json: bool,
+    replay: ReplayTools,
 ) -> int:
     """Returns an exit code: 1 if there were warnings. Raises if the script fails."""
     tables = read_tables(config_path) if config_path else {"run": {"name": "check"}}
@@ -66,7 +68,7 @@ def check_script(
     with tempfile.TemporaryDirectory(prefix="decodiloco-check-") as name:
         folder = Path(name)
         supervisor = Supervisor(folder, display.note)
-        machine = LocalMachine(folder, replace(size, page=False), supervisor, display)
+        machine = LocalMachine(folder, replace(size, page=False), supervisor, display, replay)
         trial = Trial(machine, trial_config(requested, folder, size.learners), command)
         cluster = Cluster(machine, trial.config, trial)
         with lock_folder(folder), diverted_logging(partial(append_entry, folder / "logs/up.log")):

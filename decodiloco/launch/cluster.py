@@ -29,6 +29,7 @@ from decodiloco.launch.logs import keep_rotating
 from decodiloco.launch.lost_host import refuse_lost_tape, restore_lost_tape
 from decodiloco.launch.plan import ClusterSize, ProcessSpec, merger_processes, syncer_processes
 from decodiloco.launch.progress import RunProgress
+from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.servers import running_gateway, running_nats, running_page
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
@@ -55,6 +56,7 @@ class LocalMachine:
     size: ClusterSize
     supervisor: Supervisor
     display: Display
+    replay: ReplayTools
 
 
 class ClusterWorkload(Protocol):
@@ -147,12 +149,13 @@ class Cluster:
         if size.listen is not None:
             await provision_guests(self._config, AccessFolder(folder))
         await self._catch_up(backends.tape, progress, earlier_end)
-        self._copies = TapeCopies(backends, folder, self._note)
+        self._copies = TapeCopies(backends, folder, self._machine.replay, self._note)
         if self._workload.is_finished(progress):
             return
         self._note_missing_learners(progress)
         if size.page:  # it sees the others stop, and delays none
-            page = running_page(folder, size.page_port, supervisor, self._machine.display)
+            module = self._machine.replay.dashboard_module
+            page = running_page(module, folder, size.page_port, supervisor, self._machine.display)
             await servers.enter_async_context(page)
         inbox, is_closed = backends.inboxes[self._config.here.region], bool(progress.state.closed)
         if size.has_faults:

@@ -15,6 +15,7 @@ from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.launch.faults.schedule import ANY_LEARNER, LEADER, Fault, parse_kills
 from decodiloco.launch.folder import existing_config, is_reachable, lock_folder
 from decodiloco.launch.plan import ClusterSize, learner_ids, syncer_ids
+from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.up import run_cluster
 from streams.address import redacted_address
 from streams.errors import ServerUnreachable
@@ -37,7 +38,9 @@ class DemoOptions:
     overrides: Sequence[str] = ()
 
 
-def demo(options: DemoOptions, size: ClusterSize, kill: Sequence[str], as_json: bool) -> int:
+def demo(
+    options: DemoOptions, size: ClusterSize, kill: Sequence[str], as_json: bool, replay: ReplayTools
+) -> int:
     """Run a demo to its end, or print the summary of a finished one. Returns an exit code."""
     config = demo_config(options)
     check_backends(config)
@@ -49,7 +52,7 @@ def demo(options: DemoOptions, size: ClusterSize, kill: Sequence[str], as_json: 
     with lock_folder(options.folder):
         ids = (*learner_ids(options.learners), *syncer_ids(size.syncers))
         kills = plan_kills(kill, config.run.end.steps or options.steps, ids)
-        return run_cluster(options.folder, config, replace(size, faults=kills), as_json)
+        return run_cluster(options.folder, config, replace(size, faults=kills), as_json, replay)
 
 
 def plan_kills(options: Sequence[str], merges: int, ids: Sequence[str]) -> tuple[Fault, ...]:

@@ -122,15 +122,15 @@ async def running_gateway(
 
 @asynccontextmanager
 async def running_page(
-    folder: Path, port: int | None, supervisor: Supervisor, display: Display
+    module: str, folder: Path, port: int | None, supervisor: Supervisor, display: Display
 ) -> AsyncIterator[None]:
-    """Holds the dashboard's port, and starts its process when a browser first connects.
+    """Holds the dashboard's port, and runs its `module` when a browser first connects.
 
     Most runs are never looked at. The address outlives a restart of the process, and nothing that
     happens to the dashboard affects the run.
     """
     arguments = "watch", str(folder), "--socket-on-stdin"  # it serves on the listening socket
-    spec = ProcessSpec("page", "page", "replay.cli", arguments, is_background=True)
+    spec = ProcessSpec("page", "page", module, arguments, is_background=True)
 
     async def serve() -> None:
         try:

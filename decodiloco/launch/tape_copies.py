@@ -7,14 +7,13 @@ the launcher is killed, the NATS server still has every event, and the next star
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable
-from importlib import import_module
 from pathlib import Path
 
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS
 from decodiloco.connect.archiver import archive
 from decodiloco.connect.backends import Backends
+from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.supervisor import Restarts
 from streams.errors import TransientError
 from streams.nats.provision import has_mirror
@@ -23,11 +22,13 @@ from streams.nats.provision import has_mirror
 class TapeCopies:
     """Follows the tape from its construction until `finish`."""
 
-    def __init__(self, backends: Backends, folder: Path, note: Callable[[str], None]) -> None:
-        # That package builds on this one, so it is named here like a plug-in and not imported.
-        self._recording = import_module("replay.tape.recording")
-        self._backends, self._path, self._note = backends, folder / "run.tape", note
-        self._output = self._recording.RecordOutput(note)
+    def __init__(
+        self, backends: Backends, folder: Path, replay: ReplayTools, note: Callable[[str], None]
+    ) -> None:
+        self._backends = backends
+        self._path = folder / "run.tape"
+        self._replay = replay
+        self._note = note
         self._stop = asyncio.Event()
         self._recorded = 0  # events in the sealed file
         self._tasks = [
@@ -51,7 +52,7 @@ class TapeCopies:
         if must_be_whole:
             tape = self._backends.tape
             if self._recorded < await tape.last():
-                await self._recording.record_tape(tape, self._path, self._output)
+                await self._replay.record(tape, self._path, self._note)
             await self._archive(once=True)  # it ends by itself, perhaps before a late evaluation
 
     async def _keep(self, name: str, copy: Callable[[], Awaitable[None]]) -> None:
@@ -64,10 +65,8 @@ class TapeCopies:
                     raise
 
     async def _record(self) -> None:
-        recording = await self._recording.record_until_closed(
-            self._backends.tape, self._path, self._stop, self._output, quiet_seconds=math.inf
-        )
-        self._recorded = recording.events
+        tape = self._backends.tape
+        self._recorded = await self._replay.follow(tape, self._path, self._stop, self._note)
 
     async def _archive(self, once: bool = False) -> None:
         tape, store = self._backends.tape, self._backends.store

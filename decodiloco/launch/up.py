@@ -36,6 +36,7 @@ from decodiloco.launch.folder import (
 from decodiloco.launch.logs import append_entry
 from decodiloco.launch.lost_host import check_no_other_host
 from decodiloco.launch.plan import ClusterSize
+from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.scripts import SECOND_TRAINING
 from decodiloco.launch.summary import fork_command, print_summary, summarize
 from decodiloco.launch.supervisor import Supervisor
@@ -53,6 +54,7 @@ def up(
     size: ClusterSize,
     command: Sequence[str],
     as_json: bool,
+    replay: ReplayTools,
 ) -> int:
     """Run a cluster for a user's config or command to its end. Returns an exit code."""
     in_use: list[Path] = []
@@ -72,7 +74,7 @@ def up(
                 continue
             if in_use:
                 print(f"another launcher uses {in_use[0]}; this run is separate", file=sys.stderr)
-            return run_cluster(chosen, config, size, as_json, command)
+            return run_cluster(chosen, config, size, as_json, replay, command)
 
 
 def run_cluster(
@@ -80,6 +82,7 @@ def run_cluster(
     config: Config,
     size: ClusterSize,
     as_json: bool,
+    replay: ReplayTools,
     command: Sequence[str] = (),
 ) -> int:
     """Run a cluster to the end of its run, and print the summary. Returns an exit code.
@@ -99,7 +102,7 @@ def run_cluster(
             print(f"the run in {folder} is already finished; this is its summary", file=sys.stderr)
         else:
             display = Display(sys.stderr if as_json else sys.stdout, time.monotonic, bool(command))
-            machine = LocalMachine(folder, size, Supervisor(folder, display.note), display)
+            machine = LocalMachine(folder, size, Supervisor(folder, display.note), display, replay)
             if (summary := _train(machine, config, command)) is None:
                 return INTERRUPTED
             write_summary(folder, summary)

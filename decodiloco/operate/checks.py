@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import importlib.metadata
 import os
 import platform
@@ -11,6 +10,7 @@ import statistics
 import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import decodiloco
@@ -48,10 +48,11 @@ def describe_installation() -> list[str]:
     """Package versions. Raises TransientError if another package shadows `streams` or `replay`."""
     home = Path(decodiloco.__file__).parent.parent
     for name in ("streams", "replay"):
-        module = importlib.import_module(name)
-        if Path(module.__file__ or "").parent.parent != home:
+        spec = find_spec(name)  # no import: `replay` builds on this package
+        origin = spec and spec.origin
+        if Path(origin or "").parent.parent != home:
             raise TransientError(
-                f"the package {name} is imported from {module.__file__}, not from {home}: another "
+                f"the package {name} is imported from {origin}, not from {home}: another "
                 "installed package has the same name; use a separate virtual environment"
             )
     import torch

@@ -21,6 +21,7 @@ from decodiloco.health.problems import format_size
 from decodiloco.launch.config import folder_store
 from decodiloco.launch.folder import existing_config, folder_bytes, lock_folder
 from decodiloco.launch.logs import append_entry
+from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.servers import running_nats
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.merge.self_test import self_test
@@ -68,7 +69,7 @@ class Shrunk(NamedTuple):
         return f"{self.dir} took {before} and now takes {after}; export and fork still work"
 
 
-def shrink_folder(folder: Path) -> Shrunk:
+def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
     """Raises UsageError unless it is the folder of a finished run that may delete."""
     config = existing_config(folder) if (folder / "summary.json").is_file() else None
     if config is None:
@@ -83,11 +84,11 @@ def shrink_folder(folder: Path) -> Shrunk:
         )
     with lock_folder(folder), diverted_logging(partial(append_entry, folder / "logs/up.log")):
         before = folder_bytes(folder)
-        asyncio.run(_shrink(folder, config))
+        asyncio.run(_shrink(folder, config, replay))
         return Shrunk(str(folder), before, folder_bytes(folder))
 
 
-async def _shrink(folder: Path, config: Config) -> None:
+async def _shrink(folder: Path, config: Config, replay: ReplayTools) -> None:
     note = get_logger(WRITER).info
     async with AsyncExitStack() as stack:
         served, _ = await stack.enter_async_context(running_nats(folder, config, None, note))
@@ -99,7 +100,7 @@ async def _shrink(folder: Path, config: Config) -> None:
         try:
             await writer.raise_horizon_to_end()
         finally:
-            await TapeCopies(backends, folder, note).finish(must_be_whole=True)
+            await TapeCopies(backends, folder, replay, note).finish(must_be_whole=True)
 
 
 class _LastWriter:

@@ -16,6 +16,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 from playwright.sync_api import expect
 
+from decodiloco.cli.from_replay import Replay
 from decodiloco.launch.display import Display
 from decodiloco.launch.servers import running_page
 from decodiloco.launch.supervisor import Supervisor
@@ -111,7 +112,11 @@ async def test_a_busy_port_costs_a_cluster_only_its_page(tmp_path):
     display = Display(notes, time.monotonic)
     with socket.create_server(("127.0.0.1", 0)) as busy:
         async with running_page(
-            tmp_path, busy.getsockname()[1], Supervisor(tmp_path, display.note), display
+            Replay.dashboard_module,
+            tmp_path,
+            busy.getsockname()[1],
+            Supervisor(tmp_path, display.note),
+            display,
         ):
             await until(notes.getvalue, "a note", 120)
 
@@ -130,7 +135,7 @@ async def test_the_page_starts_for_a_browser_is_restarted_and_is_ended_if_frozen
         with await asyncio.to_thread(browser.open, display.page_url, timeout=120) as answer:
             return answer.status
 
-    async with running_page(tmp_path, 0, supervisor, display):
+    async with running_page(Replay.dashboard_module, tmp_path, 0, supervisor, display):
         await until(lambda: display.page_url, "an address", 120)
         assert not (tmp_path / "logs/page.log").exists()
         assert await status() == 200

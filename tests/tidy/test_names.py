@@ -72,6 +72,24 @@ def imported_modules(path):
         yield name if name in MODULES else name.rpartition(".")[0]
 
 
+def test_one_file_below_replay_names_its_modules():
+    """import-linter does not see a module that is imported or started by a string."""
+    naming = {path for path in python_files("decodiloco", "streams") if any(replay_modules(path))}
+    assert naming == {"decodiloco/cli/from_replay.py"}
+
+
+def replay_modules(path):
+    """Those that it imports, or has as a string such as `replay.cli` or `replay.cli:app`."""
+    for node in nodes_of(path):
+        match node:
+            case ast.Import(names=aliases):
+                yield from (x.name for x in aliases if x.name.partition(".")[0] == "replay")
+            case ast.ImportFrom(module=str(name)) if name.partition(".")[0] == "replay":
+                yield name
+            case ast.Constant(value=str(text)) if re.fullmatch(r"replay\.[\w.:]*", text):
+                yield text
+
+
 def test_no_file_has_a_vague_name():
     bad = [
         path
