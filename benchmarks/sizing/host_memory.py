@@ -31,7 +31,7 @@ import decodiloco
 from benchmarks.figures import Figure
 from decodiloco.fragments.part import local_tensor
 from decodiloco.launch.folder import write_config
-from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codec_loading
 from streams.nats.server import NatsServer
 from tests.devices import processes
 from tests.support.ranks import started_ranks
@@ -100,7 +100,7 @@ def _train(folder: Path, kind: str, dtype: torch.dtype) -> tuple[int, int]:
             model = DistributedDataParallel(model, init_sync=False)
             model.reducer = None  # its buckets are as large as the model, and nothing is reduced
         optimizer = torch.optim.SGD(model.parameters())
-        kernel_loading.load_codecs()
+        codec_loading.load_codecs()
         mmap.mmap = _CountedMapping
         with decodiloco.join(folder / "run.toml", "a", model, optimizer) as session:
             tracemalloc.start()

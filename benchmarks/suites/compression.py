@@ -11,7 +11,7 @@ import numpy as np
 
 from benchmarks.figures import Figure, median_seconds
 from decodiloco.exact import TILE_ELEMENTS
-from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats.codecs import decode, encoded_view
 
 CODECS = ("bf16", "int8", "int4", "q4", "q2")
@@ -20,7 +20,7 @@ REPEATS = 9
 
 
 def figures(codec: str = "q4") -> Iterator[Figure]:
-    kernel_loading.load_codecs()
+    codec_loading.load_codecs()
     values = np.random.default_rng(0).standard_normal((TILES, TILE_ELEMENTS), np.float32)
 
     def copy() -> None:

@@ -40,7 +40,6 @@ from decodiloco.merge.version_cache import STATE_BYTES_PER_ELEMENT
 from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.daily_traffic import daily_traffic
 from decodiloco.operate.run_outline import RunOutline
-from decodiloco.process import kernel_loading
 from decodiloco.process.logs import get_logger
 from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.merge_input import merge_settings
@@ -48,6 +47,7 @@ from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore, LocalStore
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import (
     PreparedBlob,
@@ -278,9 +278,9 @@ def _cpu_seconds(work: Callable[[], object]) -> float:
 
 def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob, float]:
     """The delta, and the CPU seconds of encoding it with an earlier one's residual."""
-    if max(each.size for each in live.values()) >= kernel_loading.LARGE_ELEMENTS_MIN:
+    if max(each.size for each in live.values()) >= codec_loading.LARGE_ELEMENTS_MIN:
         with suppress(Exception):  # a learner then codes without the compiled loops, too
-            kernel_loading.load_codecs()
+            codec_loading.load_codecs()
     copy, codec = HostCopy(_tensors(anchor), _tensors(live)), run.codecs.delta
     _, residual = encode_delta(copy, codec, [] if run.codecs.feeds_back else None, True)
     began_seconds = time.process_time()

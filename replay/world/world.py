@@ -36,6 +36,7 @@ from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.opening import Opening, run_opened_event
 from decodiloco.store.run.retention import KeptStates
@@ -141,7 +142,7 @@ class World:
     def _play_own(self, until_seconds: float) -> WorldOutcome:
         kernel_loading.are_ready()
         kernel_loading.load_in_background(lambda: None)  # else a leader logs from a real thread
-        kernel_loading.load_codecs()  # no tensor here is large enough to start that
+        codec_loading.load_codecs()  # no tensor here is large enough to start that
         checks, broken, self._until_seconds = self.checks, None, until_seconds
         with seeded_global_generators():
             try:

@@ -26,6 +26,7 @@ from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.session.outside import OutsideWatch
 from decodiloco.session.run_entry import join_script
 from decodiloco.store.backends.memory import MemoryStore
+from decodiloco.store.formats import codec_loading
 from decodiloco.syncer.service import run_syncer
 from replay.world import ports
 from replay.world.draws import Draws
@@ -75,7 +76,7 @@ class VirtualRun:
             self.start(chr(ord("a") + slot), script, min(slot, 1))
         kernel_loading.are_ready()
         kernel_loading.load_in_background(lambda: None)
-        kernel_loading.load_codecs()
+        codec_loading.load_codecs()
         with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
             for name in ("integrations.driver", "session.join"):
                 module = import_module(f"decodiloco.{name}")

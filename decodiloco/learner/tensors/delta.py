@@ -34,10 +34,10 @@ from decodiloco.learner.machine.residuals import (
 )
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.share import THREAD_ELEMENTS_MIN, split_range
-from decodiloco.process import kernel_loading
 from decodiloco.process.shared_work import run_tasks
 from decodiloco.store.blobs import Part
 from decodiloco.store.byte_buffer import Bytes, allocate_bytes
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats.codecs import (
     QUANTIZERS,
     byte_range,
@@ -193,7 +193,7 @@ def _encode(difference: Difference, result: Encoded, tile: range) -> Growth:
     )
     quantizer = QUANTIZERS.get(codec)
     can_fuse = isinstance(quantizer, RotatedQuantizer) and not len(tile) % BLOCK_ELEMENTS
-    kernels = kernel_loading.codec_kernels_for(len(tile)) if can_fuse else None
+    kernels = codec_loading.codec_kernels_for(len(tile)) if can_fuse else None
     if quantizer and kernels:
         tables = np.frombuffer(held[0] if len(held) == 1 else b"".join(held), np.uint8)
         growth = kernels.code_differences(

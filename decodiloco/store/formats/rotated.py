@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats.bf16 import BF16_NAN, to_bf16
 from decodiloco.store.formats.quantization import (
     SCALE_BYTES,
@@ -73,7 +73,7 @@ class RotatedQuantizer:
     def encode(self, flat: Floats) -> Bytes:
         """The blocks of these elements; see `encode_blocks`."""
         table = np.empty((-(-len(flat) // BLOCK), self.block_bytes), np.uint8)
-        kernels = kernel_loading.codec_kernels_for(len(flat))
+        kernels = codec_loading.codec_kernels_for(len(flat))
         batch = BATCH_BLOCKS if kernels is None else max(1, len(flat) // BLOCK)
         for first in range(0, len(table), batch):
             rows = pad_to_blocks(flat[first * BLOCK : (first + batch) * BLOCK], BLOCK)
@@ -90,7 +90,7 @@ class RotatedQuantizer:
             raise ValueError(f"{len(payload)} bytes for {elements} elements")
         table = payload.reshape(-1, self.block_bytes)
         rows = np.empty((len(table), BLOCK), np.float32)
-        kernels = kernel_loading.codec_kernels_for(elements)
+        kernels = codec_loading.codec_kernels_for(elements)
         # The kernel only reports that a scale is invalid; the definition names it.
         if kernels is None or not kernels.decode_blocks(table, self.bits, rows):
             for first in range(0, len(table), BATCH_BLOCKS):

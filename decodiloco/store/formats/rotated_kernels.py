@@ -1,4 +1,4 @@
-"""Compiled loops of q4 and q2, with the bits of `rotated`; see `kernel_loading`.
+"""Compiled loops of q4 and q2, with the bits of `rotated`; see `codec_loading`.
 
 A block is one LLVM vector of 256 lanes, which LLVM splits as the CPU needs. Importing this module
 compiles the loops or loads them from the cache, and compares them with the definition. The cache

@@ -9,7 +9,7 @@ from decodiloco.exact import TILE_ELEMENTS
 from decodiloco.learner.machine.residuals import decode_residual, encode_residual
 from decodiloco.learner.tensors import delta
 from decodiloco.learner.tensors.delta import encode_delta
-from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats.codecs import CODECS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors
 from tests.support.copies import copy_of
@@ -74,12 +74,12 @@ def test_the_compiled_pass_and_threads_give_the_bits_of_the_definition(
     monkeypatch.setattr(delta, "THREAD_ELEMENTS_MIN", 1)
 
     def encoded(kernels, threads):
-        monkeypatch.setattr(kernel_loading, "codec_kernels_for", lambda _: kernels)
+        monkeypatch.setattr(codec_loading, "codec_kernels_for", lambda _: kernels)
         copy = copy_of({"a": base}, {"a": live})
         blob, residual = encode_delta(copy, codec, residuals, True, threads)
         return b"".join(blob.parts), residual
 
-    assert encoded(kernel_loading.load_codecs(), 3) == encoded(None, 1)
+    assert encoded(codec_loading.load_codecs(), 3) == encoded(None, 1)
 
 
 def test_encoding_allocates_the_blob_and_a_few_tiles():

@@ -8,7 +8,7 @@ import pytest
 import torch
 from blake3 import blake3
 
-from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats.codecs import QUANTIZERS, decode, encode, encoded_bytes
 from decodiloco.store.formats.rotated import BLOCK, SIGNS
 
@@ -24,8 +24,8 @@ def codec(request):
 
 @pytest.fixture(autouse=True, params=["numpy", "kernels"])
 def loops(request, monkeypatch):
-    kernels = kernel_loading.load_codecs() if request.param == "kernels" else None
-    monkeypatch.setattr(kernel_loading, "codec_kernels_for", lambda _: kernels)
+    kernels = codec_loading.load_codecs() if request.param == "kernels" else None
+    monkeypatch.setattr(codec_loading, "codec_kernels_for", lambda _: kernels)
 
 
 def coded(values, codec):
@@ -163,7 +163,7 @@ def test_bits_are_those_of_the_definition_even_if_subnormals_are_flushed(codec, 
 LOADING = """
 import sys, threading
 import numpy as np
-from decodiloco.process import kernel_loading
+from decodiloco.store.formats import codec_loading
 from decodiloco.store.formats import codecs
 
 codecs.encode(np.ones(65_535, np.float32), "q4")
@@ -171,7 +171,7 @@ assert "numba" not in sys.modules and threading.active_count() == 1
 codecs.encode(np.ones(65_536, np.float32), "q4")
 for thread in threading.enumerate()[1:]:
     thread.join()
-assert kernel_loading.codec_kernels_for(1) is not None
+assert codec_loading.codec_kernels_for(1) is not None
 """
 
 
