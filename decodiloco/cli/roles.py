@@ -108,7 +108,7 @@ def syncer(
     """Run a syncer: it leads, or stands by to take over, until the run is closed."""
     loaded, process_id = prepare_process(find_config(run, config), settings, "syncer", id_)
     from decodiloco.connect.wait_for_open import wait_for_open
-    from decodiloco.process import kernel_loading
+    from decodiloco.merge import kernel_loading
     from decodiloco.process.signals import run_until_stopped
     from decodiloco.syncer.service import run_syncer
 

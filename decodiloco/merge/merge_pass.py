@@ -23,7 +23,7 @@ import numpy as np
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.exact import TILE_ELEMENTS, Floats, normalize_weights, tree_sum
 from decodiloco.fragments.layout import LayoutTensor
-from decodiloco.merge import direction, gates, tensor_compiled, tensor_numpy
+from decodiloco.merge import direction, gates, kernel_loading, tensor_compiled, tensor_numpy
 from decodiloco.merge.direction import Agreement, DirectionSums
 from decodiloco.merge.direction_gate import (
     DirectionVerdict,
@@ -57,7 +57,6 @@ from decodiloco.merge.report import (
 from decodiloco.merge.self_test import check_outer_step, self_test
 from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 from decodiloco.merge.tensor_compiled import TileExecutor
-from decodiloco.process import kernel_loading
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.byte_buffer import ByteBuffer
 from decodiloco.store.formats.bf16 import from_bf16

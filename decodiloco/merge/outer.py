@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 
 from decodiloco.exact import Floats, to_float32
-from decodiloco.process import kernel_loading
+from decodiloco.merge import kernel_loading
 
 
 def outer_step(

@@ -9,7 +9,7 @@ from fractions import Fraction
 import numpy as np
 
 from decodiloco.exact import Floats
-from decodiloco.merge import tensor_compiled, tensor_numpy
+from decodiloco.merge import kernel_loading, tensor_compiled, tensor_numpy
 from decodiloco.merge.geometric_median import gram_matrix
 from decodiloco.merge.outer import rescale
 from decodiloco.merge.plan import (
@@ -23,7 +23,6 @@ from decodiloco.merge.plan import (
 )
 from decodiloco.merge.tensor_buffer import ArrayBuffer, split_tiles
 from decodiloco.merge.tensor_compiled import TileExecutor
-from decodiloco.process import kernel_loading
 
 
 def token_weight(

@@ -4,7 +4,7 @@ Any number of threads gives the same bits: each tile has its own part of the res
 rows in the table of sums. `decodiloco.merge.tensor_numpy` defines the results.
 
 The kernels are imported where they are called: importing this module must not load numba, since a
-syncer starts without it (`decodiloco.process.kernel_loading`).
+syncer starts without it (`decodiloco.merge.kernel_loading`).
 """
 
 from __future__ import annotations

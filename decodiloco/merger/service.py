@@ -19,6 +19,7 @@ from decodiloco.connect.backends import Backends, disk_folder, role_backends
 from decodiloco.errors import Orphaned, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.relay import wait_values
+from decodiloco.merge import kernel_loading
 from decodiloco.merge.compute_slots import (
     CONCURRENT_MERGES_MAX,
     WAITING_JOBS_MAX,
@@ -41,7 +42,6 @@ from decodiloco.merger.request import (
     decode_order,
     encode_answer,
 )
-from decodiloco.process import kernel_loading
 from decodiloco.process.host import REAL_HOST, Host
 from streams.errors import Failure, Unreadable
 from streams.heartbeats import Heartbeat, HeartbeatValue

@@ -22,12 +22,12 @@ from decodiloco.health.budget import ThinningNotice
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
 from decodiloco.health.relay import FINAL_EVALUATION, needs_syncer
 from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
+from decodiloco.merge import kernel_loading
 from decodiloco.merge.compute_slots import merge_threads
 from decodiloco.merge.outer_steps.registry import outer_step_named
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.version_cache import VersionCache
 from decodiloco.merge.versions import VersionReader
-from decodiloco.process import kernel_loading
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.state import RunState
 from decodiloco.syncer.follower import TapeFollower, catch_up

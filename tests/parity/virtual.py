@@ -19,8 +19,8 @@ from greenlet import getcurrent, settrace
 from decodiloco.config import Config, HereConfig, RunConfig
 from decodiloco.connect.backends import Backends
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.merge import kernel_loading
 from decodiloco.open_run import append_opening
-from decodiloco.process import kernel_loading
 from decodiloco.process.launch import Launch
 from decodiloco.session.lost_best import LostBestWatch
 from decodiloco.session.outside import OutsideWatch

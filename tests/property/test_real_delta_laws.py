@@ -13,11 +13,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decodiloco.exact import square_sum
-from decodiloco.merge import gates, merge_tensor
+from decodiloco.merge import gates, kernel_loading, merge_tensor
 from decodiloco.merge.limits import WindowNorms
 from decodiloco.merge.plan import HISTORY_VERSIONS
 from decodiloco.merge.radial_directional import NORM_MIN
-from decodiloco.process import kernel_loading
 from decodiloco.store.formats.codecs import CODECS, QUANTIZERS, decode, encode, tensor_codec
 from decodiloco.store.formats.tensors import encode_tensors, open_tensors
 from tests.support.merge_orders import FragmentBench, digests, report_of, tensor

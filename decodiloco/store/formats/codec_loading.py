@@ -11,7 +11,7 @@ import importlib
 import itertools
 from types import ModuleType
 
-from decodiloco.process.kernel_loading import NUMBA_ADVICE, start_once
+from decodiloco.process.loading_threads import NUMBA_ADVICE, start_once
 from decodiloco.process.logs import get_logger
 
 LARGE_ELEMENTS_MIN = 1 << 16

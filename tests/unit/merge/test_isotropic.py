@@ -6,10 +6,10 @@ from torch import nn
 
 from decodiloco.config import ModelConfig, OuterConfig, RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
+from decodiloco.merge import kernel_loading
 from decodiloco.merge.outer_steps.exact_matrices import product, to_integers
 from decodiloco.merge.outer_steps.isotropic import Flattening, flatten_spectrum
 from decodiloco.merger.request import decode_order, encode_order
-from decodiloco.process import kernel_loading
 from decodiloco.store import byte_buffer
 from decodiloco.store.formats.codecs import decode, encode
 from decodiloco.store.formats.tensors import encode_tensors

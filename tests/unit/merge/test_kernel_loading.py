@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from decodiloco.exact import DotSum
-from decodiloco.merge import compiled, merge_pass, merge_tensor, outer_step
+from decodiloco.merge import compiled, kernel_loading, merge_pass, merge_tensor, outer_step
 from decodiloco.merge.self_test import EXPECTED_DIGEST, self_test
-from decodiloco.process import kernel_loading
+from decodiloco.process import loading_threads
 from streams.errors import TransientError
 from tests.support.merge_orders import FragmentBench, digests, filled, tensor
 
@@ -24,7 +24,7 @@ TENSORS = (
 @pytest.fixture(autouse=True)
 def unloaded(monkeypatch):
     """Reset to the state of a process that has not loaded the kernels yet."""
-    monkeypatch.setattr(kernel_loading, "_loading", {})
+    monkeypatch.setattr(loading_threads, "_loading", {})
     monkeypatch.setattr(kernel_loading, "_is_deferred", False)
 
 
@@ -52,7 +52,7 @@ def test_deferred_kernels_are_ready_after_background_loading():
     kernel_loading.load_in_background(second_call.set)  # a second call is ignored
     assert not kernel_loading.are_ready()
     may_end.set()
-    kernel_loading._loading["decodiloco.merge.compiled"].result(timeout=60)
+    loading_threads.loading_of("decodiloco.merge.compiled").result(timeout=60)
 
     assert kernel_loading.are_ready()
     assert not second_call.is_set()
@@ -61,7 +61,7 @@ def test_deferred_kernels_are_ready_after_background_loading():
 def test_a_background_failure_is_raised_by_the_next_check():
     kernel_loading.defer()
     kernel_loading.load_in_background(fail)
-    kernel_loading._loading["decodiloco.merge.compiled"].exception(timeout=60)
+    loading_threads.loading_of("decodiloco.merge.compiled").exception(timeout=60)
 
     with pytest.raises(TransientError, match="OSError: the disk is full; set NUMBA_CACHE_DIR to"):
         kernel_loading.are_ready()

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from decodiloco.errors import BlobMissing, StoreDenied
-from decodiloco.process import kernel_loading
+from decodiloco.merge import kernel_loading
 from decodiloco.process.host import Host
 from decodiloco.protocol.commands import CloseRun, RaiseHorizon, StoreSnapshot
 from decodiloco.protocol.state import RetentionState, SnapshotReference

@@ -8,17 +8,13 @@ them in the background once it merges.
 from __future__ import annotations
 
 import importlib
-import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 
+from decodiloco.process.loading_threads import NUMBA_ADVICE, loading_of, start_once
 from streams.errors import TransientError
 
 _MERGE_KERNELS = "decodiloco.merge.compiled"
-NUMBA_ADVICE = "set NUMBA_CACHE_DIR to a writable folder with free space, or reinstall numba"
 
-_lock = threading.Lock()
-_loading: dict[str, Future[None]] = {}  # by module, from the start of its thread on
 _is_deferred = False
 
 
@@ -52,7 +48,7 @@ def are_ready() -> bool:
         except Exception as failure:
             raise _loading_error(failure) from failure
         return True
-    loading = _loading.get(_MERGE_KERNELS)
+    loading = loading_of(_MERGE_KERNELS)
     if loading is None or not loading.done():
         return False
     if (error := loading.exception()) is not None:
@@ -63,23 +59,3 @@ def are_ready() -> bool:
 def _loading_error(error: BaseException) -> TransientError:
     cause = f"{type(error).__name__}: {error}"
     return TransientError(f"cannot load the compiled merge kernels: {cause}; {NUMBA_ADVICE}")
-
-
-def start_once(module: str, load: Callable[[], None], name: str) -> threading.Thread | None:
-    """Calls `load` in a new thread, and returns that; None if the module has had its thread."""
-    with _lock:
-        if module in _loading:
-            return None
-        loading = _loading[module] = Future()
-
-    def run() -> None:
-        try:
-            load()
-        except BaseException as error:
-            loading.set_exception(error)
-        else:
-            loading.set_result(None)
-
-    thread = threading.Thread(target=run, name=name, daemon=True)
-    thread.start()
-    return thread
