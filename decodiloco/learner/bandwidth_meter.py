@@ -3,6 +3,8 @@
 A blob occupies the connection from one latency after its first request. Transfers that overlap
 split the time equally, so that bytes over seconds is the bandwidth however many run at once.
 Compression, the disk and waiting for a thread do not count.
+
+A *probe* measures the latency with a few requests of one byte.
 """
 
 from __future__ import annotations
@@ -48,8 +50,8 @@ class BandwidthMeter:
         self.latency_seconds = 0.0
         self._clock = clock
         self._lock = Lock()
-        self._usages: list[_Usage] = []
-        self._changed_seconds = 0.0
+        self._usages: list[_Usage] = []  # the requests under way
+        self._changed_seconds = 0.0  # up to when the time is divided among them
         self._durations: deque[float] = deque(maxlen=PROBES)  # of the last blobs' first requests
         self._probed_seconds = 0.0  # `request_seconds` at the last probe
         self._blobs = 0  # since then

@@ -21,6 +21,10 @@ A delta passes through here twice. `step` copies a fragment to host memory, and 
 out the job that encodes and uploads its delta. After the merge, another job fetches the new
 version, and `step` applies it. The version last applied is the fragment's *anchor*. A *refresh*
 overwrites all fragments, to heal after a bad delta or at the run's end.
+
+With *carry*, applying a version keeps the local progress that it lacks. A *residual* is what
+compression has lost of a delta, and is added to a later one. A run's *rules* are the version of the
+protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -109,7 +113,7 @@ class LearnerCore:
         # By fragment, the downloaded version that waits to be applied.
         self._fetched: dict[int, tuple[FetchVersion, Handle[HostTensors]]] = {}
         self._captured: list[CheckpointJob | WriteJob] = []  # until `take_jobs` hands them out
-        self._residuals = ResidualStore()
+        self._residuals = ResidualStore()  # their tensors; the state has only their positions
         self._applied_fragments: tuple[int, ...] = ()  # that got merged weights since the last step
 
     def fold(self, event: Envelope | local.LocalEvent) -> LearnerState:

@@ -112,12 +112,16 @@ class DeviceLink:
         self.is_async = is_gpu(device)  # any thread may clear it
         self.failure: DeviceFailed | None = None
         self._pinned = PinnedPool()
-        self._pool = TensorPool(0)
-        self._first_warning = threading.Lock()
+        self._pool = TensorPool(0)  # host memory that is not pinned; `reserve` sizes it
+        self._first_warning = threading.Lock()  # taken for good by the thread that warns
+        # Events that show when training has reached each of the last uploads.
         self._uploads: deque[Any] = deque(maxlen=UPLOADS_AHEAD_MAX)
         if self.is_async:
             self._backend: Any = torch.get_device_module(device)
-            with self._selected(), self._needing("further streams", "update torch and the driver"):
+            with (
+                self._selected(),
+                self._falling_back_without("further streams", "update torch and the driver"),
+            ):
                 self._down = self._backend.Stream(device)
                 self._up = self._backend.Stream(device)
 
@@ -144,7 +148,7 @@ class DeviceLink:
         """Copies the present values to the host. Training may change the tensors at once."""
         if self.is_async:
             layout = torch.contiguous_format
-            with self._needing_room():
+            with self._falling_back_without_room():
                 live = {
                     name: tensor.detach().clone(memory_format=layout)
                     for name, tensor in live.items()
@@ -176,7 +180,7 @@ class DeviceLink:
     def to_device(self, host: HostTensors) -> Tensors:
         """The tensors for later kernels to read. Where copies block, they stay on the host."""
         if self.is_async:
-            with self._needing_room():
+            with self._falling_back_without_room():
                 return self._upload(host)
         host.wait()
         return host
@@ -223,18 +227,20 @@ class DeviceLink:
                 free_copied()
                 what = f"{sum(sizes_bytes) / 1e6:,.0f} MB of pinned host memory"
                 if self.is_async:
-                    with self._needing(what, PINNING_ADVICE):
+                    with self._falling_back_without(what, PINNING_ADVICE):
                         return self._pinned.allocate(sizes_bytes)
                 self._pinned.release()
         return []
 
-    def _needing_room(self) -> AbstractContextManager[None]:
+    def _falling_back_without_room(self) -> AbstractContextManager[None]:
         """Falls back to blocking copies if the block runs out of device memory."""
         advice = "use a smaller batch, or more `fragments`"
-        return self._needing("room on the device for a fragment", advice, torch.OutOfMemoryError)
+        return self._falling_back_without(
+            "room on the device for a fragment", advice, torch.OutOfMemoryError
+        )
 
     @contextmanager
-    def _needing(
+    def _falling_back_without(
         self, what: str, advice: str, refusal: type[Exception] = RuntimeError
     ) -> Iterator[None]:
         """Falls back to blocking copies for good, with one warning, if the body raises `refusal`.

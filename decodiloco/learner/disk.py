@@ -9,6 +9,8 @@ system call cannot be interrupted, so each call runs in a daemon thread that may
 limit counts from the call's last progress: a slow disk may take any time.
 
 `checked_parts` reads a blob of tensors for copying, between the store and a learner's disk.
+
+The `Opening` is what the run was created with. A *fork* is a run that continues a *parent* run.
 """
 
 from __future__ import annotations
@@ -91,12 +93,12 @@ class Disk:
         self.watch = DiskWatch(store.url, host)
         self._store = store
         self._log = log
-        self._held: dict[str, JoinedParts] = {}
+        self._held: dict[str, JoinedParts] = {}  # by key, blobs that are in memory instead
         self._memory_bytes: dict[str, int] = {}  # of held blobs that were copied
         self._written: dict[str, int] = {}  # sizes, to notice when one has vanished
         self._write_errors: dict[str, str] = {}  # by folder: a full disk may take smaller blobs
-        self._warned: dict[str, object] = {}
-        self._is_removed = False
+        self._warned: dict[str, object] = {}  # by the text of each logged warning
+        self._is_removed = False  # the run is over, and nothing is written any more
         self.versions_apart = versions_apart
         self._versions_seen: Counter[str] = Counter()  # by folder
 
@@ -334,9 +336,9 @@ def _guarded(parts: Sequence[Part], call: DiskCall) -> LazyParts:
 class DiskCall:
     """How work of several steps reports its progress."""
 
-    silent_polls: int = 0
-    is_elsewhere: bool = False
-    is_abandoned: bool = False
+    silent_polls: int = 0  # since its last progress
+    is_elsewhere: bool = False  # it waits for something other than the disk
+    is_abandoned: bool = False  # its caller has stopped waiting
 
     def advance(self) -> None:
         """Notes that the disk has answered. Raises if nobody waits for the work any more."""
@@ -362,7 +364,7 @@ class DiskWatch:
         self.activity = 0  # rises for as long as the disk is used or waited for
         self._url = url
         self._host = host
-        self._calls: set[DiskCall] = set()
+        self._calls: set[DiskCall] = set()  # those that have not returned
         # Executors of one thread each. They are reused, since starting one costs more than a call.
         self._idle: list[Executor] = []
 

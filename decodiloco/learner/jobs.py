@@ -6,6 +6,9 @@ A job does not touch the state machine. `LearnerCore` creates jobs and takes the
 `VersionFetch` gets a merged version with the fewest bytes: by patches from one that the learner
 has, or else from the newest one that the store has whole. The *age* of a version is the number of
 patches from it to the wanted one.
+
+A *residual* is what compression has lost of a delta, and is added to a later one. *Moments* are the
+optimizer's state.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class DeltaJob:
     copy: Handle[HostCopy] | tuple[PreparedBlob, EncodedResidual | None]
     codec: str
     residuals: tuple[EncodedResidual, ...] | None = None
-    with_activity: bool = False
+    with_activity: bool = False  # whether the header counts the elements that had a gradient
 
     def run_on(self, store: BlobStore) -> StoredDelta:
         """Encodes the delta and puts it into the store."""
@@ -139,7 +142,7 @@ class WriteJob(Value):
     """Write a checkpoint to the disk. Jobs of the disk must run one after another."""
 
     checkpoint: CheckpointJob
-    tokens_trained: int
+    tokens_trained: int  # by the learner, at the checkpoint's step
     disk: Disk
 
     def run_on(self, store: BlobStore) -> WrittenCheckpoint:
@@ -196,7 +199,7 @@ class FetchCheckpointJob(Value):
 
     tensors: LearnerTensors
     checkpoint: CheckpointRecord
-    is_own: bool
+    is_own: bool  # False for a checkpoint that is borrowed from another learner
     disk: Disk | None = None
 
     def run_on(self, store: BlobStore) -> Handle[LoadedState]:
@@ -242,6 +245,7 @@ class VersionFetch:
         self._store = store
         self._run = tensors.opening.run
         manifests = command.manifest, *(patch.base for patch in reversed(command.patches))
+        # The wanted version, and then each earlier one from which patches lead to it.
         self._by_age = [
             Version(
                 global_key(self._run.name, command.fragment, command.version - age, manifest),

@@ -5,6 +5,8 @@ of the run. That changes about twice a round, so the journal has these changes a
 
 It is a stream of msgpack arrays, one for each `Entry`: the index and the new value of each field
 that has changed, with whole numbers as differences. Deltas and checkpoints carry it in pieces.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -78,8 +80,10 @@ class JournaledMembership(Membership):
     ) -> None:
         super().__init__(runtime, open_tensors)
         view = super().view
+        # False under older rules, and after the script's last step.
         self._is_writing = rules_of(self._core.state.rules).keeps_journals
-        self._written = Entry()
+        self._written = Entry()  # the journal's last entry
+        # The entry as of the last call, whether or not it was written.
         self._entry = Entry(
             script_step=view.script_step,
             script_epoch=view.script_epoch,

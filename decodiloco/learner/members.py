@@ -4,6 +4,8 @@ Rank 0, the *root*, talks to the run; the other ranks are its *peers*. Both impl
 whose methods say what each call does. In each call the peers report to rank 0 and then follow its
 requests, until it sends them the session's new view. So all ranks copy, apply merged weights,
 checkpoint and finish at the same step.
+
+The *wire* carries their messages.
 """
 
 from __future__ import annotations
@@ -172,7 +174,7 @@ class PeerMember:
         self, config: Config, model: UserModel, wire: Wire, places: Backends | None
     ) -> None:
         self._wire = wire
-        self._owns_store = places is None
+        self._owns_store = places is None  # it has opened the store itself, and must close it
         if places:
             self._store = places.store
         else:
@@ -186,9 +188,9 @@ class PeerMember:
             self.opened = opening.run
             if opening.untrained is not None:
                 send_untrained(wire, model.module, opening.run.unchecked_tensors)
-            self._follow()
+            self._follow_root()
         except BaseException:
-            self._release()
+            self._release_resources()
             raise
 
     def step(self, report: StepReport) -> None:
@@ -218,7 +220,7 @@ class PeerMember:
         try:
             with self._collective("leave", seconds):
                 self._wire.send(Channel.STEP, [0], "leave", self._steps.count, ())
-                self._follow()
+                self._follow_root()
         except Failure as error:
             _log_failure(self._wire, error)
 
@@ -231,14 +233,14 @@ class PeerMember:
         # Twice the limit of rank 0, which knows better whom everybody is waiting for.
         with self._collective(call, 2 * self.opened.times.orphan_seconds_max):
             self._wire.send(Channel.STEP, [0], call, self._steps.count, arguments)
-            self._follow()
+            self._follow_root()
 
-    def _follow(self) -> None:
+    def _follow_root(self) -> None:
         """Carries out rank 0's requests until it sends the new view; cleans up at the end."""
         self.view = SessionView(*self._tensors.follow())
         if self.view.has_ended:
             self._wire.finish()
-            self._release()
+            self._release_resources()
         if self.view.is_finished and self._tensors.disk is not None:
             self._tensors.disk.remove(self._tensors.local.opening.run.name)
 
@@ -256,9 +258,9 @@ class PeerMember:
         """Ends this rank without waiting for the others."""
         self.view = self.view._replace(has_ended=True)
         self._wire.close()
-        self._release()
+        self._release_resources()
 
-    def _release(self) -> None:
+    def _release_resources(self) -> None:
         self._steps.close()
         if self._owns_store:
             self._store.close()

@@ -7,6 +7,8 @@ thread.
 
 A *hold* is a wait in place of steps that would be wasted. A learner *finishes* when its model has
 the closed run's last versions. A *slot* numbers the learners by their first join.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -72,16 +74,16 @@ class SessionView(NamedTuple):
     incarnation: int
     slot: int
     cursor: bytes
-    clock: tuple[int, int, bool]
+    clock: tuple[int, int, bool]  # merges, tokens, and whether the run is closing
     leave_reason: LeaveReason | None
     is_finished: bool
-    has_ended: bool
-    has_left: bool
-    changed: Values = ()
-    is_held: bool = False
+    has_ended: bool  # for any reason; `is_finished` only with the final model
+    has_left: bool  # its `LearnerLeft` is on the tape or in the inbox
+    changed: Values = ()  # the settings that were changed since the run's creation
+    is_held: bool = False  # the caller must call `hold` instead of training
     run_tokens: int = 0
     progress: float | None = None
-    skipped_tokens: int = 0
+    skipped_tokens: int = 0  # of the data, which a fork has skipped
     end_tokens: int | None = None
     # Its interval of batch and data within 0 to 1; None under older rules. See `stripe_of`.
     stripe: tuple[float, float] | None = None
@@ -159,16 +161,15 @@ class Membership:
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
         self._has_logged_cooldown = False
-        self._is_checkpoint_pending = (
-            False  # the script's registered state has changed since the last
-        )
-        self._logged_part = ""
+        # Whether the script's registered state has changed since the last checkpoint.
+        self._is_checkpoint_pending = False
+        self._logged_part = ""  # the part of the batch that was logged last
         self._idle: Idle | None = None  # after the script's last step
         self._lr_fraction = 0.0  # of the last step
         self._steps_per_second = 0
-        self._ended = False
-        self._finished = False
-        self._has_left = False
+        self._ended = False  # for any reason; it makes no further step
+        self._finished = False  # its model is the run's final one
+        self._has_left = False  # its `LearnerLeft` is on the tape or in the inbox
         self._stays = False  # see `StepReport`
         self._unsent_digest = b""  # of the final model, while the learner stays
         try:
@@ -186,9 +187,9 @@ class Membership:
         except BaseException:
             runtime.close()
             raise
-        self._stepped_seconds = runtime.host.monotonic()
-        self._run_tokens = 0
-        self._last_step = (0, 0.0)
+        self._stepped_seconds = runtime.host.monotonic()  # when the current step began
+        self._run_tokens = 0  # an estimate for all learners, which never falls
+        self._last_step = (0, 0.0)  # its tokens and seconds
         self._update_progress()
 
     @property

@@ -3,6 +3,8 @@
 Running statistics are not merged. A learner stores its own with each evaluation and at the end of
 the run, where all take the first ones on the tape; those include the script's registered averages.
 Nothing here is worth ending a learner for, so each failure is a warning.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -48,20 +50,22 @@ class MergedView:
     def __init__(self, runtime: LearnerRuntime) -> None:
         self._runtime = runtime
         self._core = runtime.core
+        # The clock and versions of the merge that is shown.
         self._shown: tuple[RunClock, tuple[int, ...]] | None = None
         self.has_stopped_early = False  # then the script has evaluated all that it wants to
-        self._messages = 0
+        self._messages = 0  # the sequence number of the last one
         elements = sum(tensor.numel() for tensor in self._core.tensors.statistics(True).values())
+        # The time limit of one message or transfer.
         self._seconds_max = REPORT_SECONDS_MAX + elements // SLOW_ELEMENTS_PER_SECOND
-        self._reported_step = -1
+        self._reported_step = -1  # the last merge whose loss was reported
         # The learner's step, and the newest merge, at its last evaluation or its join.
         self._evaluated_step = self._core.state.learner_step
         self._evaluated_merge = self._core.state.clock.step
         self._own_evaluations = 0  # in a row, of its own weights
         self._has_warned = False
         self._waited_seconds = -math.inf  # when the last wait for a download ended
-        self._in_order = asyncio.Lock()
-        self._sending: Future[Any] | None = None
+        self._in_order = asyncio.Lock()  # held while a message is sent
+        self._sending: Future[Any] | None = None  # the newest message, which `flush` waits for
 
     @property
     def shown_merge(self) -> int | None:
@@ -132,9 +136,9 @@ class MergedView:
 
     def ask_to_close(self) -> None:
         """Makes the run's next merges its last."""
-        message = RunClosing(**self._next_number(), reason="asked")
+        message = RunClosing(**self._next_message_id(), reason="asked")
         send = partial(self._runtime.inbox.send, message)
-        self._sending = self._runtime.submit(self._try("closing the run", send))
+        self._sending = self._runtime.submit(self._call_or_warn("closing the run", send))
 
     def report(self, loss: float) -> None:
         """Reports the validation loss of the merge that is shown, once for each merge."""
@@ -192,7 +196,7 @@ class MergedView:
             return
         key = key_of_buffers(self._core.run.name, stored)
         read = partial(self._in_thread, read_tensors, runtime.store, key, stored.manifest)
-        reading = runtime.submit(self._try("loading the run's running statistics", read))
+        reading = runtime.submit(self._call_or_warn("loading the run's running statistics", read))
         if not runtime.host.wait(reading, 2 * self._seconds_max):
             return
         arrays = reading.result()
@@ -219,7 +223,7 @@ class MergedView:
             self._runtime.log.warning(f"{what} is {loss}, and is not recorded")
         else:
             message = EvaluationReported(
-                **self._next_number(),
+                **self._next_message_id(),
                 step=clock.step,
                 versions=versions,
                 tokens=clock.tokens,
@@ -227,7 +231,7 @@ class MergedView:
                 dataset_digest=SCRIPT_DATASET,
             )
             send = partial(self._runtime.inbox.send, message)
-            self._sending = self._runtime.submit(self._try(f"reporting {what}", send))
+            self._sending = self._runtime.submit(self._call_or_warn(f"reporting {what}", send))
 
     def _send_statistics(self, step: int) -> bool:
         """Uploads the running statistics in the background; returns whether there are any."""
@@ -240,17 +244,17 @@ class MergedView:
         if not (arrays and rules_of(self._core.state.rules).keeps_buffers):
             return False
         blob = encode_tensors(arrays, LOSSLESS)
-        message = BuffersStored(**self._next_number(), step=step, manifest=blob.manifest)
+        message = BuffersStored(**self._next_message_id(), step=step, manifest=blob.manifest)
 
         async def send() -> None:
             key = key_of_buffers(self._core.run.name, message)
             await self._in_thread(runtime.store.put, key, blob.parts)
             await runtime.inbox.send(message)
 
-        self._sending = runtime.submit(self._try("storing the running statistics", send))
+        self._sending = runtime.submit(self._call_or_warn("storing the running statistics", send))
         return True
 
-    def _next_number(self) -> dict[str, Any]:
+    def _next_message_id(self) -> dict[str, Any]:
         """The fields that identify the next message, so that the syncer admits it once."""
         self._messages += 1
         state = self._core.state
@@ -258,7 +262,7 @@ class MergedView:
         # These are the stored names of sender, incarnation and sequence number.
         return {"speaker": state.learner, "life": incarnation, "said": self._messages}
 
-    async def _try(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
+    async def _call_or_warn(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
         """Makes a call after all earlier ones, with retries; warns and returns None if it fails."""
         why = f"no answer in {self._seconds_max:.0f} s"
         try:

@@ -39,8 +39,8 @@ class Failures(Value):
     corrupt_reads: int = 0
     withheld_reads: int = 0
     stall: Stall | None = None  # the one in which the last attempt failed
-    stalls: int = 0
-    stalled_seconds: float = 0.0
+    stalls: int = 0  # in how many different ones its attempts have failed
+    stalled_seconds: float = 0.0  # from the start of `stall` to the last failure
     pause_seconds: float = 0.0  # before the next attempt
 
     def after(self, cause: Cause, stall: Stall, now_seconds: float) -> Failures:

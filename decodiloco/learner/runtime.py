@@ -64,19 +64,19 @@ class LearnerRuntime:
     store: BlobStore
     inbox: Inbox
     transport: Transport
-    _running: Future[None]
+    _running: Future[None]  # the transport's task
 
     def __init__(self, config: Config, learner: str, backends: Backends | None) -> None:
         self.host = REAL_HOST if backends is None else backends.host
-        self.here = config.here
+        self.here = config.here  # the settings of this machine
         self._config = config
         self._learner = learner
         self.waits = WaitLog(config.run.name, learner, self.host, invitation_of(config))
         self.log = self.waits.log
         self._network = self.host.loop_thread(f"decodiloco-{learner}")
         self._given_backends = backends
-        self._own_backends: Backends | None = None
-        self._waiting: Future[Any] = Future()
+        self._own_backends: Backends | None = None  # if none were given; `close` closes them
+        self._waiting: Future[Any] = Future()  # the call that the training thread waits for
 
     def start(self, open_tensors: Callable[[Opening], LearnerTensors]) -> None:
         """Checks config and model against the run, loads the run into the model, and joins."""

@@ -61,6 +61,7 @@ class SkippedSteps:
     """
 
     def __init__(self) -> None:
+        # The flags on their way to the host, each with its event.
         self._copying: dict[Optimizer, deque[tuple[torch.Tensor, Any]]] = {}
 
     def is_skipped(self, optimizer: Optimizer) -> bool:
@@ -93,8 +94,8 @@ class StepHook:
         if not optimizers:
             raise UsageError("session.attach: pass at least one optimizer")
         self._report = report
-        self._pending = MicroBatches()
-        self._stepped: set[Optimizer] = set()
+        self._pending = MicroBatches()  # of the coming step
+        self._stepped: set[Optimizer] = set()  # since the last micro-batch
         self._skipped = SkippedSteps()
         self._depth = 0  # of nested calls of `step`
         self._incomplete_steps = 0  # in a row, in which only some optimizers stepped
@@ -169,7 +170,8 @@ class LossReader:
     """
 
     def __init__(self) -> None:
-        self._newest: float | None = None
+        self._newest: float | None = None  # the last loss that has reached the host
+        # The next one, and the event that completes its copy.
         self._copying: tuple[torch.Tensor, Any] | None = None
 
     def read(self, loss: float | torch.Tensor) -> float:

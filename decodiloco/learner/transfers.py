@@ -3,6 +3,8 @@
 `LearnerCore` hands out the jobs and takes their results. Deltas, versions and checkpoints each have
 a *lane*: threads, and a meter of their bandwidth. A *probe* pauses a lane to measure the store's
 latency. The coroutines run on the network thread.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ class Transfers:
         self._paused_jobs = 0  # between two attempts
         self._reads = 0  # that the store has answered
         self._attempts_ended = 0
-        self._stall = retries.Stall()
+        self._stall = retries.Stall()  # the first failure since the store last made progress
         self._executors: list[Executor] = []
 
         def threads(count: int, name: str) -> Executor:
@@ -413,14 +415,16 @@ class Transfers:
         running.add_done_callback(self._on_attempt_ended)
         seconds_max = self._core.run.times.orphan_seconds_max if policy.limits_silence else math.inf
         try:
-            await self._watch(running, describe_job(job), seconds_max)
+            await self._await_attempt(running, describe_job(job), seconds_max)
         finally:
             lane.attempts -= 1
             self._changes.notify()
             self._wait_log.end_slow(running)
         return running
 
-    async def _watch(self, running: asyncio.Future[Result], what: str, seconds_max: float) -> None:
+    async def _await_attempt(
+        self, running: asyncio.Future[Result], what: str, seconds_max: float
+    ) -> None:
         """Waits for an attempt, and logs it as slow, or as a wait if a call of the store is silent.
 
         Raises StoreUnreachable after `seconds_max` without activity of any job, since this one may

@@ -42,15 +42,16 @@ class Transport:
         self.core = core
         self._clock = backends.host.monotonic
         self.changes = ChangeNotifier()
-        self.round_opened_seconds = self._clock()
+        self.round_opened_seconds = self._clock()  # when the newest round was folded
         self.store = backends.store
         self._backends = backends
         self._region = region
         self._inbox = backends.inboxes[region]
-        self._inbox_error = ""
-        self.silent_seconds = 0.0
-        self.is_leave_delivered = False
+        self._inbox_error = ""  # why the last send failed, if it did
+        self.silent_seconds = 0.0  # since the last record or heartbeat of a syncer
+        self.is_leave_delivered = False  # the inbox has acknowledged `LearnerLeft`
         self.wait_log = waits
+        # How long a leaving learner waits for an earlier message to reach the tape.
         self._leave_wait_seconds: float = LAST_MESSAGE_SECONDS
         self.transfers = Transfers(core, backends, waits, self.changes, self.catch_up)
 

@@ -2,6 +2,9 @@
 
 A wait has a `what`, such as "store", and a `why`. Its start and its end are each logged once,
 however often the caller retries.
+
+A *guest* has joined by an `invitation` the run of a *host*, whose servers it cannot repair.
+*Problems* are the leader's diagnoses of the run, which come with its heartbeats.
 """
 
 from __future__ import annotations
@@ -36,20 +39,23 @@ class WaitLog:
     def __init__(
         self, run: str, learner: str, host: Host = REAL_HOST, invitation: Invitation | None = None
     ) -> None:
-        self.invitation = invitation
-        self.learning_rate = 0.0
-        self.held_for = ""
-        self.is_joining = False
+        self.invitation = invitation  # None unless this learner is a guest
+        self.learning_rate = 0.0  # of the last step, for heartbeats
+        self.held_for = ""  # what training itself waits for, such as "last merges"; else empty
+        self.is_joining = False  # from the learner's start until its join is on the tape
         self._clock = host.monotonic
         self.log = host.logger("learner").bind(run=run, learner=learner)
-        self._since_seconds: dict[str, float] = {}
-        self._reasons: dict[str, str] = {}
+        self._since_seconds: dict[str, float] = {}  # by `what`, when each current wait began
+        self._reasons: dict[str, str] = {}  # by `what`, the newest `why`
+        # By a wait's name in the log, the kinds of cause, such as "store_full", logged so far.
         self._kinds: dict[str, set[str]] = {}
-        self._slow: dict[object, str] = {}
+        self._slow: dict[object, str] = {}  # the transfers that take long, each with the reason
         self._problems = ProblemLog(self.log)
         self._rate = TokenRate()
-        self._deaf_until_seconds = float("-inf")
-        self._evaluation_end_seconds = float("-inf")  # infinite during an evaluation
+        # Just after the join, the leader's problems may still call this learner missing.
+        self._ignore_problems_until_seconds = float("-inf")
+        # When the last evaluation ended, for heartbeats, so that it is not taken for a stall.
+        self._evaluation_end_seconds = float("-inf")  # +inf during an evaluation
 
     def begin(self, what: str, why: str) -> None:
         """Logs the start of a wait, and each further kind of cause once."""
@@ -139,13 +145,13 @@ class WaitLog:
 
     def joined(self, **fields: object) -> None:
         """Logs the join, and briefly ignores diagnoses that may still call this learner missing."""
-        self._deaf_until_seconds = self._clock() + 2 * DIAGNOSIS_SECONDS
+        self._ignore_problems_until_seconds = self._clock() + 2 * DIAGNOSIS_SECONDS
         self.is_joining = False
         self.log.info("joined", **fields)
 
     def hear(self, heartbeat: Heartbeat) -> None:
         """Logs the new problems in a leader's heartbeat."""
-        if self._clock() < self._deaf_until_seconds:
+        if self._clock() < self._ignore_problems_until_seconds:
             return
         if is_leading(heartbeat) and "problems" in heartbeat.values:
             problems = problems_in(heartbeat)

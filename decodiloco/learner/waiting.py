@@ -2,6 +2,8 @@
 
 `machine.holds` decides when to wait and what to do meanwhile. These classes do the waiting, one
 poll interval per call; the session calls again while `is_active`.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -37,8 +39,8 @@ class Hold:
         self.is_active = False
         self._runtime = runtime
         self._core = runtime.core
-        self._since_seconds = 0.0
-        self._limit_seconds: float = HOLD_SECONDS
+        self._since_seconds = 0.0  # when the wait began, or its last merge came
+        self._limit_seconds: float = HOLD_SECONDS  # from then until one step is let through
         self._merge = -1  # the newest merge when the limit was last reset
         self._free_steps = 0  # that are not held, after a signal
 
@@ -100,10 +102,12 @@ class Idle:
         state = self._core.state
         # The syncer of a run of 0.4 does not hear that a script has ended, and waits for tokens.
         is_heard = rules_of(state.rules).shares_by_speed
-        self._tokens = 1 if is_heard else max(1, step_tokens)
+        self._tokens = 1 if is_heard else max(1, step_tokens)  # that an empty delta counts
+        # Whether it gives an empty delta at once to any round that asks.
         self._answers_all = is_parting or not is_heard
         self._is_parting = is_parting
-        self._first_merge = state.step
+        self._first_merge = state.step  # the newest merge when it became idle
+        # When it became idle, and when another learner was last seen to train.
         self._began_seconds = self._trained_seconds = runtime.host.monotonic()
         self._others_tokens = state.others.reported  # at `_trained_seconds`
         self._empty_seconds = -math.inf  # when it last made an empty delta

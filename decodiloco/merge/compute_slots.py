@@ -31,8 +31,8 @@ class ComputeSlots:
 
     def __init__(self, jobs: int, host: Host = REAL_HOST) -> None:
         self._wait = host.wait
-        self._free = jobs
-        self._queue: deque[Future[None]] = deque()
+        self._free = jobs  # the number of free slots
+        self._queue: deque[Future[None]] = deque()  # one future for each job that waits for a slot
         self._closed: Future[None] = Future()  # cancelled by `close`
         self._lock = Lock()
 

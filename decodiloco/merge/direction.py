@@ -81,7 +81,7 @@ class DirectionSummer:
         assert all(scale == to_float32(scale) for scale in unit_scales)
         self._unit_scales = tuple(unit_scales)
         size = min(-(-elements // BLOCK_ELEMENTS) * BLOCK_ELEMENTS, TILE_ELEMENTS)
-        self._sum, self._scratch = np.empty((2, size))
+        self._sum, self._scratch = np.empty((2, size))  # `_sum` holds a tile of S
         self._delta_products = [DotSum() for _ in unit_scales]
         self._sum_squares = SquareSum()
         self._momentum_products = [DotSum() for _ in unit_scales] if with_momentum else []

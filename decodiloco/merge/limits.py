@@ -8,6 +8,10 @@ Three or more deltas are a *cohort*, whose median is the reference. A smaller wi
 other delta, the history, or the size of the parameters. It is *early* until the history is full. A
 delta without gradients is *idle* (`decodiloco.merge.activity`), and is no reference for the others.
 docs/explanation/gates.md has the rules as a table.
+
+A fragment's *peak* is the highest median that its history has ever had, in the whole run; see
+`next_history`. The *peers* are the deltas that are not idle. A run's *rules* are the version of the
+protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -76,14 +80,18 @@ class WindowLimits:
         parameters: TensorBlob,
     ) -> None:
         self._order = order
+        # The previous merge's report; empty if there is none.
         self._last = report or Report(0, order.fragment, 0, (), ())
+        # Its entries by name.
         self._tensors = {tensor.name: tensor for tensor in self._last.tensors}
         self._compares_like_work = rules_of(order.rules).compares_like_work
         self.activity = measure_activity(order, contributions, deltas, self._last)
         steps = [contribution.inner_steps for contribution in contributions]
         self.window = measure_window(order, lengths, steps, self.activity.whole, report, parameters)
         usual_steps = median(self._last.window_steps)
+        # The steps behind this merge, for the outer step.
         self.work = MergeWindow(order.version, contributions, order.attendance, usual_steps)
+        # What `clipping` starts from.
         self._unclipped = Clipping(None, votes="working" if self._compares_like_work else "equal")
         if contributions[0].is_weighed_by_length:
             # The lower median, so that of two deltas the diverged one does not set the limit.
@@ -172,7 +180,7 @@ class WindowNorms:
     def needs_scale(self) -> bool:
         """Whether a delta has neither another one nor a full history to be compared with."""
         is_alone = not self._is_cohort and not self._is_pair
-        is_early = len(self._past) < HISTORY_VERSIONS
+        is_early = len(self._active_history) < HISTORY_VERSIONS
         return rules_of(self.rules).guards_small_windows and is_alone and is_early
 
     @property
@@ -194,9 +202,12 @@ class WindowNorms:
         if self._is_cohort:
             references = [self._median] * count
         elif not rules_of(self.rules).guards_small_windows:
+            # Runs of rules 1 limit a small window only by a full history.
             references = [0.0 if self._is_early else median(self.history)] * count
         else:
-            references = [self._reference(index) for index in range(count)]
+            references = [self._small_window_reference(index) for index in range(count)]
+        # A learner that joins a converged run with a fresh optimizer takes steps of the old size,
+        # and must not be excluded for it.
         return tuple(
             max(reference, REFERENCE_PEAK_FRACTION * self.peak) for reference in references
         )
@@ -279,7 +290,7 @@ class WindowNorms:
         return median(list(self.peers.values()))
 
     @property
-    def _past(self) -> tuple[float, ...]:
+    def _active_history(self) -> tuple[float, ...]:
         """The history without versions in which all were idle."""
         is_filtered = rules_of(self.rules).compares_like_work
         return tuple(filter(None, self.history)) if is_filtered else self.history
@@ -302,7 +313,7 @@ class WindowNorms:
             for limit, norm in zip(limits, self.norms, strict=True)
         )
 
-    def _reference(self, index: int) -> float:
+    def _small_window_reference(self, index: int) -> float:
         """The reference for excluding a delta, in a window that is too small for a median."""
         other = self._other(index)
         if other is not None:
@@ -311,7 +322,7 @@ class WindowNorms:
             return max(other_norm, median(self.history))
         # If all that it could be compared with is idle, only the size of the parameters is left.
         has_idle_delta = len(self.peers) < len(self.norms)
-        is_after_idle = not self._past and (bool(self.history) or has_idle_delta)
+        is_after_idle = not self._active_history and (bool(self.history) or has_idle_delta)
         if is_after_idle:
             return WAKING_SCALE_FRACTION * self.scale / self.steps[index]
         return self._within_scale(index, self._expected_alone(index))
@@ -338,8 +349,8 @@ class WindowNorms:
         The first version may hold only the first step of a warm-up that starts at zero. The next n
         steps are then n / 2 times as long, on average.
         """
-        if len(self._past) == 1:
-            return self._past[0] * max(1.0, self.steps[index] / (2 * WARM_UP_GROWTH))
+        if len(self._active_history) == 1:
+            return self._active_history[0] * max(1.0, self.steps[index] / (2 * WARM_UP_GROWTH))
         return median(self.history)
 
 

@@ -7,6 +7,9 @@ delta by its position on the tape, and internally by its index in the order of l
 Norms come from the deltas' headers, so that clipping is planned before any element is read, and are
 checked while the elements are summed. Directions are known only at the end, so the result is
 computed on the assumption that all deltas pass, and discarded if one does not.
+
+The *order* names the merge's deltas, previous version and settings. A *tile* is a piece of a tensor
+that fits the CPU's cache. A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -132,18 +135,19 @@ class MergePass:
         ]
         self._deltas = [deltas[contribution.position] for contribution in self._contributions]
         self._weights = [contribution.weight for contribution in self._contributions]
+        # Each delta's sum of squares.
         self._squares = [_delta_squares(delta) for delta in self._deltas]
         norms = [math.sqrt(squares) for squares in self._squares]
         self._limits = WindowLimits(
             order, self._contributions, self._deltas, norms, previous.report, previous.parameters
         )
-        self._window = self._limits.window
+        self._window = self._limits.window  # the norms that whole deltas are compared with
         # A norm of 0 keeps a delta out of the comparison of directions, but not out of the merge.
         compared_norms = [
             norm if self._has_comparable_direction(index) else 0.0
             for index, norm in enumerate(norms)
         ]
-        self._unit_scales = direction.unit_scales(compared_norms)
+        self._unit_scales = direction.unit_scales(compared_norms)  # 1 / norm; 0 if not compared
         self._is_momentum_compared = (
             rules_of(order.rules).compares_pair_with_momentum
             and len(self._deltas) == 2
@@ -156,14 +160,14 @@ class MergePass:
             and not self._window.is_converged
             and has_enough_vectors
         )
-        self._verdict = DirectionVerdict()
+        self._verdict = DirectionVerdict()  # on the directions; set by `run`
         # The blobs of the new version.
         shapes = {tensor.name: tensor.shape for tensor in order.tensors}
         self._parameters = BlobBuilder(shapes, LOSSLESS, partial(allocate, "parameters"))
         self._step = outer_step_named(order.settings.step)
         state = self._step.state_shapes(order.tensors)
         self._state = BlobBuilder(state, LOSSLESS, partial(allocate, "momentum"))
-        self._patch: PatchBlobs | None = None
+        self._patch: PatchBlobs | None = None  # patch and residual, with a compressing codec
         codec = order.settings.fragment_codec
         if codec != LOSSLESS:
             has_checksum = rules_of(order.rules).checksums_patches

@@ -3,6 +3,8 @@
 `decodiloco.protocol.merge_input` makes the order from the state, and `decodiloco.merge.fragment`
 carries it out. A *manifest* has the size and digest of a blob. A version consists of the blobs
 `parameters`, `momentum` and `report`, and with a compressing codec also of `patch` and `residual`.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -116,14 +118,14 @@ class MergeSettings:
     """The settings of the run's config that a merge depends on."""
 
     lr: float
-    mu: float
-    norm_clip: float | None
-    direction: float | None
-    norm_extreme: float | None
+    mu: float  # the outer momentum
+    norm_clip: float | None  # in medians; None switches this or a gate below off
+    direction: float | None  # the tolerance of the direction gate
+    norm_extreme: float | None  # a delta of more than so many medians is left out
     delta_codec: str
     fragment_codec: str
     fetch_seconds_max: float
-    step: str = "nesterov"
+    step: str = "nesterov"  # the name of the outer step
     options: tuple[tuple[str, float], ...] = ()
 
 

@@ -31,7 +31,7 @@ NORM_MAX = 2.0**64  # longer deltas are left out, so that sums of the others sta
 # A longer history resists more bad versions, but follows a real change of the norms more slowly.
 HISTORY_VERSIONS = 8
 COHORT_SIZE_MIN = 3  # the median of fewer norms does not identify an outlier
-# A tensor that clipping shrinks below this factor also loses weight; see `_without_far`.
+# A tensor that clipping shrinks below this factor also loses weight; see `_fade_far_weights`.
 FAR_CLIP = 1 / 4
 
 
@@ -109,7 +109,7 @@ def plan_merge(
     norms = tuple(_checked_norm(value) for value in squares)
     limit = _norm_limit(norms, clipping)
     clips = clipping.early_clips or _clips(norms, limit, clipping.stretches)
-    faded = _without_far(w, clips, clipping.fades_min) if clipping.fades_min else w
+    faded = _fade_far_weights(w, clips, clipping.fades_min) if clipping.fades_min else w
     if rule == "mean" or len(norms) == 1:
         return MergePlan(w, norms, limit, clips, mean_scales(faded, clips), None)
     if rule == "trimmed":
@@ -133,7 +133,7 @@ def _clips(
     )
 
 
-def _without_far(
+def _fade_far_weights(
     weights: Sequence[float], clips: Sequence[float], fades_min: Sequence[float]
 ) -> Sequence[float]:
     """The weights with those of far too long deltas reduced, normalized again.

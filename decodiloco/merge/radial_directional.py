@@ -42,7 +42,7 @@ CANCELLED_FRACTION = 2.0**-20
 # A delta below this fraction of the longest has hardly moved. Its direction may be only weight
 # decay, which must not count as much as a gradient.
 WORKING_FRACTION = 1 / 8
-# Weights below this fraction of the largest count less for the length; see `_without_light`.
+# Weights below this fraction of the largest count less for the length; see `_fade_light_weights`.
 LIGHT_FRACTION = 1 / 3
 
 
@@ -68,7 +68,7 @@ def scales_and_length(
         # An expert that one of n learners trains keeps 1 / √n of its delta, as it does when fused.
         length /= math.sqrt(ordered_sum(working_weights) or 1.0)
     if votes == "by length" and length >= NORM_MIN:
-        length = max(length, mean_norm(_without_light(weights), norms, clips))
+        length = max(length, mean_norm(_fade_light_weights(weights), norms, clips))
         # The scales of the plain mean. Dividing by the length keeps D near norm 1, which the test
         # for cancellation in `rescaling_factor` assumes.
         scales = tuple(
@@ -102,7 +102,7 @@ def rescaling_factor(length: float, weights: Sequence[float], direction_norm: fl
     return to_float32(length / direction_norm)
 
 
-def _without_light(weights: Sequence[float]) -> list[float]:
+def _fade_light_weights(weights: Sequence[float]) -> list[float]:
     """Fades out small weights: a slow learner's few steps must not shorten the others' step."""
     least = LIGHT_FRACTION * max(weights)
     return [weight * min(1.0, weight * weight / (least * least)) for weight in weights]

@@ -62,7 +62,8 @@ class _ReadAhead:
         assert chunks > 0
         self._blob = blob
         self._pool = pool
-        self._chunks = chunks
+        self._chunks = chunks  # how many to read ahead
+        # The chunks that were requested, each with its index.
         self._pending: deque[tuple[int, Future[memoryview]]] = deque()
         self._submit_from(0)
 

@@ -2,6 +2,9 @@
 
 A recipe names the previous report by its digest, so the reports of a fragment form a hash chain.
 Whoever knows one version can follow that chain back to a stored one, without reading the tape.
+
+The *order* names a merge's deltas, previous version and settings. A *settled* one repeats a
+recorded merge, and compares no deltas again.
 """
 
 from __future__ import annotations

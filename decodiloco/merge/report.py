@@ -2,6 +2,8 @@
 
 The next merge reads the norms of the last versions from it. The encoding is canonical msgpack with
 float64 values.
+
+A delta's *activity* says how much of it comes from gradients; see `activity`.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class TensorReport(Value):
     limit: float | None
     clips: tuple[float, ...]
     scales: tuple[float, ...]
-    factor: float
+    factor: float  # by which the sum was rescaled to the outer gradient
     outer_gradient_norm: float
     medians: tuple[float, ...]
     activities: tuple[float, ...] = ()

@@ -110,6 +110,7 @@ class TrimmedSum:
         assert weights and all(weight == to_float32(weight) for weight in weights)
         self._weights = np.array(weights)
         self._clips = tuple(to_float32(clip) for clip in clips)
+        # Coordinates that are sorted at once.
         self._columns = max(1, TABLE_ELEMENTS // len(weights))
         self._scratch = np.empty(TILE_ELEMENTS)
 

@@ -8,6 +8,8 @@ recipes back to the nearest version that it holds or finds in the store, and the
     whole state     merge the deltas again
 
 Every result is compared with the digests in its `VersionName`, which come from the tape.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -68,12 +70,12 @@ class VersionReader:
         self._other_recipes = recipes
         self._log = host.logger("store")
         self._lock = Lock()
-        self._turns: dict[int, ComputeSlots] = defaultdict(partial(ComputeSlots, 1, host))
+        self._fragment_locks: dict[int, ComputeSlots] = defaultdict(partial(ComputeSlots, 1, host))
         self._is_closed = False
 
     def weights(self, version: VersionName) -> HeldBlobs:
         """A reader that has `version.weights_blob`."""
-        with self._turn(version.fragment):
+        with self._lock_of(version.fragment):
             try:
                 return self._patch(version)
             except BlobCorrupt as error:
@@ -87,12 +89,12 @@ class VersionReader:
 
     def whole(self, version: VersionName) -> HeldBlobs:
         """A reader that has all of `version.state_blobs`, and its report."""
-        with self._turn(version.fragment):
+        with self._lock_of(version.fragment):
             return self._recompute(version)
 
     def warm(self, version: VersionName) -> None:
         """Rebuilds the version for a later merge, unless merges have passed it meanwhile."""
-        with self._turn(version.fragment):
+        with self._lock_of(version.fragment):
             held = self.cache.get(version.fragment)
             if held is None or held.name.version < version.version:
                 self._recompute(version)
@@ -117,10 +119,10 @@ class VersionReader:
         """Ends the rebuilds that are under way after their current merge."""
         self._is_closed = True
 
-    def _turn(self, fragment: int) -> ComputeSlots:
+    def _lock_of(self, fragment: int) -> ComputeSlots:
         """The lock of a fragment: a second caller waits for a rebuild, and continues from it."""
         with self._lock:
-            return self._turns[fragment]
+            return self._fragment_locks[fragment]
 
     def _patch(self, wanted: VersionName) -> HeldBlobs:
         """Rebuilds the weights by adding patches to the nearest available version."""

@@ -9,6 +9,9 @@ reviews that agree, and leaves a margin on both sides, so that a steady network 
 change. Each time that an increase in traffic has to be taken back, the next attempt needs twice as
 many reviews. Times are measured in steps of the learner that sets the pace, and `configured` is the
 run's config without the automatic changes.
+
+H is the number of steps between two versions of a fragment. A run's *rules* are the version of the
+protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -224,8 +227,8 @@ def review_bandwidth(state: RunState, round_number: int) -> RunState:
         *_slowest([(link.up.step_bytes, name) for name, link in links.items()]),
         *_slowest([(link.down.step_bytes, name) for name, link in links.items()]),
         run_steps=_run_steps(state, step),
-        up_latency=_farthest([(link.up.latency, name) for name, link in links.items()]),
-        down_latency=_farthest([(link.down.latency, name) for name, link in links.items()]),
+        up_latency=_longest_latency([(link.up.latency, name) for name, link in links.items()]),
+        down_latency=_longest_latency([(link.down.latency, name) for name, link in links.items()]),
     )
     return replace(state, reviews=(*state.reviews, review)[-_fast_reviews(state) :])
 
@@ -370,7 +373,7 @@ def _slowest(links: Sequence[tuple[float, str]]) -> tuple[str, float]:
     return name, step_bytes
 
 
-def _farthest(latencies: Sequence[tuple[float, str]]) -> tuple[str, float]:
+def _longest_latency(latencies: Sequence[tuple[float, str]]) -> tuple[str, float]:
     """Learner and steps of the longest latency that is not ignored; no learner if it is 0."""
     steps, name = sorted(latencies, reverse=True)[int(IGNORED_FRACTION * len(latencies))]
     return (name if steps else ""), steps

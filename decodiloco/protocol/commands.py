@@ -4,6 +4,10 @@ A command has a stable key. It is due `after_seconds` after the record at positi
 leader's clock; a new leader starts the wait again. Commands are derived and never stored, so a new
 leader finds the unfinished work of the last one in the state. `decodiloco.syncer` carries them out,
 and `draft_events` turns their results into events.
+
+A *round* asks the learners for deltas of one fragment, until its *window* closes. The *horizon* is
+the position below which blobs may be deleted, and a *sweep* deletes them. A learner's `marks` are
+its penalty points for bad deltas.
 """
 
 from __future__ import annotations
@@ -41,8 +45,8 @@ class OpenRound(_Due):
     round: int
     fragment: int
     version: int
-    pace_seconds: float
-    grace_seconds_max: float
+    pace_seconds: float  # from one round to the next
+    grace_seconds_max: float  # from the round's start; then a window with its quorum closes
 
     @property
     def key(self) -> str:

@@ -8,6 +8,10 @@ A learner's *counters* are its step and the tokens trained up to it. They must r
 delta that contradicts earlier ones is refused, because it would corrupt the token accounts. The
 message also lists merged versions that the learner has applied: those in `adopted` enter the state
 now, and those in `held` with a later message. The *base* is the version that the delta starts from.
+
+With *carry*, applying a version keeps the learner's unmerged work. A *residual* is what compression
+has lost of an earlier delta. A run's *rules* are the version of the protocol that it was created
+with.
 """
 
 from __future__ import annotations

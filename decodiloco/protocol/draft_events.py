@@ -8,6 +8,10 @@ longer applies. Each `from_...` function makes the draft for one kind of cause.
 against the state after the previous record of the batch, so the result is the same as with one
 append per event. The leader keeps the state after each record until the record is read back with
 the expected digest, and folds it again only if the digest differs.
+
+A writer's *fence* is a number that rises with each change of leader. The *horizon* is the position
+below which blobs may be deleted, and a *sweep* deletes them. A run's *rules* are the version of the
+protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -52,10 +52,11 @@ class ForkPoint:
 
     state: RunState
     data_state: RunState
-    opened_digest: bytes = b""
+    opened_digest: bytes = b""  # of the parent's first record
     is_rollback: bool = False
-    buffers: BuffersStored | None = None
+    buffers: BuffersStored | None = None  # the running statistics that the fork starts with
     checkpoints: dict[str, list[FoundCheckpoint]] = field(default_factory=dict)
+    # By merge: its number, its tokens and its validation loss.
     losses: dict[int, tuple[int, int, float]] = field(default_factory=dict)
 
     def past_checkpoints(self, learner: str) -> list[FoundCheckpoint]:

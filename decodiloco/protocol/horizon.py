@@ -5,6 +5,8 @@ them. The state knows positions only. The leader decides which events below the 
 and names them in HorizonRaised. From rules 6 on the state also counts the bytes of the *history*,
 the blobs from which old states are rebuilt. It then queues several snapshots, and the horizon rises
 in small steps, only while the history exceeds `retention.history_mb`.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 An order names the window's deltas, the fragment's previous version and the settings. The leader, a
 merger and `replay` therefore compute the same version from it, without the rest of the state.
+
+A round's `offers` are the positions of the deltas in its closed window.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ steps, is the time from one round to the next. The *overlap* is the number of ro
 unmerged at once. A window that has its quorum waits on for the *awaited* learners, which are those
 that can answer in time; it *times out* if one of them does not. With *carry*, learners keep their
 unmerged work when they apply a version. All durations are in seconds and come from events.
+
+H is the number of steps between two versions of a fragment, and P the number of fragments. A run's
+*rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -56,8 +59,8 @@ class Pace(Value):
     quorum_seconds: float
     merge_seconds: float
     overlap: int
-    grace_seconds: float
-    window_seconds: float
+    grace_seconds: float  # how long a window may wait beyond the usual time of its quorum
+    window_seconds: float  # from the start of a round until it stops waiting for more
 
 
 def moving_average(old: float | None, new: float) -> float:

@@ -1,4 +1,7 @@
-"""Decides which quorum is in effect, and whether the window of a round may close."""
+"""Decides which quorum is in effect, and whether the window of a round may close.
+
+A run's *rules* are the version of the protocol that it was created with.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Settings of merges and of learners apply from the change's round on. The end, the quorum, strikes
 and retention concern only the syncer and apply at once: a run that waits for its quorum opens no
 further round.
+
+A *fork* is a new run that continues this one. A *pin* is a merge whose state retention keeps. A
+run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -134,7 +137,7 @@ def on_settings_changed(state: RunState, event: SettingsChanged) -> RunState:
     changes = with_change(state.changes, event, min(state.rounds, default=state.next_round))
     after = replace(state, changes=changes)
     try:
-        if event.said:
+        if event.said:  # only an operator's change has a sequence number
             after = _with_operator_values(after, event)
         # Reading them validates them, so that a bad change fails at its own position on the tape.
         _ = after.config, after.settings_of(event.round)

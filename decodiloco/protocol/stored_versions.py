@@ -8,6 +8,9 @@ take turns. It is stored beside the later merges. Only the round that would make
 waits for it, so a new leader recomputes fewer than 2 N merges of a fragment, and N / 2 on average.
 
 In a long history, every fourth stored version lasts. The others are replaced by their successors.
+
+The *horizon* is the position below which blobs may be deleted. A run's *rules* are the version of
+the protocol that it was created with.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The script must then give the same bits as without decodiloco. So nothing here starts a thread,
 writes a file, installs a hook, draws a random number or reads a batch ahead.
+
+The *peak* is the highest learning rate that an optimizer or its scheduler states.
 """
 
 from __future__ import annotations
@@ -96,14 +98,14 @@ class AloneLoop:
         """Yields each epoch's number and the script's own loader, cut short for a partial epoch."""
         loader = self._loader
         whole = self._length.pass_batches
-        for epoch, batches in enumerate(self._parts(whole or self._total), start):
+        for epoch, batches in enumerate(self._part_sizes(whole or self._total), start):
             first = islice(endless(loader), batches)
             yield epoch, loader if batches == whole else _FirstBatches(loader, first)
             self._epoch_reports = max(self._epoch_reports, self._reports)
 
     def steps(self) -> Iterator[int]:
         """Yields the number of every step, from 0."""
-        return (step for step, _ in enumerate(self._parts(1)))
+        return (step for step, _ in enumerate(self._part_sizes(1)))
 
     def global_steps(self) -> tuple[int, int]:
         """Returns the number of steps before the last reported one, and after it."""
@@ -121,7 +123,7 @@ class AloneLoop:
         self._member.advance((self._part.start + min(batches, len(self._part))) / self._total)
         return cursor
 
-    def _parts(self, size: int) -> Iterator[int]:
+    def _part_sizes(self, size: int) -> Iterator[int]:
         """Cuts the length into parts of `size` batches and yields their sizes, until a leave."""
         for first in range(0, self._total, size):
             if self._member.view.has_ended:

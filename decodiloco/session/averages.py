@@ -39,14 +39,18 @@ class AverageHorizon:
             return
         for name, pairs in self._trained.state.copies().items():
             average, weights = largest(pairs)
-            rate = self._rate(name, before[name], average, weights) if name in before else 0.0
+            rate = (
+                self._update_rate(name, before[name], average, weights) if name in before else 0.0
+            )
             if rate:
                 for pair in pairs:
                     own, model = map(local_tensor, pair)
                     own.data.lerp_(model.to(own), 1 - (1 - rate) ** (1 / own_steps - 1))
             self._samples[name] = sample_of(average)
 
-    def _rate(self, name: str, old: torch.Tensor, new: torch.Tensor, aim: torch.Tensor) -> float:
+    def _update_rate(
+        self, name: str, old: torch.Tensor, new: torch.Tensor, aim: torch.Tensor
+    ) -> float:
         """Returns the a of an average's last update, or 0 if that needs no correction.
 
         `old` is a sample of the average before the update, `new` the average, and `aim` the

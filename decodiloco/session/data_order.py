@@ -3,6 +3,8 @@
 A *pass* is one iteration over the loader, and a *place* is the index of a batch within it. The
 *cursor* goes to the run with each step, so that a restarted learner reads on where it was. An
 *indexed* loader reads samples by their index; any other is a *stream*.
+
+A learner's *stripe* is an interval within 0 to 1 that selects its places; see `stripes`.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class ResumableBatches:
     def __init__(self, data: DataSource, slot: int, cursor: Any, use_state: bool = False) -> None:
         is_shared = isinstance(data, Iterable)
         self.loader = loader_of(data, slot)
-        self._passes = LoaderPasses(self.loader)
+        self._passes = LoaderPasses(self.loader)  # shuffles and reads each pass
         # Added to the number of a pass for shuffling.
         self._first_pass = slot * PASSES_PER_SLOT if is_shared else 0
         # Whether the loader's own `state_dict` goes into the cursor.

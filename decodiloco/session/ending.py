@@ -8,6 +8,9 @@
 
 Python closes a loop's generator in the same way after `break` as after an exception. So STOPPED
 does nothing yet: only the script's next use of the session shows that it has meant to stop.
+
+`stages` tells the launcher how far the script has come, by *marking* words such as "finished". A
+*sibling* is a learner that shares the main learner's folder.
 """
 
 from __future__ import annotations
@@ -115,7 +118,7 @@ class ScriptEnd:
             self._wait("last step")
         elif self._is_interrupted:
             warn("after a signal, an exception or `leave`, this script does not end the run")
-        elif is_exiting and not self._policy.steps:
+        elif is_exiting and not self._policy.steps:  # it has never trained
             return
         elif is_exiting:  # perhaps by `sys.exit(1)`, which only the launcher can see
             warn(

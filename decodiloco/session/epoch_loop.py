@@ -2,6 +2,9 @@
 
 Epochs are ranges of the script's clock. For each one the script gets a *handed loader*
 (`EpochBatches`), which asks this loop for batches until the clock reaches the end of that range.
+
+The *clock* is the step at which the script alone would be. A learner that *divides steps* makes
+only some of them. A batch is *unreported* until `session.step` follows it.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class EpochLoop(SharedLoop):
             self._check_epoch(handed)
             done = self._epoch + 1
         if self._member.view.is_finished:
-            self.on_resume(False)
+            self.on_resume(False)  # no batch follows; see `Session.resume_training`
 
     def is_extra_step(self) -> bool:
         """See `SharedLoop`. Also keeps `session.every` from being true twice at an epoch's end."""

@@ -4,6 +4,9 @@ A plain loop takes one or more batches, steps its optimizer, and *reports* that 
 Until then the batches are *unreported*. An *extra step* is a report without such a batch: the loop
 has several optimizers, or has *read ahead* and now trains on batches that are counted already. A
 prefetcher may take batches on a thread of its own, which must not touch the model.
+
+The policy's *clock* is the step at which the script alone would be. A batch is *read beside* if
+another thread has taken it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Keeps all schedulers of a plain loop at the script's step; `schedules` moves each of them."""
+"""Keeps all schedulers of a plain loop at the script's step; `schedules` moves each of them.
+
+The *clock* is the step at which the script alone would be. The *peak* is the highest learning rate
+that was seen, or that a scheduler states.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class LoopSchedules:
         self._is_observed = interval is None  # whether their interval must be found out
         self._rate = InnerRate(policy.optimizers)
         self._rates = deque[float](maxlen=SEEN_RATES)  # of the last steps
-        origins = policy.member.opened.script.schedules
+        origins = policy.member.opened.script.schedules  # each scheduler's count when the run began
         for schedule, origin in zip(self._schedules, origins, strict=False):
             schedule.origin = origin
         length = policy.length

@@ -1,6 +1,8 @@
 """Notices that a kill came between a script's best evaluation and the checkpoint of its `state`.
 
 The restart then has an older best loss, and a model between the two replaces the best file.
+
+The *stage file* is where a script tells its launcher how far it has come.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Warns of tensors that an optimizer trains beside the joined model, and that are not merged."""
+"""Warns of tensors that an optimizer trains beside the joined model, and that are not merged.
+
+At a *look* it compares the tensors' fingerprints with those of the last look.
+"""
 
 from __future__ import annotations
 

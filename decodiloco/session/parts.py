@@ -77,16 +77,16 @@ class BatchDivision:
     ) -> None:
         self.script = script
         self.direction = 0  # 1 while it is ahead of the run, and -1 while it is behind
-        # That fit on this learner's device.
+        # The most rows of a batch that fit on this learner's device.
         self._rows_max = min(script.rows, rows_max or script.rows)
         # An exactly equal part replaces the fixed fraction that is nearest to it.
         nearest = min(FRACTIONS, key=lambda fraction: _ratio(fraction, 1 / learners))
         fractions = [1 / learners if fixed == nearest else fixed for fixed in FRACTIONS]
         self._sizes = sorted({*map(self._size_for, fractions)})  # to choose from, smallest first
         # A learner whose share does not fit into `rows_max` makes so many steps for each one.
-        self.steps_factor = max(1.0, _evened(share, learners) / self._sizes[-1].fraction)
+        self.steps_factor = max(1.0, _evened_share(share, learners) / self._sizes[-1].fraction)
         self._batches_remainder = 0.5  # what rounding to whole batches has left over
-        self._choose(share, learners)
+        self._choose_size(share, learners)
 
     @property
     def divides_steps(self) -> bool:
@@ -125,20 +125,22 @@ class BatchDivision:
             self.direction = 0
         is_outdated = learners != self._learners or self.direction != before
         if self.divides_steps:
-            is_outdated |= _ratio(_evened(share, learners), self.part.share) > NEW_REPORT_RATIO
+            is_outdated |= (
+                _ratio(_evened_share(share, learners), self.part.share) > NEW_REPORT_RATIO
+            )
         elif self.direction > 0:
             is_outdated |= share / self.steps_factor * MARGIN > self.size.fraction
         elif self.direction < 0:
             is_outdated |= _ratio(share, self._share) > NEW_SIZE_RATIO
         if is_outdated:
-            self._choose(share, learners)
+            self._choose_size(share, learners)
 
-    def _choose(self, share: float, learners: int) -> None:
+    def _choose_size(self, share: float, learners: int) -> None:
         """Sets `part` to the size nearest to the share, and `size` to one that undoes any drift."""
         self._share = share  # both are kept to notice a change
         self._learners = learners
         sizes = self._sizes
-        wanted = _evened(share, learners) / self.steps_factor
+        wanted = _evened_share(share, learners) / self.steps_factor
         level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
         keeps_steps = wanted >= sizes[0].fraction
         self.part = BatchPart(
@@ -186,7 +188,7 @@ class BatchDivision:
         return min(MOMENTUM_POWER_MAX, max(1.0, 1 / size.fraction - MOMENTUM_POWER_MAX))
 
 
-def _evened(share: float, learners: int) -> float:
+def _evened_share(share: float, learners: int) -> float:
     """Returns an equal share for a learner about as fast as the others, and otherwise its own."""
     is_equal = learners == 1 or _ratio(share, (1 - share) / (learners - 1)) <= EQUAL_RATIO
     return 1 / learners if is_equal else share

@@ -7,6 +7,9 @@ The *run's step* is the step of the script that the tokens of all learners amoun
 clock *drifts* from it. Beyond a small drift, the learner changes its part of the batch (`parts`),
 and if it falls behind by more than its *slack*, it skips steps (`clock`). A learner whose batch
 cannot be made small enough *divides the steps*: it has no slack, and skips steps all the time.
+
+A learner's *share* is its fraction of all learners' throughput, and its *stripe* an interval of
+that width, which selects its data. `stages` tells the launcher how far the script has come.
 """
 
 from __future__ import annotations
@@ -121,10 +124,12 @@ class SharedLength(OwnLength):
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         self._device = compute_device(next(x for group in groups for x in group["params"]))
         self.stages = ScriptStages(member, self._device)
+        # The speed and other figures that go to the run with each delta.
         self.report = WorkReport(length, optimizers, bool(self.stages.launch.shares_device))
         self.clock = StepClock(length.steps)
         self._read_shares()
         self.divide(length.batch)
+        # No step follows, so the optimizers need no hooks.
         if member.view.is_finished:
             return
         with suppress(UsageError):  # without hooks, a changed rate gets a warning instead
@@ -321,6 +326,7 @@ class SharedLength(OwnLength):
 
     def leaving(self, reason: LeaveReason) -> ExitStack:
         """Announces a leave, and returns a context to put around it, which removes the hooks."""
+        # Under `up --check` the script is stopped on purpose, after a few steps.
         is_expected = self.member.view.has_ended or self.stages.launch.check
         if reason == "asked" and not is_expected:
             warn(

@@ -2,6 +2,9 @@
 
 They are made only where a learner does not take each of the script's steps once, and each warns
 when it changes an answer. A script with `session.global_step` and `session.every` needs none.
+
+The *clock* is the step at which the script alone would be. Its *marks* are the steps that a slow
+learner does not skip.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 `join` and the integrations of trainers both come through here. `Launch` is what the launcher
 (`decodiloco up` or `decodiloco join`) has told this process; it is empty without one.
+
+A *member* is this process's membership in the run, and the *policy* says which part of the script's
+work it takes. The `Opening` is what the run was created with.
 """
 
 from __future__ import annotations
@@ -107,6 +110,7 @@ def join_script(
     `defaults` are further settings with which the script creates the run.
     """
     launch = Launch.read()
+    # Under a launcher, an error of ours is printed as one line.
     if launch.stage_file or launch.member:
         shorten_own_errors()
     if launch.member:  # under `replay retrain`

@@ -95,7 +95,7 @@ class FollowedSchedule:
         It ends a step short of the total, as the script would.
         """
         if not self._idle_batches and not self._calls:
-            self._look()  # a call before an epoch's first batch is one by epochs
+            self._note_count()  # a call before an epoch's first batch is one by epochs
         is_call_overdue = 0 < self._period <= self._idle_batches
         if not self.total or is_call_overdue:
             return
@@ -136,7 +136,7 @@ class FollowedSchedule:
             self._last = self._save()
         self._begun = epoch, self._count()
         self._passed_epochs = 0
-        self._look()
+        self._note_count()
 
     def acts_alone(self, schedules: Sequence[FollowedSchedule]) -> bool:
         """Whether it can go ahead and back without undoing another phase of the rate."""
@@ -156,7 +156,7 @@ class FollowedSchedule:
         Two calls tell how often the script makes them. `script_batches` is the script's whole
         length.
         """
-        steps, was_called = self._look()
+        steps, was_called = self._note_count()
         self._idle_batches += batches
         self._is_given_time |= was_called and not (steps or self.total)
         needs_period = 0 < len(self._calls) < TIMED_CALLS or not self.total
@@ -179,7 +179,7 @@ class FollowedSchedule:
         """Whether it steps once in each epoch, as is assumed until it steps within one."""
         return not (self.total or self._calls or self._is_given_time)
 
-    def _look(self) -> tuple[int, bool]:
+    def _note_count(self) -> tuple[int, bool]:
         """Returns its steps since the last look, and whether it was called since."""
         seen = self._seen
         rates = self._rates
@@ -213,7 +213,7 @@ class FollowedSchedule:
             self._load(self._last if self._last.steps <= count else self._built)
         self._advance(count - self._count())
         self._last = self._save()
-        self._look()
+        self._note_count()
 
     def _count(self) -> int:
         return step_count(self._scheduler) or 0

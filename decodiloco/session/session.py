@@ -5,6 +5,8 @@ else runs in the background, and the next `step` raises its errors.
 
 Calls go one way: `Session`, then its loop, the policy for the length, and the member of the run.
 The package's docstring defines these terms, and `shown_weights` those for the model's weights.
+A *shared* policy divides the script between learners. Those of one machine take *turns*, by a lock,
+to write the script's files. The launcher reads a script's *stages* from its *stage file*.
 """
 
 from __future__ import annotations
@@ -81,8 +83,9 @@ class Session:
         self._results = ValidationResults(greater_is_better, policy.progress)
         self._reporter = StepReporter(trained, policy, host, self._results)
         self._weights = ShownWeights(trained, self._member)
-        self._averages = AverageHorizon(trained)
+        self._averages = AverageHorizon(trained)  # corrects an EMA for the steps of other learners
         stage_file = self._weights.turns.stage_file
+        # Warns if a restart has forgotten the best loss, so that a worse model may be saved.
         self._best = LostBestWatch(trained.state, stage_file, self._member.view.is_restart)
         self._hook: StepHook | None = None  # after `attach`
         self._report: Callable[[float], None] | None = None  # records a loss; set while evaluating
@@ -91,8 +94,9 @@ class Session:
         if shared_loop is not None:
             shared_loop.on_resume = self.resume_training
             shared_loop.is_evaluating = lambda: self._report is not None
+        # A script with a shared length may evaluate after its loop, and needs no `with`.
         if self._shared is not None:
-            self._stay()
+            self._stay_for_final_evaluation()
             self._end = ScriptEnd(self._shared, self._weights, shared_loop)
         if self.finished:
             self._on_finished()
@@ -106,7 +110,7 @@ class Session:
         if not has_ranks():  # a script may ask on one of them only
             self._finish_if_due()
         turns = self._weights.turns
-        turns.is_guarded = True
+        turns.is_guarded = True  # only the main learner saves, so none needs a turn for that
         self._best.may_save = turns.is_main
         return turns.is_main
 
@@ -200,7 +204,7 @@ class Session:
         """
         if self._loop is None or isinstance(self._loop, StepLoop) or not self._loop.has_data:
             raise UsageError("session.epochs: pass `data` and `epochs` to decodiloco.join")
-        return self._through(self._loop.epochs(start))
+        return self._yield_then_end(self._loop.epochs(start))
 
     def steps(self) -> Iterator[int]:
         """Yields the script's steps, from 0. After the last one, the model is the final one.
@@ -209,7 +213,7 @@ class Session:
         """
         if self._loop is None or isinstance(self._loop, EpochLoop) or self._loop.has_data:
             raise UsageError("session.steps: pass `steps` and `tokens_per_step` to join")
-        return self._through(self._loop.steps())
+        return self._yield_then_end(self._loop.steps())
 
     def every(self, steps: int) -> bool:
         """Whether the last `step` has brought `global_step` to or past a multiple of `steps`."""
@@ -230,7 +234,7 @@ class Session:
         if self._report is not None:
             raise UsageError("session.finish: call it after the evaluation")
         if self._end is not None:
-            self._end_trial()
+            self._exit_if_trial()
             self._end.finish()
             self._exit_if_preempted()
         elif not self._is_alone:
@@ -333,23 +337,26 @@ class Session:
         self._finish_if_due()
         if self.has_left_early:
             raise UsageError("this learner has left the run, and has no merged weights")
+        # Whether the script has put weights of its own into the model.
         is_loaded = bool(self._weights.changed()) if self.finished else self._weights.are_loaded
         is_shown = not (self.finished or is_loaded)
         if is_shown:
-            self._stay()
+            self._stay_for_final_evaluation()
             self._weights.show()
         elif self._end and self._end.state is State.TRAINING:
             warn("the script has replaced the weights, so those are evaluated, but not recorded")
-        self._reporter.has_paused = True
+        self._reporter.has_paused = True  # the evaluation may change `state`, such as a best loss
         self._report = _ignore if is_loaded else self._report_loss
         try:
             yield self._report
         finally:
             self._report = None
-            if not self.length.batches:  # the session cannot tell when training goes on
+            if not self.length.batches:  # no stated length: it cannot tell when training goes on
                 self._weights.hide()
             elif is_shown:
+                # The merged weights stay until training goes on, so that the script can save them.
                 self._weights.keep(bool(self._loop and self._loop.has_batch))
+                # A plain loop may save next, so it waits for its turn at the script's files.
                 if self._loop is not None:  # trainers have folders of their own
                     self._weights.turns.take(AFTER_EVALUATION)
 
@@ -497,7 +504,7 @@ class Session:
                 "the final evaluation if it has evaluated before"
             )
 
-    def _stay(self) -> None:
+    def _stay_for_final_evaluation(self) -> None:
         """Keeps the learner in the run after its end, until its last evaluation or its exit."""
         at_exit.register(self._on_exit)
         self._reporter.stays = True
@@ -506,7 +513,7 @@ class Session:
         """Ends the session as the process exits, and marks whether the final weights were kept."""
         if self._end and self._loop and error is None:
             with suppress(SystemExit):  # it is exiting already
-                self._end_trial()
+                self._exit_if_trial()
             self._end.finish(is_exiting=True)
         self.__exit__(None if error is None else type(error), error, None)
         if self.finished:
@@ -521,7 +528,7 @@ class Session:
         self.resume_training()
         self._reporter.report(tokens, loss, cursor, leave)
         if self.finished or (self._reporter.trial and self._reporter.trial.is_over):
-            self._end_trial()
+            self._exit_if_trial()
         if self.finished and self._reporter.stays:
             self._on_finished()
         self._exit_if_preempted()
@@ -535,10 +542,10 @@ class Session:
             raise UsageError(f"session.{call}: pass `epochs` or `steps` to decodiloco.join")
         return self._loop
 
-    def _through(self, items: Iterator[T]) -> Iterator[T]:
+    def _yield_then_end(self, items: Iterator[T]) -> Iterator[T]:
         """Yields the epochs or steps of the script's loop, and then ends its training."""
         yield from self._end.through(items) if self._end else items
-        self._end_trial()
+        self._exit_if_trial()
         self._exit_if_preempted()
 
     def _finish_if_due(self) -> None:
@@ -561,7 +568,7 @@ class Session:
                 self.leave("preempted")
                 raise SystemExit(128 + signal.SIGTERM)
 
-    def _end_trial(self) -> None:
+    def _exit_if_trial(self) -> None:
         """Under `up --check`, exits before the script can save its model."""
         if self._reporter.trial is not None:
             self._reporter.trial = None

@@ -4,6 +4,8 @@ A model usually holds the learner's *own* weights. For an evaluation, the merged
 in their place, and later *hidden* again. Where the session hands out batches or steps, they stay
 until training goes on. The script may also have *loaded* weights, such as its best ones, which must
 not be lost. After the run's end, the model holds the *final* weights.
+
+The learners of one machine take *turns*, by a lock, to write the script's files; see `siblings`.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class ShownWeights:
         # Whether the script writes all parameters between its steps, as when it clamps them; then
         # such a write after the last step is no load either.
         self._writes_between_steps = False
-        self._steps = 0
+        self._steps = 0  # optimizer steps so far
         self._stale_steps = 0  # those of them that were made from the merged weights
 
     @property

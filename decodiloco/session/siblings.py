@@ -4,6 +4,9 @@ A turn is a POSIX lock on one byte of a file: it ends with its process, and no w
 inherits it. Only a learner's first rank takes turns; the others wait for it in their collectives.
 
 One learner of a folder is the *main* one, and the others are its *siblings*.
+
+The *stage file* is where a script tells its launcher how far it has come; the lock's file lies
+beside it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each stage is *marked* by a word in the launcher's stage file. From those words the launcher decides
 whether to restart a script that has exited.
+
+A script is *steady* after H steps (those between two merges of a fragment), or once it waits for
+the run. Its exit then no longer counts as a failure to start.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Implements `session.steps()`, which numbers the steps of a loop that draws its own batches.
 
 Each number counts as one batch. If the rows may be divided, the loop asks how many to draw.
+
+The *clock* is the step at which the script alone would be. A batch is *unreported* until
+`session.step` follows it.
 """
 
 from __future__ import annotations

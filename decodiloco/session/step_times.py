@@ -64,7 +64,7 @@ class SizeProbe:
     STEPS_MAX = 64  # a loader reads ahead, so the larger batches come late
 
     def __init__(self, rows: int) -> None:
-        self.rows = rows
+        self.rows = rows  # of a usual batch
         self.speedup = 0.0  # the time of a larger step over that of a usual one; 0 until known
         self._seconds: dict[int, list[float]] = defaultdict(list)  # by rows
         self._losses: dict[int, list[float]] = defaultdict(list)  # by rows

@@ -2,6 +2,9 @@
 
 Within that call the learner copies fragments for deltas and applies merged weights. The run may
 then *hold* the learner: make it wait, because further steps would be wasted.
+
+`stages` tells the launcher how far the script has come. A *trial* is the short run of `up --check`.
+The *peak* is the highest learning rate that was seen, or that a scheduler states.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ class StepReporter:
             self._report_shared(policy, report)
         else:
             self._member.step(report)
-            self._hold()
+            self._wait_while_held()
         self._warn_of_unread_rate()
         if self._watch is not None:
             self._watch.after_step()
@@ -88,11 +91,11 @@ class StepReporter:
             self._member.step(report)
             if self._member.view.is_held:  # perhaps for a learner that has failed
                 policy.stages.launch.mark("steady")
-                self._hold()
+                self._wait_while_held()
                 policy.report.times.forget()  # it may have had the machine to itself
         policy.end_report(report.loss)
 
-    def _hold(self) -> None:
+    def _wait_while_held(self) -> None:
         """Waits while the run holds this learner, and tells the member of any signal."""
         if self._member.view.is_held:
             with watching_signals() as signals:

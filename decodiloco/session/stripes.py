@@ -57,6 +57,7 @@ class StripedBatches(ResumableBatches):
         # Cursor and rows of each batch that is chosen but not handed out, since workers read ahead.
         self._ahead: deque[tuple[DataCursor, int]] = deque()
         self._chosen: list[int] = []  # the next batch's indices; too few wait for the next pass
+        # A first start has no slack, and so begins at the run's place.
         self._endless = self._read(slack=0 if cursor is None else self._slack)
 
     def __next__(self) -> Any:
@@ -104,16 +105,16 @@ class StripedBatches(ResumableBatches):
             if place >= first and is_in_stripe((start + place) // block, stripe.low, stripe.high):
                 self._chosen += rows
                 if len(self._chosen) >= stripe.rows:
-                    yield self._take(passes, place)
+                    yield self._pop_chosen_batch(passes, place)
                     stripe = self._source.stripe()
                     first = self._caught_up(start + place) - start
         if place < 0:
             raise UsageError(f"pass {passes + 1} over the data has no batch")
         is_alone = stripe[:3] == (0, 1, self._rows)
         if is_alone and self._chosen and len(self._chosen) == (place + 1) % self._rows:
-            yield self._take(passes, place)  # the script's own short batch
+            yield self._pop_chosen_batch(passes, place)  # the script's own short batch
 
-    def _take(self, passes: int, place: int) -> list[int]:
+    def _pop_chosen_batch(self, passes: int, place: int) -> list[int]:
         """Returns the chosen indices as a batch, and queues the cursor after its last `place`."""
         rows = self._chosen
         self._chosen = []

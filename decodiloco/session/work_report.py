@@ -1,4 +1,7 @@
-"""What a script tells the run with each delta: its speed, and figures to compare learners by."""
+"""What a script tells the run with each delta: its speed, and figures to compare learners by.
+
+The *probe* times a few steps with twice the rows; see `SizeProbe`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ class WorkReport:
         self._length = length
         self._shares_device = shares_device  # with another learner, which lowers its speed
         self.times = StepTimes()
-        self._first_losses: list[float] = []
+        self._first_losses: list[float] = []  # of the first FIRST_STEPS steps
         self._rate = InnerRate(optimizers)
         self._section = 0  # the current one of RATE_SECTIONS equal parts of the run
         self._rates: list[float] = []  # the lowest and the highest learning rate in that section
@@ -72,7 +75,7 @@ class WorkReport:
             alone_seconds=(end_tokens or self._length.tokens) / speed if can_estimate else 0.0,
             part=part,
             data=self._length.data,
-            draws=self._draws() if self.draws_batches else 0,
+            draws=self._first_batches_checksum() if self.draws_batches else 0,
             section=self._section,
             rate_min=self._rates[0],
             rate_max=self._rates[1],
@@ -81,7 +84,7 @@ class WorkReport:
             split_speedup=speedup,
         )
 
-    def _draws(self) -> int:
+    def _first_batches_checksum(self) -> int:
         """A checksum of the first batches, or else of their losses; 0 if it has none."""
         is_telling = len({*filter(math.isfinite, self._first_losses)}) == FIRST_STEPS
         return self.batch_checksum or zlib.crc32(repr(self._first_losses).encode()) * is_telling

@@ -34,9 +34,9 @@ class CheckpointPruner:
         self._log = backends.host.logger("syncer")
         self._archive = ArchiveGuard(backends.tape, backends.store)
         self._wakeup = asyncio.Event()
-        self._recorded: list[PositionedBlobEvent] = []
+        self._recorded: list[PositionedBlobEvent] = []  # from `add`, and not yet in `_stored`
         self._stored: dict[str, list[CheckpointStored]] = {}  # by learner, in tape order
-        self._tape_read_to = 0
+        self._tape_read_to = 0  # the position that `_read_tape` reached; 0 before
 
     def add(self, batch: Iterable[Envelope]) -> None:
         """Takes note of the checkpoints in a batch that is on the tape and folded."""

@@ -4,6 +4,9 @@ Merges, snapshots and the final digest are computed by `compute_commands` in a t
 merger; deletions are in `retention_jobs`. Each job gives a draft of its event once its blobs are
 durable. Transient store errors are retried, and a job whose command is no longer pending is
 cancelled. A merge that waits for a blob blocks no other.
+
+A *draft* is an event that is decided when its turn to be appended comes. A *merger* is a process
+that merges on the leader's behalf.
 """
 
 from __future__ import annotations
@@ -73,11 +76,11 @@ class CommandRunner:
         self._waits = waits or Waits("syncer", backends.host)
         self._on_done = done
         self._versions = versions or VersionReader(backends.store, host=backends.host)
-        self._jobs: dict[str, asyncio.Task[None]] = {}
+        self._jobs: dict[str, asyncio.Task[None]] = {}  # by the command's key
         self._slots = ComputeSlots(CONCURRENT_MERGES_MAX, backends.host)
         self._pool = backends.host.executor(CONCURRENT_MERGES_MAX + WAITING_JOBS_MAX, "merge")
         self._retention = RetentionJobs(backends, self._in_thread, self._slots.raise_if_closed)
-        self._has_failed_to_delete = False
+        self._has_failed_to_delete = False  # so that it is logged once
 
     def reconcile(self, state: RunState, commands: tuple[Command, ...]) -> None:
         """Starts jobs for new commands and cancels those that are no longer pending."""

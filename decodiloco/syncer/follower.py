@@ -36,7 +36,7 @@ class TapeFollower:
         self._planned: dict[bytes, RunState] = {}  # by the digest of the record that leads to it
         self._folded_at: dict[int, float] = {}  # by position
         self._last_record_at = asyncio.get_running_loop().time()
-        self._changed = asyncio.Event()
+        self._changed = asyncio.Event()  # `notify` sets and replaces it
 
     async def follow(self, observe: Callable[[Envelope], None] = lambda _: None) -> None:
         """Folds until cancelled. Raises Corrupt at a record that does not fit the state."""

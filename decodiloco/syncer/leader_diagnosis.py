@@ -2,6 +2,8 @@
 
 `decodiloco.health` finds the problems; this file gives it the state and the heartbeats, and limits
 how often it looks.
+
+A *merged share* is the fraction of a learner's tokens that was merged.
 """
 
 from __future__ import annotations
@@ -35,11 +37,11 @@ class LeaderDiagnosis:
         self._liveness = liveness
         self._host = host
         self._log = ProblemLog(host.logger("syncer"))
-        self._values: dict[str, HeartbeatValue] = {}
-        self._due_seconds = host.monotonic()
-        self._shares_due_seconds = self._due_seconds
+        self._values: dict[str, HeartbeatValue] = {}  # the last diagnosis, for heartbeats
+        self._due_seconds = host.monotonic()  # when to diagnose next
+        self._shares_due_seconds = self._due_seconds  # when to compute the merged shares next
         self._low_shares: list[Problem] = []
-        self._budgeted_learners = 0
+        self._budgeted_learners = 0  # for how many the store's budget was checked
 
     def annotate(self, own: Heartbeat, state: RunState) -> Heartbeat:
         """The syncer's heartbeat with the run's problems, if it leads. Logs those that are new."""

@@ -80,8 +80,8 @@ class LeaderTerm:
         self._messages: asyncio.Queue[InboxMessage] = asyncio.Queue(MESSAGES_QUEUED_MAX)
         self._finished_drafts: list[tuple[str, EventDraft]] = []  # with the command's key
         self._invalid_messages = InvalidMessageCounter(self._clock)
-        self._logged_reasons: dict[str, str] = {}
-        self._next_silence_check = self._started_at
+        self._logged_reasons: dict[str, str] = {}  # by command key, why each window closes
+        self._next_silence_check = self._started_at  # when to look for silent learners again
 
     async def run(self, is_over: Callable[[], bool]) -> None:
         """Leads until a higher fence is on the tape, or the run is over."""
@@ -136,12 +136,12 @@ class LeaderTerm:
             runner.raise_failures()
         except BlobMissing as error:
             self._log.warning("blob missing; checking for a new leader", error=str(error))
-            last = await self._ask("tape", self._backends.tape.last)
+            last = await self._retry_while_unreachable("tape", self._backends.tape.last)
             await self._follower.wait_for_position(last)
             if self._follower.state.fence == self.fence:
                 raise
 
-    async def _ask(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_while_unreachable(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
         """The result of `call`, retried while the server is unreachable."""
         # There is no limit here, since a lasting outage makes an append fail.
         while True:
@@ -185,7 +185,7 @@ class LeaderTerm:
         # Like silence, this is checked only once in a heartbeat.
         if self._repair is None and self._clock() >= self._next_silence_check:
             self._repair = self._version_to_repair(state)
-        commands = self._without_recent_checks(pending_commands(state))
+        commands = self._throttle_silence_checks(pending_commands(state))
         return (*commands, self._repair) if self._repair else commands
 
     def _version_to_repair(self, state: RunState) -> StoreVersion | None:
@@ -253,7 +253,7 @@ class LeaderTerm:
             self._next_silence_check = self._clock()
         return drafts, soonest
 
-    def _without_recent_checks(self, commands: tuple[Command, ...]) -> tuple[Command, ...]:
+    def _throttle_silence_checks(self, commands: tuple[Command, ...]) -> tuple[Command, ...]:
         """The commands without the checks for silent learners, except once in a heartbeat.
 
         Checking hundreds of learners after each of their messages would be too slow.
@@ -292,7 +292,7 @@ class LeaderTerm:
 
     async def _read_inbox(self, inbox: Inbox) -> None:
         """Queues the messages after the cursor that the tape records for this inbox id."""
-        inbox_id = await self._ask("inbox", inbox.inbox_id)
+        inbox_id = await self._retry_while_unreachable("inbox", inbox.inbox_id)
         recorded_id, sequence = self._follower.state.inboxes.get(inbox.region, (inbox_id, 0))
         if recorded_id != inbox_id:
             self._log.warning(

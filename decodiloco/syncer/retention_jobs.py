@@ -6,6 +6,8 @@ which its kept versions are rebuilt.
 
 Before it deletes anything, it archives the tape up to the event that allows it. A tape that is
 restored from the archive therefore never needs a deleted blob, however far the archiver lags.
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ class RetentionJobs:
         self._check = check
         self._host = backends.host
         self._read_back: dict[int, int] = {}  # by fragment, the last checked stored version
-        self._inventory: Inventory | None = None
+        self._inventory: Inventory | None = None  # the run's blobs; see `inventory_at`
 
     async def raise_horizon(self, state: RunState, command: RaiseHorizon) -> EventDraft:
         """Checks what replaces the older blobs, and lists the events to keep.

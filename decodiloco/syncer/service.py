@@ -3,6 +3,8 @@
 `decodiloco.protocol` makes the decisions; this package adds clock, queues and threads. A syncer
 *stands by* until the leader is silent, and then *takes over* by appending an event with the next
 *fence*. First start, restart and failover take the same code path.
+
+A *term* is one syncer's time as leader.
 """
 
 from __future__ import annotations
@@ -57,16 +59,19 @@ class Syncer:
         clock = asyncio.get_running_loop().time
         self._liveness = Liveness(name, times, clock)
         self._diagnosis = LeaderDiagnosis(follower.state, self._liveness, backends.host)
+        # Compares tape and store again after a pause or a lost connection.
         self._tape_watch = TapeWatch(backends, times, self._liveness.listened_seconds)
-        self._backoff = TakeoverBackoff(times, clock)
+        self._backoff = TakeoverBackoff(times, clock)  # how long the leader must be silent
         self._takeover_waits = Waits("syncer", backends.host)
-        self._term: LeaderTerm | None = None
+        self._term: LeaderTerm | None = None  # while this syncer leads
+        # When a learner last reported a slow transfer or its final evaluation.
         self._transfer_heard_at = float("-inf")
         cache = VersionCache.of(config.here, disk_folder(config))
         threads = merge_threads(config.here)
         self._versions = VersionReader(backends.store, cache, threads, host=backends.host)
+        # Warns once when the store's budget has cost old states.
         self._thinning = ThinningNotice(follower.state)
-        self._self_test = self_test()
+        self._self_test = self_test()  # a digest of its arithmetic, recorded with a takeover
         outer_step_named(follower.state.config.outer.method)  # refused before this syncer can lead
 
     async def run(self) -> None:

@@ -47,13 +47,15 @@ class CapturedState:
         self, link: DeviceLink, live: Tensors, arrays: RawArrays, pinned: HostTensors
     ) -> None:
         self._link = link
-        self._arrays = arrays
+        self._arrays = arrays  # notes and random states, which are on the host already
         self._spool = Spool(sum(tensor.nbytes for tensor in live.values()))
         self._lock = threading.Lock()
         wanted = formats_of(live)
         reserved = formats_of(pinned)
         fitting = {name: live[name] for name in reserved if reserved[name] == wanted.get(name)}
+        # Copies on the host that are not spooled yet.
         self._copies = link.fill(HostTensors({name: pinned[name] for name in fitting}), fitting)
+        # The tensors that are not copied yet.
         self._live = {name: tensor for name, tensor in live.items() if name not in fitting}
         for name, tensor in live.items():
             if tensor.device.type == "cpu" and tensor.nbytes <= HOST_CLONED_BYTES_MAX:
@@ -112,10 +114,10 @@ class PinnedReserve:
     """Pinned memory for the next checkpoint, which a thread allocates ahead of it."""
 
     def __init__(self, link: DeviceLink) -> None:
-        self.is_wanted = link.is_async
+        self.is_wanted = link.is_async  # whether `prepare` is due
         self._link = link
         self._pool = PinnedPool()
-        self._ready: list[HostTensors] = []
+        self._ready: list[HostTensors] = []  # filled by the allocating thread
         # Checked only once: later, the pool's own memory would no longer count as free.
         self._has_room = False
 

@@ -9,6 +9,8 @@ the state and name its arrays; see `format`.
 parameters count from the checkpoint at which their values are no longer those of the join. Version
 counters would miss a write through `.data`, as most EMAs make. Buffers outside the state dict are
 caches by torch's convention, and do not count.
+
+An optimizer's *gate* holds its next step until its state is copied.
 """
 
 from __future__ import annotations
@@ -87,7 +89,7 @@ class LoadedState:
     optimizers: list[OptimizerState]
     random: RandomStates | None
     extra: RawArrays
-    omitted: str
+    omitted: str  # the first state that its writer had to leave out, if any
     model: dict[str, Any] | None
 
 
@@ -115,7 +117,7 @@ class InnerState:
         self._link = link or DeviceLink(local_tensor(first).device)
         self._device = compute_device(first)
         self._reserve = PinnedReserve(self._link)
-        self._captured: WeakSet[CapturedState] = WeakSet()
+        self._captured: WeakSet[CapturedState] = WeakSet()  # checkpoints that are still in use
         self._is_hooked = False  # whether the last step of every optimizer called its hooks
         self._rank = rank
         self._ranks = ranks
@@ -301,13 +303,15 @@ class ModelState:
         self.is_late = False  # the run had merges at the join
         self._is_restored = False
         self._model = model
-        self._unchecked = unchecked
+        self._unchecked = unchecked  # `run.unchecked_tensors`
+        # The shape of each trained parameter, by its id.
         self._trained = {
             id(parameter): parameter.shape
             for parameter in model.parameters()
             if parameter.requires_grad
         }
         self._changed = set(running_statistics(model))  # known without waiting for a device
+        # The fingerprints at the join.
         self._joined = {name: fingerprint(tensor) for name, tensor in self._watched()}
         self._warnings: set[str] = set()
 
@@ -321,7 +325,7 @@ class ModelState:
         values: dict[str, Any] = {
             name: tensor for name, tensor in self._tensors() if name in self._changed
         }
-        large = [name for name, tensor in values.items() if self._is_base(name, tensor)]
+        large = [name for name, tensor in values.items() if self._is_large_frozen(name, tensor)]
         problem = "and checkpoints leave it out for its size; list it in run.unchecked_tensors"
         self._warn(large, f"changes in training, {problem} to keep it")
         values |= {
@@ -403,7 +407,7 @@ class ModelState:
                 self._joined[name] = now
         return self._joined.get(name) != now
 
-    def _is_base(self, name: str, tensor: torch.Tensor) -> bool:
+    def _is_large_frozen(self, name: str, tensor: torch.Tensor) -> bool:
         """Whether this is a large frozen parameter, which checkpoints omit even if it changes.
 
         Merging an adapter in and out again rounds the whole base model, which must not be stored.

@@ -123,8 +123,8 @@ class StepGate:
 
     def __init__(self) -> None:
         self.is_bypassed = False  # the last step called no hook, as in the replay of a CUDA graph
-        self._has_stepped = False
-        self._releases: list[WeakMethod[Callable[[], None]]] = []
+        self._has_stepped = False  # `before_step` was called since `end_step`
+        self._releases: list[WeakMethod[Callable[[], None]]] = []  # to call before the next step
 
     def hold(self, release: Callable[[], None]) -> None:
         """Calls this method before the next step, unless its object is gone."""
@@ -172,7 +172,7 @@ class InnerOptimizer:
         self.kind = type(optimizer).__name__
         optimizer = _unwrapped(optimizer)
         self._optimizer = optimizer
-        self._layout = parameters
+        self._layout = parameters  # of all optimizers, by name
         self._is_builtin = type(optimizer).__module__.startswith("torch.optim.")
         # Also Adafactor and Muon, which name the package as their module.
         self._is_of_torch = type(optimizer).__module__.startswith("torch.optim")
@@ -457,7 +457,7 @@ def _fresh_state(optimizer: Optimizer) -> FreshState:
     fresh: FreshState = {}
     for held, fields in state.items():
         for key, value in fields.items():
-            make = _maker(held, value, is_copy=key not in not_copies)
+            make = _factory_of(held, value, is_copy=key not in not_copies)
             if make is None:
                 return {}
             fresh.setdefault(held, {})[key] = make
@@ -479,7 +479,7 @@ def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
     return torch.equal(local_tensor(value), local_tensor(parameter).to(value.dtype))
 
 
-def _maker(parameter: torch.Tensor, value: Any, is_copy: bool) -> Callable[[], Any] | None:
+def _factory_of(parameter: torch.Tensor, value: Any, is_copy: bool) -> Callable[[], Any] | None:
     """A function that makes this value anew; None if no constructor would have made it."""
     if not isinstance(value, torch.Tensor):
         if isinstance(value, SCALARS):

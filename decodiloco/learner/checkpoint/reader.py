@@ -47,8 +47,11 @@ class StateReader:
 
     def __init__(self, blobs: Sequence[TensorBlob]) -> None:
         self._blobs = blobs
+        # Rank 0's arrays, by name.
         self._whole = {name: _Source(0, at, name) for at, name in enumerate(blobs[0].names)}
+        # By array name, where each shard is stored.
         self._parts: dict[str, dict[Part, _Source]] = defaultdict(dict)
+        # The reads that `fill` is to make.
         self._pending: dict[_Source, Callable[[TensorBlob], None]] = {}
         for rank, blob in enumerate(blobs):
             for index, name in enumerate(blob.names):

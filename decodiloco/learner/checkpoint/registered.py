@@ -45,8 +45,8 @@ class RegisteredState:
     def __init__(
         self, model: nn.Module, entries: dict[str, Any], averages: Collection[str] | None = None
     ) -> None:
-        self._declared = averages
-        self.entries = entries
+        self._declared = averages  # the keys that are averages; None to go by shapes
+        self.entries = entries  # the script's own dict
         self.is_restored = False
         self.plateaus: list[Any] = []  # schedulers, which the session registers itself
         self.lowest_loss = math.inf  # of the evaluations that these entries have seen

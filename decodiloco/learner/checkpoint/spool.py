@@ -47,7 +47,7 @@ class Spool:
 
     def __init__(self, size_bytes: int) -> None:
         self.size_bytes = size_bytes
-        self._uses_file = True
+        self._uses_file = True  # until a write to it fails
         self._file: FileBuffer | None = None
         self._file_bytes = 0
         self._arrays: dict[str, _Spooled] = {}

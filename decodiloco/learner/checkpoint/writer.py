@@ -42,8 +42,8 @@ class StateWriter:
         self.has_parts = False  # some state is sharded
         self.has_paged = False  # see `is_paged`
         self._rank = rank
-        self._names: set[str] = set()
-        self._kind = ""
+        self._names: set[str] = set()  # of the arrays so far, on any rank
+        self._kind = ""  # the class name of the optimizer being described, for errors
         self._is_sharded = False  # the parameter whose state is being described
 
     def describe(self, optimizer: InnerOptimizer) -> Notes:

@@ -6,6 +6,9 @@ checkpoint goes straight to the store.
 
 `state.checkpointing` is true from a checkpoint's capture until it is written. A *draft* is one that
 waits to be announced. Each `on_` function returns the state after one local event.
+
+A learner is *lost* once the syncer has declared it silent, until its next message is on the tape. A
+run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

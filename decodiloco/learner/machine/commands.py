@@ -13,6 +13,9 @@ or at the run's end. *Pinned* versions are held for an evaluation. A version of 
 bandwidth, these are the open rounds. On a slower connection, uploads that queue would all be late.
 So only a few are under way, other rounds are skipped, and a fragment that was skipped twice is
 submitted out of turn, to join its next merge. Every fragment thus gets the same bandwidth.
+
+With *carry*, applying a version keeps the local progress that it lacks. A run's *rules* are the
+version of the protocol that it was created with.
 """
 
 from __future__ import annotations

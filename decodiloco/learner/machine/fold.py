@@ -6,6 +6,9 @@ the handlers of deltas and of merged versions; this module has the others.
 `state.incarnation` is 0 until this process's `LearnerJoined` is folded. Before that, records of
 this learner's id are those of earlier incarnations, and say where it continues. A message's `said`
 is its sequence number, and its `adopted` lists the merged versions that the learner has applied.
+
+A fragment's *anchor* is the version last applied. With *carry*, applying one keeps the local
+progress that it lacks.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A *hold* is a wait in place of steps that would only use up the run's tokens. It
 first round, while the run lacks learners, and once the run has trained all its tokens, or the
 script all its steps. The learner still answers rounds then: it copies fragments for their deltas,
 and trains a step if a round needs one. `learner.waiting` does the waiting.
+
+A fragment's *anchor* is the merged version last applied to it.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ only durable blobs: a *draft* is a stored delta or checkpoint that waits for its
 
 Messages also carry `Adoption`s, which report the merged versions that the learner has applied, and
 pieces of the script's journal (see `learner.journal`).
+
+A run's *rules* are the version of the protocol that it was created with.
 """
 
 from __future__ import annotations

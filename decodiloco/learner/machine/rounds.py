@@ -7,6 +7,10 @@ merged version; that version becomes the fragment's *anchor*, the base of its ne
 
 A verdict against the content of a delta can start a *healing*: the learner overwrites all fragments
 with merged versions and resets its optimizer.
+
+With *carry*, applying a version keeps the local progress that it lacks. A *refresh* overwrites all
+fragments, to heal or at the run's end. A run's *rules* are the version of the protocol that it was
+created with.
 """
 
 from __future__ import annotations
@@ -355,7 +359,7 @@ def on_versions_applied(state: LearnerState, event: VersionsApplied) -> LearnerS
             state = replace(state, adoptions=(*state.adoptions, adoption))
         fragment = replace(
             fragment,
-            anchor=_anchor(state, fragment, version, event.refresh),
+            anchor=_anchor_after(state, fragment, version, event.refresh),
             # A newer version may have arrived while this one was written.
             fetched=-1 if fragment.fetched <= version else fragment.fetched,
             # Except after a refresh, the overwritten work can still be submitted from the copy.
@@ -403,7 +407,9 @@ def unreported_adoptions(state: LearnerState) -> tuple[Adoption, ...]:
     )
 
 
-def _anchor(state: LearnerState, fragment: FragmentState, version: int, refresh: Refresh) -> Anchor:
+def _anchor_after(
+    state: LearnerState, fragment: FragmentState, version: int, refresh: Refresh
+) -> Anchor:
     """The anchor once `version` is applied: at this step, since that overwrites all earlier work.
 
     Under *carry* unmerged work stays in the model, so the anchor's counters stay at the last merged

@@ -198,7 +198,7 @@ class DraftDelta(Value):
     round: int
     copy: FragmentCopy
     manifest: Manifest
-    movement: float
+    movement: float  # the root mean square of its elements that had a gradient
 
 
 class DraftCheckpoint(Value):
@@ -229,7 +229,7 @@ class CheckpointRecord:
     step: int
     manifest: Manifest
     residuals: tuple[int, ...] = ()
-    parts: tuple[Manifest, ...] = ()
+    parts: tuple[Manifest, ...] = ()  # the blobs of the ranks after rank 0
     position: int = field(default=0, compare=False)
 
     @property
@@ -283,7 +283,7 @@ class LearnerState(Value):
     up_bandwidths: tuple[float, ...] = ()  # bytes per second of the last transfers, oldest first
     down_bandwidths: tuple[float, ...] = ()
     latencies: tuple[float, float] = (0.0, 0.0)  # seconds up and down that the rates leave out
-    changes: tuple[SettingsChange, ...] = ()
+    changes: tuple[SettingsChange, ...] = ()  # of the run's settings, each from a round on
     moved: Traffic = NO_TRAFFIC  # by this process
     moved_earlier: Traffic = NO_TRAFFIC  # by earlier incarnations, as far as the tape tells
     said: int = 0  # the sequence number of the last message sent, named as in the events
@@ -312,7 +312,7 @@ class LearnerState(Value):
     pinned: tuple[FetchVersion, ...] = ()
     is_idle: bool = False  # its script has made its last step, so further steps train nothing
     idle_steps: int = 0  # those further steps
-    closing: bool = False
+    closing: bool = False  # the run's last pass over the fragments has begun
     closed: RunClosed | None = None
     # All fragments are to be fetched and overwritten at once: to heal after a bad delta, or to take
     # the last versions of a closed run.
@@ -423,7 +423,7 @@ class FetchVersion(Value):
     manifest: Manifest
     clock: RunClock = RUN_START
     patches: tuple[Patch, ...] = ()
-    stored_age: int = 0
+    stored_age: int = 0  # this and `patches` are as in `FragmentState`
 
 
 class StoreCheckpoint(Value):

@@ -3,6 +3,9 @@
 Only *loose* blocks pass between ranks as float32, and rank 0 encodes them: those in which a shard
 ends, and all of a tensor that is sharded by columns. A residual stays where its blocks were
 encoded. A *span* is a tensor's name and a range of positions in it, flattened.
+
+The *wire* connects rank 0 with the other ranks, its *peers*. A *residual* is what compression has
+lost of a delta. A *slab* is as many values as rank 0 relays at a time.
 """
 
 from __future__ import annotations
@@ -70,7 +73,9 @@ class _Encoder:
         spans = self._spans(self._sharding.rank, fragment)
         codecs = self._codecs(fragment, codec)
         differences = [
-            Difference(*self._own_elements(copy, span), codecs[span[0]], _at(residuals, span))
+            Difference(
+                *self._own_elements(copy, span), codecs[span[0]], _bytes_of_span(residuals, span)
+            )
             for span in spans
         ]
         return dict(zip(spans, encode_differences(differences, self._threads), strict=True))
@@ -117,7 +122,7 @@ class RootDeltas(_Encoder):
     ) -> None:
         super().__init__(wire, sharding, tensors)
         self._handles = handles
-        self._lock = Lock()
+        self._lock = Lock()  # one exchange at a time on the channel of deltas
 
     def encode(
         self,
@@ -144,7 +149,9 @@ class RootDeltas(_Encoder):
             encoded = self._encode_own(fragment, copy.value, codec, held)
             theirs = self._receive_encoded(fragment, codecs)
             for span in self._loose_spans(fragment):
-                encoded[span] = self._encode_loose(copy, span, codecs[span[0]], _at(held, span))
+                encoded[span] = self._encode_loose(
+                    copy, span, codecs[span[0]], _bytes_of_span(held, span)
+                )
         new_residual.value.update({span: piece.residual.data for span, piece in encoded.items()})
         pieces: dict[str, list[Encoded]] = {name: [] for name in codecs}
         spans = encoded | theirs
@@ -293,6 +300,6 @@ class PeerDeltas(_Encoder):
                 assert_never(request)
 
 
-def _at(residuals: Sequence[Residual] | None, span: Span) -> list[Part] | None:
+def _bytes_of_span(residuals: Sequence[Residual] | None, span: Span) -> list[Part] | None:
     """Each residual's bytes of one span; None without error feedback."""
     return None if residuals is None else [residual[span] for residual in residuals]

@@ -27,7 +27,7 @@ class PeerDisk:
     def __init__(self, wire: Wire, lock: Lock, name: str, rank: int) -> None:
         self._wire = wire
         self._lock = lock
-        self._name = name
+        self._name = name  # of the disk, the same on all ranks
         self._rank = rank
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
@@ -50,25 +50,26 @@ class SharedDisks:
     def __init__(self, wire: Wire, disk: Disk, keys: Sequence[str]) -> None:
         self._wire = wire
         self._disk = disk
+        # This rank's key; none if fewer ranks wrote the checkpoint.
         self._own = keys[wire.group.rank : wire.group.rank + 1]
 
     def __enter__(self) -> SharedDisks:
         return self
 
     def __exit__(self, *_: object) -> None:
-        while self._turn(None)[0]:
+        while self._exchange_once(None)[0]:
             pass
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
         """Reads a range of a blob from this rank's disk, or else from the rank that wrote it."""
         if key in self._own or self._disk.has(key):
             return self._disk.read(key, start, stop)
-        payload = self._turn((key, start, stop))[1]
+        payload = self._exchange_once((key, start, stop))[1]
         if payload is None:
             raise BlobMissing(f"blob {key} is not on the disk of the rank that wrote it")
         return payload
 
-    def _turn(self, wanted: Range | None) -> tuple[bool, bytes | None]:
+    def _exchange_once(self, wanted: Range | None) -> tuple[bool, bytes | None]:
         """Makes one turn; returns whether any rank has asked, and the answer for this one."""
         wire = self._wire
         channel = Channel.CHECKPOINTS

@@ -65,10 +65,12 @@ class Sharding:
         self._wire = wire
         self.rank = wire.group.rank
         self.ranks = 1 + len(wire.peers)
+        # Each rank's shards, by name.
         self.of_rank: list[dict[str, Share]] = [{} for _ in range(self.ranks)]
-        self._replicated: dict[str, list[_Replicated]] = {}
+        self._replicated: dict[str, list[_Replicated]] = {}  # by name, the parts that have replicas
         self._load: Counter[int] = Counter()  # the elements that each rank owns so far
         self._groups = _process_groups(wire.group, parameters)
+        # `_grouped` has the sets of ranks that form a process group, as any rank knows them.
         held, self._grouped = _exchange_parts(wire, parameters, [*self._groups])
         for entry in sorted(entries, key=attrgetter("fragment")):  # so that each fragment is even
             parts = [part_in_piece(of_rank[entry.model_name], entry) for of_rank in held]

@@ -4,6 +4,8 @@
 sends the peers a request, which `PeerTensors` carries out, and does the same here.
 
 `PeerTensors` has the tensors of a rank other than 0, and carries out the requests of `RootTensors`.
+
+The *peers* are the ranks other than 0. A *handle* has the number by which all ranks know a value.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class RootTensors(LearnerTensors):
         self._handles = RootHandles(opening.layout.fragments)
         self._deltas = RootDeltas(wire, self._sharding, self, self._handles)
         self._versions = RootVersions(wire, self._sharding, self, self._handles)
-        self._copies = itertools.count(1)
+        self._copies = itertools.count(1)  # counts them, for REPLICA_CHECKS
         self._checkpoints_lock = Lock()
 
     def resume_peers(self, result: Any = None) -> None:

@@ -4,6 +4,8 @@ Patches pass between ranks in their codec. Only a whole version, as on joining, 
 
 To *stage* a version is to put it into host memory, ready to be applied. A rank's *base* is the
 version that it has already, to which the patches are added.
+
+The *peers* are the ranks other than 0. A *slab* is as many values as rank 0 relays at a time.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ class RootVersions:
         self._sharding = sharding
         self._handles = handles
         self._tensors = tensors
-        self._lock = Lock()
+        self._lock = Lock()  # one exchange at a time on the channel of versions
 
     def ages_on_disks(
         self, disk: Disk, fragment: int, by_age: Sequence[Version]
@@ -80,7 +82,9 @@ class RootVersions:
                 )
                 send_request(wire, [rank], request)
                 for patch in patches:
-                    for name, at in _places(self._sharding, rank, patch.names, patch.codec).items():
+                    for name, at in _byte_ranges(
+                        self._sharding, rank, patch.names, patch.codec
+                    ).items():
                         encoded = patch.read_bytes(name, at.start, at.stop)
                         wire.send_array(Channel.VERSIONS, rank, encoded)
             base, patches = bases[0]
@@ -182,7 +186,7 @@ class PeerVersions:
         shapes = self._tensors.shapes[request.fragment]
         patches = []
         for codec in request.codecs:
-            places = _places(self._sharding, self._sharding.rank, sorted(shapes), codec)
+            places = _byte_ranges(self._sharding, self._sharding.rank, sorted(shapes), codec)
             encoded = {
                 name: (at.start, self._wire.receive_array(Channel.VERSIONS, 0, at.stop - at.start))
                 for name, at in places.items()
@@ -201,7 +205,9 @@ class PeerVersions:
         return None if name is None else self._disk_named(name)
 
 
-def _places(sharding: Sharding, rank: int, names: Sequence[str], codec: str) -> dict[str, slice]:
+def _byte_ranges(
+    sharding: Sharding, rank: int, names: Sequence[str], codec: str
+) -> dict[str, slice]:
     """The bytes that a rank needs of each tensor of a patch."""
     places = {}
     for name in sorted(names):

@@ -97,15 +97,16 @@ class Wire:
         self.peers = range(1, len(group.global_ranks))
         self._host = host
         self.log = host.logger("learner").bind(rank=group.global_ranks[group.rank])
+        # One gloo group for `Channel.STEP`, and one for all other channels.
         self._steps, self._bulk = (_connect(group, name) for name in ("steps", "bulk"))
         self._lock = threading.RLock()
         self._closed = threading.Event()
-        self._cause: EncodedError | None = None
-        self._call = ""
-        self._seconds_max = 0.0
+        self._cause: EncodedError | None = None  # why the learner has ended, once it has
+        self._call = ""  # the function that all ranks are in, for messages
+        self._seconds_max = 0.0  # of each wait in that function
         self._wait: _Wait | None = None
         self._threads: list[threading.Thread] = []
-        self.start_thread(self._watch)
+        self.start_thread(self._watch_waits)
         atexit.register(self.close)
 
     def send(self, channel: Channel, ranks: Iterable[int], *message: Any) -> None:
@@ -249,7 +250,7 @@ class Wire:
             if is_step:
                 self._wait = None
 
-    def _watch(self) -> None:
+    def _watch_waits(self) -> None:
         """Logs a long wait of the training thread, and ends it at its limit or a failure."""
         while not self._closed.wait(RANK_WATCH_SECONDS):
             wait = self._wait
@@ -331,7 +332,7 @@ class RankGroup:
     rank: int
     global_ranks: tuple[int, ...]
     store: Any  # a torch.distributed.Store
-    label: str
+    label: str  # names the learner and its run
     members: dist.ProcessGroup | None = None
     tokens: float = 0  # the sum of what they have passed to `find_group`
 

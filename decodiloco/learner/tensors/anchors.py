@@ -55,6 +55,7 @@ class Anchors:
 
     def __init__(self, adoption: AdoptionConfig, link: DeviceLink) -> None:
         self._carry = adoption.carry
+        # The live weights' fraction in a blend; 0 for no blend.
         self._alpha = 0.0 if adoption.carry else adoption.alpha
         self._link = link
         self._anchors: dict[int, HostTensors] = {}

@@ -146,7 +146,7 @@ class _Suspect:
     """A tensor of an optimizer that equalled a parameter before merged weights were applied."""
 
     name: str
-    path: str
+    path: str  # the expression that reaches it, for the error
     tensor: torch.Tensor
     before: torch.Tensor
     applied: torch.Tensor | None = None  # like `before`, a sample of the parameter
@@ -163,12 +163,13 @@ class HiddenMasterWatch:
     def __init__(self, model: UserModel, parameters: Mapping[str, nn.Parameter]) -> None:
         self._optimizers = model.optimizers
         self._parameters = parameters
+        # Ids of the parameters and the declared masters, which are no suspects.
         self._known = {
             id(tensor) for tensor in (*model.module.parameters(), *model.masters.values())
         }
         self._suspects: list[_Suspect] = []
         self._remaining_steps = WATCHED_STEPS_MAX
-        self._has_searched = False
+        self._has_searched = False  # since the last step
 
     def before_applying(self, names: tuple[str, ...]) -> None:
         """Looks in the optimizers for a copy of the largest of these parameters, once per step."""

@@ -88,6 +88,7 @@ class LearnerTensors:
         self._shards = shards
         whole = {entry.name: Share.whole(entry.shape) for entry in opening.layout.tensors}
         own = whole if shards is None else shards.own
+        # By fragment, how this rank's shards lie in a blob.
         self.parts = [
             PartLayout({name: own[name] for name in shapes if name in own}, shapes)
             for shapes in self.shapes
@@ -95,20 +96,22 @@ class LearnerTensors:
         self.model = model
         model.warn_of_split_rows(opening.layout)
         self._entries = {entry.name: entry for entry in opening.layout.tensors}
+        # Where each shard lies in the part that this rank holds.
         self._indices = {name: self._index_of(name, shard) for name, shard in own.items()}
+        # By name, the master or else the parameter.
         self._optimized = optimized_tensors(model, self.parameters)
         keys = optimizer_keys(model, self.parameters)
         devices = {local_tensor(tensor).device for tensor in self._optimized.values()}
         # With only some masters on the host, every copy blocks.
         self._link = DeviceLink(devices.pop() if len(devices) == 1 else torch.device("cpu"))
-        self._others = RegisteredCopies(model)
+        self._state_copies = RegisteredCopies(model)
         unchecked = opening.run.unchecked_tensors
         self.model_state = ModelState(model.module, unchecked, model.state)
         self._inner_state = InnerState(
             model.optimizers, keys, rank, self.ranks, self._link, self.model_state
         )
         self._anchors = Anchors(opening.run.adoption, self._link)
-        self._sharded_root = sharded_modules(model.module)[:1]
+        self._sharded_root = sharded_modules(model.module)[:1]  # the outermost FSDP2 module, if any
         self._formats = [formats_of(self._live(fragment)) for fragment in range(len(self.shapes))]
         self._link.reserve(self._formats)
         # 16-bit weights are patched in a float32 copy, so large fragments take turns.
@@ -128,7 +131,7 @@ class LearnerTensors:
         """
         if self._link.failure is not None:
             raise self._link.failure
-        self._others.after_step()
+        self._state_copies.after_step()
         self._guard.check()
         self._watch.check()
         self._inner_state.after_step()
@@ -155,7 +158,7 @@ class LearnerTensors:
         live = self._own_of(held)
         names = tuple(piece.model_name for piece in pieces)
         self._watch.before_applying(names)
-        with self._others.following((self.parameters[name] for name in names), overwrite):
+        with self._state_copies.following((self.parameters[name] for name in names), overwrite):
             if overwrite:
                 self._anchors.load(live, fragment, version.value)
             else:

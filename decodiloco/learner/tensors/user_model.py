@@ -192,6 +192,7 @@ class ParameterGuard:
         self._module = module
         self._optimizers = optimizers
         self._unchecked = unchecked
+        # Each trained parameter with its dtype, shape and device at the join.
         self._joined = [
             (name, parameter, _form_of(parameter)) for name, parameter in parameters.items()
         ]
@@ -199,8 +200,8 @@ class ParameterGuard:
         self._trained = {
             id(parameter) for parameter in module.parameters() if parameter.requires_grad
         }
-        self._frozen_steps: Counter[str] = Counter()
-        self._take_stock()
+        self._frozen_steps: Counter[str] = Counter()  # by name, the steps in a row so far
+        self._record_structure()
 
     def check(self) -> None:
         """Checks that no parameter was replaced, converted or unfrozen since the join.
@@ -221,7 +222,7 @@ class ParameterGuard:
 
         `requires_grad` alone proves nothing, since a copy of the model, such as an EMA, has it too.
         """
-        unfrozen = [(name, other) for name, other in self._others if other.requires_grad]
+        unfrozen = [(name, other) for name, other in self._untrained if other.requires_grad]
         if not unfrozen:
             return
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
@@ -244,7 +245,7 @@ class ParameterGuard:
             )
 
     def _is_unchanged(self) -> bool:
-        """Whether every module has the same parameters and children as at `_take_stock`."""
+        """Whether every module has the same parameters and children as at `_record_structure`."""
         is_same = all(members.get(key) is value for members, key, value in self._links)
         return is_same and all(len(members) == size for members, size in self._sizes)
 
@@ -257,13 +258,13 @@ class ParameterGuard:
         for name, parameter, _ in self._joined:
             if uses[id(parameter)] < self._uses[id(parameter)]:
                 raise _changed(name, "was replaced")
-        self._take_stock()
+        self._record_structure()
 
     def _count_uses(self) -> Counter[int]:
         """In how many places the model uses each parameter, by its `id`."""
         return Counter(id(parameter) for _, parameter in unwrapped_parameters(self._module))
 
-    def _take_stock(self) -> None:
+    def _record_structure(self) -> None:
         """Records the model's structure for `_is_unchanged`, and its untrained parameters."""
         modules = self._module.modules()
         tables = [table for module in modules for table in (module._parameters, module._modules)]
@@ -272,7 +273,7 @@ class ParameterGuard:
         self._links = [(members, *item) for members in tables for item in members.items()]
         self._sizes = [(members, len(members)) for members in tables]
         named = unwrapped_parameters(self._module)
-        self._others = [
+        self._untrained = [
             (name, parameter)
             for name, parameter in named
             if id(parameter) not in self._trained and not is_unchecked(name, self._unchecked)

@@ -7,6 +7,8 @@ their checksums. Patches are added as the merge has done, in one pass:
     ((base + patch 1) + patch 2) ...     in float32
 
 A blob is read and hashed in *chunks*. A chunk consists of *tiles*, each a range of one shard.
+
+A fragment's *anchor* is the version last applied to it.
 """
 
 from __future__ import annotations
@@ -144,8 +146,9 @@ class VersionPart:
         self._version = version
         self._staged = staged
         self._threads = min(threads, layout.elements // THREAD_ELEMENTS_MIN)
+        # Whether the anchor can stand in for a copy on the disk.
         self._can_hold = becomes_anchor and _is_float32(staged)
-        self._checksums: list[int] = []
+        self._checksums: list[int] = []  # of the patched tiles, unless the part is whole
         self._arrays: dict[str, Floats] = {}  # in float32; views of `staged` where that is too
         for name, tensor in staged.items():
             if tensor.dtype == torch.float32:
@@ -179,7 +182,7 @@ class VersionPart:
         # A kill while the file is overwritten costs a whole download, so small ones are not.
         spent = layout.key_of(base) if len(layout.chunks) > 1 else ""
         try:
-            self._write(disk, partial(self._add, source, patches), spent)
+            self._write(disk, partial(self._fill_patched_chunk, source, patches), spent)
         except Corrupt as error:
             disk.report_bad_patch(error)
             return None
@@ -196,7 +199,7 @@ class VersionPart:
             else:
                 source = partial(layout.split, layout.open(disk, base).read_chunk)
             if patches:
-                self._write(disk, partial(self._add, source, patches))
+                self._write(disk, partial(self._fill_patched_chunk, source, patches))
             else:
                 tasks = [partial(self._copy, source, at) for at in range(len(layout.chunks))]
                 run_tasks(tasks, self._threads)
@@ -216,7 +219,7 @@ class VersionPart:
     def finish(self, disk: Disk | None = None) -> HostTensors:
         """Returns the staged tensors, rounded to their dtypes. A `disk` also gets the part."""
         if disk is not None and self.shards:
-            self._write(disk, self._hash)
+            self._write(disk, self._chunk_digest)
         tasks = [
             partial(tensor.view(-1).copy_, torch.from_numpy(self._arrays.pop(name)))
             for name, tensor in self._staged.items()
@@ -274,7 +277,7 @@ class VersionPart:
         for stored, out in zip(source(index), self._results(index), strict=True):
             out[:] = stored
 
-    def _add(self, source: Source, patches: Sequence[Patch], index: int) -> bytes:
+    def _fill_patched_chunk(self, source: Source, patches: Sequence[Patch], index: int) -> bytes:
         """Fills one chunk with the source's values plus all patches, and returns its digest."""
         tiles = self._layout.chunks[index]
         hasher = blake3()
@@ -293,7 +296,7 @@ class VersionPart:
                 self._checksums.append(checksum([out]))
         return hasher.digest()
 
-    def _hash(self, index: int) -> bytes:
+    def _chunk_digest(self, index: int) -> bytes:
         """The digest of one chunk that is already filled."""
         hasher = blake3()
         for tile in self._results(index):

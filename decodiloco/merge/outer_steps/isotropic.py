@@ -70,7 +70,7 @@ class Flattening:
 
     version: int
     cosine: float  # of gradient and momentum
-    plain_scale: float
+    plain_scale: float  # s in the formula above
     has_kernels: bool
     stepped: float = 1.0  # the result is (stepped w(G) + averaged) X
     averaged: float = 0.0

@@ -53,9 +53,9 @@ class VariableWatch:
         if self._steps <= FIRST_STEPS or self._steps in LOOKED_STEPS:
             # The objects of a script may be anything, and another thread may change them.
             with suppress(AttributeError, RuntimeError, TypeError):
-                self._look()
+                self._search_variables()
 
-    def _look(self) -> None:
+    def _search_variables(self) -> None:
         """Warns of a best loss, an optimizer or an average that a restart would lose."""
         trained = self._trained
         entries = trained.state.entries
@@ -74,7 +74,7 @@ class VariableWatch:
         tensors = {
             name: x for name, x in variables.items() if type(x) is torch.Tensor and address(x)
         }
-        self._name_averages(tensors)
+        self._warn_of_averages(tensors)
         if self._steps <= FIRST_STEPS:
             self._find_batch(tensors)
 
@@ -90,7 +90,7 @@ class VariableWatch:
                 if self._first_rows.setdefault(name, checksum) != checksum:
                     self.batch_checksum = self.batch_checksum or checksum ^ self._first_rows[name]
 
-    def _name_averages(self, tensors: dict[str, torch.Tensor]) -> None:
+    def _warn_of_averages(self, tensors: dict[str, torch.Tensor]) -> None:
         """Warns of each unregistered tensor that changes and resembles the largest parameter."""
         trained = self._trained
         weights = max(trained.module.parameters(), key=lambda x: (x.requires_grad, x.numel()))
