@@ -3,6 +3,7 @@
 `whole3` is a finished run with q4 in both directions. `half3` is its fork, which `set` moved to q2
 and another outer rate, stopped at merge 151. `whole4` is a finished run of 0.4 with its defaults.
 `whole5` is one of 0.5: a script with split batches, BatchNorm and an EMA in its `state`.
+`whole6` is one of 0.6: a script with split batches and an EMA, whose second learner was killed.
 Tapes of all releases are in tests/golden.
 """
 
@@ -52,13 +53,18 @@ def run(program, command, *arguments):
 
 @pytest.mark.parametrize(
     ("minor", "tokens", "digest", "merges"),
-    [(3, 8032, "24a78af1", 28), (4, 4768, "b8124244", 22), (5, 440, "16c87809", 52)],
+    [
+        (3, 8032, "24a78af1", 28),
+        (4, 4768, "b8124244", 22),
+        (5, 440, "16c87809", 52),
+        (6, 976, "81787ae3", 169),
+    ],
 )
 def test_a_finished_run_has_its_state_and_is_verified_and_forked(
     tmp_path, minor, tokens, digest, merges
 ):
     folder = unpacked("whole", tmp_path, minor)
-    longer = "end.tokens=2560" if minor == 5 else "end.merges=99"
+    longer = {5: "end.tokens=2560", 6: "end.tokens=15360"}.get(minor, "end.merges=99")
 
     state = run("replay", "state", folder, "--step", 12)
     proof = json_output(replay("verify", folder, "--invariants", "--json"))
