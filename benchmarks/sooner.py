@@ -1,6 +1,6 @@
 """Time, loss and traffic of `tests/parity/scripts.py` under the launcher, against each one alone.
 
-python -m benchmarks.sooner [paced] [ddp] [powersgd] [scripts]
+python -m benchmarks.sooner [cores] [paced] [ddp] [powersgd] [scripts]
 
 Times are from the command to its exit, so this needs two idle cores. `paced` and `powersgd` also
 need root.
@@ -60,6 +60,16 @@ class Folder:
 
     def log(self, name):
         return (self.folder / name).read_text()
+
+
+def cores(root):
+    """Two learners that compute every step on the CPU, beside DDP."""
+    words = *GPT, "--length", 3.8
+    show = partial(compare, "gpt", timed(Folder(root), *SCRIPT, *words))
+    show("two learners", up(Folder(root), ("--learners", 2), words))
+    ranks = "--nproc-per-node", 2, "--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0"
+    ddp = *TORCHRUN, *ranks, "--local-addr", "127.0.0.1", SCRIPT[1]
+    show("DDP", timed(Folder(root), *ddp, *words))
 
 
 def paced(root):
@@ -206,7 +216,8 @@ def compare(title, alone, name, result):
 
 
 if __name__ == "__main__":
-    parts = {"paced": paced, "ddp": paced_ddp, "powersgd": powersgd, "scripts": six_scripts}
+    parts = {"cores": cores, "paced": paced, "ddp": paced_ddp, "powersgd": powersgd}
+    parts["scripts"] = six_scripts
     for part in sys.argv[1:] or parts:
         with tempfile.TemporaryDirectory() as folder:
             parts[part](Path(folder))

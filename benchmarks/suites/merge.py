@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -21,7 +22,7 @@ from tests.support.merge_orders import ISOTROPIC_SETTINGS, SETTINGS, FragmentBen
 
 SHAPE = (4096, 4096)
 LEARNERS = "abcd"
-REPEATS = 9
+REPEATS = 15
 CASES = {
     "with the defaults": {"delta_codec": "q4", "fragment_codec": "q4", **ISOTROPIC_SETTINGS},
     "as in the paper, from bf16": {"delta_codec": "bf16"},
@@ -51,16 +52,22 @@ def _our_merge(deltas: Sequence[Floats], settings: dict) -> Callable[[], object]
 
 
 def _torch_merge(deltas: Sequence[Floats]) -> Callable[[], object]:
-    """Radial-directional averaging of bf16 deltas with equal weights, then Nesterov's SGD."""
-    received = [torch.from_numpy(delta).flatten().bfloat16() for delta in deltas]
-    parameter = torch.zeros(received[0].shape)
-    optimizer = torch.optim.SGD([parameter], SETTINGS.lr, SETTINGS.mu, nesterov=True)
+    """Radial-directional averaging of bf16 deltas with equal weights, then Nesterov's SGD.
+
+    It allocates nothing, since fresh pages would take most of its time, and unsteadily.
+    """
+    received = [torch.from_numpy(delta).bfloat16() for delta in deltas]
+    parameter, gradient, widened = (torch.zeros(SHAPE) for _ in range(3))
+    parameter.grad = gradient
+    optimizer = torch.optim.SGD([parameter], SETTINGS.lr, SETTINGS.mu, nesterov=True, fused=True)
 
     def merge() -> None:
-        stack = torch.stack(received).float()
-        norms = stack.norm(dim=1, keepdim=True)
-        direction = (stack / norms).mean(0)
-        parameter.grad = direction / direction.norm() * norms.mean()
+        gradient.zero_()
+        norms = []
+        for delta in received:
+            norms.append(widened.copy_(delta).norm().item())
+            gradient.add_(widened, alpha=1 / norms[-1])
+        gradient.mul_(fmean(norms) / gradient.norm())
         optimizer.step()
 
     return merge
