@@ -9,7 +9,7 @@ from benchmarks.load.cluster import LoadCluster
 
 LEARNERS = 512
 STEP_SECONDS = 1.0
-WARM_SECONDS = 2.0
+WARM_SECONDS = 12.0  # the syncer loads its compiled kernels after its first merge
 MEASURED_SECONDS = 7.0
 
 
