@@ -81,7 +81,8 @@ class WindowLimits:
     ) -> None:
         self._order = order
         # The previous merge's report; empty if there is none.
-        self._last = report or Report(0, order.fragment, 0, (), ())
+        empty = Report(round=0, fragment=order.fragment, version=0, contributors=(), tensors=())
+        self._last = report or empty
         # Its entries by name.
         self._tensors = {tensor.name: tensor for tensor in self._last.tensors}
         self._compares_like_work = rules_of(order.rules).compares_like_work
@@ -144,7 +145,11 @@ class WindowLimits:
         )
 
     def with_history(self, report: Report) -> Report:
-        """The report with the history of whole deltas, extended by this window."""
+        """The report with the history of whole deltas, extended by this window.
+
+        From rules 4 on, the history also has each version's activity and steps, so that later
+        windows can allow for deltas that did more or less work.
+        """
         last = self._last
         norm_clip = self._order.settings.norm_clip
         norms, peak = self.window.next_history(norm_clip, last.step_norms, self.activity.is_waking)

@@ -30,9 +30,9 @@ def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Sha
 
     A learner whose speed is unknown counts as average.
     """
-    is_scripted = state.config.is_scripted or any(
-        learner.work for learner in state.learners.values()
-    )
+    # Only a user's script has batches to divide. It opened the run, or reports its steps as `work`.
+    has_script_work = any(learner.work for learner in state.learners.values())
+    is_scripted = state.config.is_scripted or has_script_work
     if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
     speeds = {} if joining is None else {joining: 0.0}

@@ -34,7 +34,7 @@ def is_alone(config: object) -> bool:
 
 
 @cache
-def _announce() -> None:
+def _print_alone_notice() -> None:
     """Prints that the script runs alone, once in a process and on the first rank only."""
     if not (dist.is_available() and dist.is_initialized() and dist.get_rank()):
         line = "this script runs alone; `decodiloco up -- COMMAND` trains it with several learners"
@@ -45,13 +45,22 @@ class AloneMember:
     """The `Member` of no run. Its settings have the script's peak learning rate and its length."""
 
     def __init__(self, optimizers: Sequence[Any], length: ScriptLength) -> None:
-        _announce()
+        _print_alone_notice()
         # Tokens are not counted. A batch stands for one, so that `clock` and `lr` still advance.
         self._tokens = length.tokens or math.ceil(length.batches) or 1
         training = {"lr": InnerRate(optimizers).peak or 1.0}
         settings = {"name": "alone", "training": training, "end": {"tokens": self._tokens}}
         self.opened = RunConfig.model_validate(settings)
-        self.view = SessionView(0, 0, b"", (0, 0, False), None, False, False, False)
+        self.view = SessionView(
+            incarnation=0,
+            slot=0,
+            cursor=b"",
+            clock=(0, 0, False),
+            leave_reason=None,
+            is_finished=False,
+            has_ended=False,
+            has_left=False,
+        )
 
     def advance(self, progress: float) -> None:
         """Sets the progress that the session shows, from 0 to 1.

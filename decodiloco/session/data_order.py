@@ -143,7 +143,7 @@ class ResumableBatches:
         size = self._samples_per_place()
         match cursor:
             case None:
-                return DataCursor(0, 0, size, b"")
+                return DataCursor(passes=0, batches=0, samples_per_batch=size, state=b"")
             case (int(passes), int(batches), int(before), bytes(state)) if all(
                 0 <= number < COUNT_MAX for number in (passes, batches, before, batches * before)
             ):

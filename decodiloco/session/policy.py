@@ -230,7 +230,7 @@ class SharedLength(OwnLength):
 
         def stripe() -> Stripe:
             if not is_shared:
-                return Stripe(0.0, 1.0, self.rows, 0.0)
+                return Stripe(low=0.0, high=1.0, rows=self.rows, run_passes=0.0)
             return Stripe(*self._stripe, self.rows, run_passes())
 
         may_stripe = bool(view.stripe) and is_shared  # a run of release 0.4 has no stripes

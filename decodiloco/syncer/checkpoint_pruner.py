@@ -89,7 +89,8 @@ class CheckpointPruner:
         tape = self._backends.tape
         horizon = state.retention.horizon
         self._stored = {}
-        self._remember(await read_blob_events(tape, horizon.kept if horizon else (), 0, 0))
+        kept = horizon.kept if horizon else ()
+        self._remember(await read_blob_events(tape, kept, after=0, last=0))
         for after in range(horizon_position(state), state.position, BATCH_MAX):
             last = min(after + BATCH_MAX, state.position)
             self._remember(await read_blob_events(tape, (), after, last))

@@ -161,7 +161,8 @@ class FragmentState(Value):
     newest: int  # with `manifest` and `clock`, the newest version on the tape
     manifest: Manifest
     clock: RunClock = RUN_START
-    anchor: Anchor = Anchor(-1, 0, 0)  # the version in the live parameters
+    # The version in the live parameters; -1 until the first is applied.
+    anchor: Anchor = Anchor(version=-1, learner_step=0, tokens_trained=0)
     # Made at the last step boundary, so that a round which opens during a step is answered at once.
     copy: FragmentCopy | None = None
     round: PendingRound | None = None

@@ -29,7 +29,7 @@ class Resume(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """See `LearnerTensors.copy`."""
+    """Copies a fragment to host memory, and keeps the copy as `number`."""
 
     released: list[int]
     number: int
@@ -38,7 +38,7 @@ class Copy(NamedTuple):
 
 
 class RetainCopies(NamedTuple):
-    """See `LearnerTensors.retain_copies`."""
+    """Keeps only the copies of these steps, by fragment."""
 
     learner_steps: list[list[int]]
 
@@ -53,13 +53,13 @@ class Adopt(NamedTuple):
 
 
 class ShowMerged(NamedTuple):
-    """See `LearnerTensors.show_merged`."""
+    """Puts merged versions into the parameters, for the script to evaluate or save."""
 
     numbers: list[tuple[int, int]]  # by fragment
 
 
 class ShowOwn(NamedTuple):
-    """See `LearnerTensors.show_own`."""
+    """Gives the parameters back the values that they had before `ShowMerged`."""
 
 
 class WriteStatistics(NamedTuple):
