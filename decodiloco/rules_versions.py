@@ -128,6 +128,9 @@ class RuleSet:
     keeps_journals: bool = _since(6)
     """Scripts record what timing has decided for them, so that they can be retrained."""
 
+    blames_only_outliers: bool = _since(6)
+    """A merge warns about a clipped delta only if another one is within the limit."""
+
 
 def _rule_set(version: int) -> RuleSet:
     return RuleSet(**{each.name: version in each.metadata["versions"] for each in fields(RuleSet)})

@@ -262,7 +262,7 @@ class MergePass:
             tuple(self._contributions[index].position for index in self._verdict.suspects),
             patch,
             residual,
-            clipping_remark(report),
+            clipping_remark(report, self._order.rules),
         )
 
     def _contributors(self, agreements: Sequence[Agreement | None]) -> tuple[Contributor, ...]:

@@ -13,6 +13,7 @@ from typing import Any
 from decodiloco.errors import BlobCorrupt
 from decodiloco.merge.gates import format_reason
 from decodiloco.merge.plan import HISTORY_VERSIONS, MergePlan
+from decodiloco.rules_versions import rules_of
 from streams.codec import pack_plain, unpack
 from streams.errors import Unreadable
 from streams.manifest import Manifest, manifest_of
@@ -97,17 +98,27 @@ class Report(Value):
         return next((tensor.medians for tensor in self.tensors if tensor.name == name), ())
 
 
-def clipping_remark(report: Report) -> str:
+def clipping_remark(report: Report, rules: int) -> str:
     """A warning about the tensor that has been clipped hard for longest; empty if none for long."""
-    worst = max(report.tensors, key=lambda tensor: tensor.clipped_versions)
-    if worst.clipped_versions < CLIPPED_VERSIONS_MIN:
+    tensors = [
+        tensor for tensor in report.tensors if tensor.clipped_versions >= CLIPPED_VERSIONS_MIN
+    ]
+    if rules_of(rules).blames_only_outliers:
+        tensors = [tensor for tensor in tensors if not _has_grown_for_all(tensor)]
+    if not tensors:
         return ""
+    worst = max(tensors, key=lambda tensor: tensor.clipped_versions)
     clip = min(worst.clips)
     learner = report.contributors[worst.clips.index(clip)].learner
     return format_reason(
         f"the delta of learner {learner} is {1 / clip:.3g} times the limit in {worst.name[-60:]}, "
         f"clipped for {worst.clipped_versions} versions"
     )
+
+
+def _has_grown_for_all(tensor: TensorReport) -> bool:
+    """Whether every delta outgrew the history, as in a warm-up. It soon catches up."""
+    return max(tensor.clips) < 1.0
 
 
 def append_median(history: tuple[float, ...], plan: MergePlan) -> tuple[float, ...]:

@@ -120,6 +120,18 @@ def test_a_learner_at_thirty_times_the_rate_stays_clipped_and_is_named(others):
 
 
 @pytest.mark.parametrize(
+    ("rules", "others", "is_named"),
+    [(6, [delta(0.2)], False), (6, [], False), (6, [WORK], True), (5, [delta(0.2)], True)],
+    ids=["both grow", "the survivor grows", "one of two grows", "both grow under rules 5"],
+)
+def test_no_learner_is_blamed_for_growth_that_all_share(rules, others, is_named):
+    *_, merged = merges(*[[WORK] * 2] * 9, *[[delta(0.3), *others]] * 4, rules=rules)
+
+    assert least_clip(merged) < 0.2
+    assert bool(merged.clipped) == is_named
+
+
+@pytest.mark.parametrize(
     ("rules", "kept", "left_out"), [(5, 0.99, 0), (5, 0.0, 1), (4, 0.99, 1)], ids=str
 )
 def test_a_delta_that_only_shrinks_is_compared_with_full_work(rules, kept, left_out):
