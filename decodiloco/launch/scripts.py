@@ -175,7 +175,7 @@ class ScriptLearners:
         Also for one that fails with the final model, but only when the others have saved theirs.
         """
         if self.main_lock is not None and not self.main_lock.take():
-            self._display.note("another learner in this folder has `session.is_main`")
+            self._display.note("another learner in this folder is the main one (`session.is_main`)")
             self._learners[0] = _in_role(self._learners[0], "sibling")
         held = {spec.id for spec in self._learners if self._supervisor.is_held(spec.name)}
         self._hopeful -= held  # they join only if the others train

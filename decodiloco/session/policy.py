@@ -447,9 +447,8 @@ class SharedLength(OwnLength):
         self.division.follow(self._share, self._learners, lead / self._drift_max)
         size = self.division.size
         if size != before and self.division.direction:
-            REAL_HOST.logger("learner").info(
-                f"takes {size.fraction:.0%} of the batch until it is level with the run", lead=lead
-            )
+            text = f"takes {size.fraction:.0%} of the batch until its step matches the run's"
+            REAL_HOST.logger("learner").info(text, lead=lead)
 
     def _scaling(self) -> tuple[float, float]:
         """Returns the factor on the rates and the power of the momentum, for `ScaledSteps`."""
