@@ -113,7 +113,8 @@ def export(
     loss = f", lowest validation loss {lowest.loss:.4f}" if lowest else ""
     if lowest and state.opening.run.evaluates_reward:
         loss = f", highest validation score {-lowest.loss:.4f}"
-    print(f"run {state.run} at merge {state.step}, {state.tokens:,} tokens trained{loss}")
+    work = f"{state.tokens:,} {state.opening.run.work_unit}"
+    print(f"run {state.run} at merge {state.step}, {work} trained{loss}")
     what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
     print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
 

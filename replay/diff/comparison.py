@@ -34,9 +34,10 @@ TEXT_MAX = 120
 
 def summarize_state(state: RunState) -> StateSummary:
     """One line each for the run, its versions, its digest, every round and every learner."""
+    unit = state.config.work_unit
     lines = {
         "run": (
-            f"merge {state.step}, {format_count(state.tokens)} tokens trained, fence {state.fence}"
+            f"merge {state.step}, {format_count(state.tokens)} {unit} trained, fence {state.fence}"
             + (f", led by {state.leader}" if state.leader else "")
             + _format_closing(state)
         ),
@@ -46,7 +47,7 @@ def summarize_state(state: RunState) -> StateSummary:
     for number in sorted(state.rounds):
         lines[f"r{number}"] = _format_round(state, state.rounds[number])
     for name in sorted(state.learners):
-        lines[learner_key(name, lines)] = _format_learner(state.learners[name])
+        lines[learner_key(name, lines)] = _format_learner(state.learners[name], unit)
     return lines
 
 
@@ -76,10 +77,10 @@ def _format_round(state: RunState, round_: Round) -> str:
     return f"f{round_.fragment} for v{round_.version} {status}{who or 'nobody'}"
 
 
-def _format_learner(learner: Learner) -> str:
+def _format_learner(learner: Learner, unit: str) -> str:
     return (
         f"{learner.status}, incarnation {learner.incarnation}, message {learner.said}, "
-        f"step {learner.learner_step}, {format_count(learner.tokens_trained)} tokens, "
+        f"step {learner.learner_step}, {format_count(learner.tokens_trained)} {unit}, "
         f"holds v{' '.join(map(str, learner.adopted))}"
     )
 

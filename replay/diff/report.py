@@ -145,16 +145,18 @@ def _consequence_lines(comparison: Comparison, merges_max: int) -> Iterator[str]
     )
     if max(a, b) > MERGES_MAX:
         yield f"only the first {MERGES_MAX:,} of each side were compared"
+    opening = comparison.sides[0].opening
+    unit = opening.run.work_unit if opening else "tokens"
     shown = first_differing(comparison.pairs, merges_max)
     for pair in shown:
         yield f"f{pair.fragment} to v{pair.version}: {', '.join(pair.differences)}"
-        yield from side_by_side(_merge_lines(pair.one), _merge_lines(pair.other))
+        yield from side_by_side(_merge_lines(pair.one, unit), _merge_lines(pair.other, unit))
     fragments = len({pair.fragment for pair in comparison.pairs if pair.differences})
     if fragments > len(shown):
         yield f"and {fragments - len(shown)} more fragments differ (--merges {fragments} shows all)"
 
 
-def _merge_lines(merge: ComparedMerge | None) -> dict[str, str]:
+def _merge_lines(merge: ComparedMerge | None, unit: str) -> dict[str, str]:
     if merge is None:
         return {"merge": "not made"}
     event = merge.event
@@ -167,7 +169,7 @@ def _merge_lines(merge: ComparedMerge | None) -> dict[str, str]:
     for share in merge.shares:
         lines[learner_key(share.offer.learner, lines)] = (
             f"step {share.offer.learner_step}, {share.offer.inner_steps} steps "
-            f"{format_count(share.offer.tokens)} tokens, weight {_format_weight(share.weight)}, "
+            f"{format_count(share.offer.tokens)} {unit}, weight {_format_weight(share.weight)}, "
             f"delta {share.offer.manifest.digest.hex()[:8]}"
         )
     for learner, reason in merge.left_out:

@@ -158,9 +158,10 @@ def _race(
         result["notes"].append(f"The loss of {run.label} has since risen to {ours[-1].loss:.4g}.")
     result.update(seconds=seconds, other_seconds=other_seconds)
     result.update(tokens=tokens, other_tokens=other_tokens, times_sooner=other_seconds / seconds)
+    unit = state.config.work_unit
     return result | {
         "text": f"{text} {_factor(other_seconds / seconds)}: {target:.4g} in {_duration(seconds)} "
-        f"against {_duration(other_seconds)}, with {tokens:,} tokens against {other_tokens:,}"
+        f"against {_duration(other_seconds)}, with {tokens:,} {unit} against {other_tokens:,}"
         + (f", since the fork at merge {start.step}." if start.step else ".")
     }
 

@@ -73,6 +73,7 @@ class VerificationResult:
     absent: tuple[str, ...] = ()
     closed: bool = False
     synthetic: bool = False
+    unit: str = "tokens"  # what the accounts count
 
     @property
     def ok(self) -> bool:
@@ -104,6 +105,7 @@ def verify_run(
         with closing(source.open_store(opened)) as store:
             result.store = store.url
             opening = read_opening(store, opened)
+            result.unit = opening.run.work_unit
             versions = VersionReader(store, recipes=TapeRecipes(opening, source.envelopes))
             absent = AbsentBlobs(is_allowed=_has_only_the_record(store, opened, result))
             context = CheckContext(store, opening, survey, versions, absent)
@@ -242,10 +244,11 @@ def report_lines(
         yield "SYNTHETIC: nothing was trained; only the events and the run's manifest are checked"
     difference = result.first_difference
     if difference is None:
-        yield from token_lines(result.token_accounts, by_fragment)
-        what = "every checksum, merge and token count matches the run's tape (its event log)"
+        yield from token_lines(result.token_accounts, by_fragment, result.unit)
+        count = f"{result.unit.removesuffix('s')} count"
+        what = f"every checksum, merge and {count} matches the run's tape (its event log)"
         if result.horizon:
-            what = f"all events, token counts and {result.merges_checked} stored merges match"
+            what = f"all events, {count}s and {result.merges_checked} stored merges match"
         if result.synthetic:
             what = "the events are consistent; there are no merges or deltas to check"
         yield f"verified: {what}" + ("" if result.closed else " (up to now: the run is not closed)")
@@ -259,12 +262,12 @@ def report_lines(
         yield f"  to see its context: replay show {quote(strip_credentials(place))} --from {first}"
 
 
-def token_lines(accounts: Iterable[TokenAccount], by_fragment: bool) -> Iterator[str]:
+def token_lines(accounts: Iterable[TokenAccount], by_fragment: bool, unit: str) -> Iterator[str]:
     """A table of tokens by outcome, one line per learner, or per learner and fragment."""
     accounts = list(accounts) if by_fragment else _by_learner(accounts)
     if not accounts:
         return
-    yield "tokens by outcome (each row adds up to `trained`" + (
+    yield f"{unit} by outcome (each row adds up to `trained`" + (
         ")" if by_fragment else ", summed over all fragments)"
     )
     names = ("learner", *(("fragment",) if by_fragment else ()), "trained", *COLUMNS)
