@@ -21,6 +21,7 @@ from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat
 
 REPLACEMENTS_MIN = 3  # fewer are ordinary restarts after a kill
+OPPOSED_DELTAS_MIN = 3  # fewer occur by chance, once a small fragment has nearly converged
 _START_SOMETHING = ("no_leader", "too_few_joined", "no_quorum", "quarantined", "quorum_lowered")
 _STALL_NO_ROUND = (
     "loss_spike",
@@ -250,8 +251,14 @@ def _quarantines(activity: RunActivity) -> Iterator[Problem]:
 
 
 def _refusals(activity: RunActivity, now_seconds: float) -> Iterator[Problem]:
-    if groups := recent_refusals(activity, now_seconds):
+    groups = [group for group in recent_refusals(activity, now_seconds) if not _is_chance(group)]
+    if groups:
         parts = [f"{each['count']} of {each['sender']} ({each['reason']})" for each in groups]
         since_seconds = min(each["since"] for each in groups)
         detail = f"in the last {format_age(now_seconds - since_seconds)}, {format_some(parts)}"
         yield Problem("refusals", detail, since_seconds)
+
+
+def _is_chance(group: Mapping[str, Any]) -> bool:
+    """Whether these refusals are the few opposed deltas that a healthy learner also sends."""
+    return reason_class(group["reason"]) == "direction" and group["count"] < OPPOSED_DELTAS_MIN

@@ -23,8 +23,8 @@ RISE_MIN = 0.25  # nats; near zero, one hard example multiplies a batch's loss
 NOISE_FACTOR = 2.5
 SUSPECT_SHARE = 0.4  # of the rise that makes a spike; a fork too early costs less than one too late
 HIGH_SAMPLES = 3
-# A loss whose noise is many times its level has outliers, and a few in a row occur by chance.
-ERRATIC_FACTOR = 4
+# A loss whose noise is well above its level has outliers, and a few in a row occur by chance.
+ERRATIC_FACTOR = 1.5
 ERRATIC_HIGH_SAMPLES = 5
 CALM_SAMPLES = 8
 ONSET_SAMPLES = 8

@@ -14,6 +14,7 @@ from streams.events import (
     DeltaRefused,
     EvaluationReported,
     Event,
+    FragmentMerged,
     LearnerJoined,
     LearnerLeft,
     LearnerLost,
@@ -57,6 +58,8 @@ def event_text(event: Event, is_reward: bool = False) -> str:
             return ""  # usual after an evaluation; the diagnosis reports it if it repeats
         case DeltaRefused(learner=learner) if described.level == "alarm":
             return f"an update of learner {learner} was skipped: {sanitize(event.reason)}"
+        case FragmentMerged():
+            return ""  # the diagnosis reports excluded updates, and names their learner
         case SettingsChanged():
             return _change_text(event)
         case SyncerTookOver(syncer=syncer, fence=fence):

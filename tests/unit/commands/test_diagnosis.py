@@ -74,6 +74,16 @@ def test_refusals_are_counted_by_sender_and_reason_while_they_are_recent():
     assert texts(*events, b.merged(), now=400) == []
 
 
+@pytest.mark.parametrize(("count", "problems"), [(1, 0), (2, 0), (3, 1)])
+def test_opposed_deltas_are_a_problem_only_if_they_repeat(count, problems):
+    events = []
+    for position in range(3, 3 + 2 * count, 2):
+        left_out = b.left_out(position, "direction: cosine -0.753 with the others")
+        events += [b.offered("b"), b.merged(left_out=(left_out,))]
+
+    assert len(texts(*events)) == problems
+
+
 def test_lasting_clipping_is_named_until_that_fragment_merges_without_it():
     clipped = b.merged(fragment=1, clipped="experts.w, for 4 versions")
     expected = ["clipping keeps removing most of a tensor's update: experts.w, for 4 versions"]

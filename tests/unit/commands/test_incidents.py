@@ -92,6 +92,15 @@ def test_noise_is_no_incident(loss):
     assert found(detector_of(b=[loss(draw) for _ in range(2000)])) == []
 
 
+def test_three_unlucky_batches_of_a_low_loss_are_no_incident_but_five_bad_ones_are():
+    # Measured on a healthy classifier with batches of 16, and 2 % of its labels wrong.
+    early = [0.66, 0.63, 0.59, 0.5, 0.46, 0.55, 0.57, 0.33, 0.39, 0.22]
+    low = [0.26, 0.13, 0.11, 0.13, 0.09, 0.03, 0.12, 0.04, 0.09, 0.07]
+
+    assert found(detector_of(b=[*early, *low, 0.3, 0.53, 0.89, 0.07])) == []
+    assert found(detector_of(b=[*early, *low, *[0.89] * 5])) == [("b", 20, None)]
+
+
 def test_the_learner_whose_loss_rose_first_is_named_first():
     assert found(detector_of(a=[*CALM, 0.4, *BAD], b=[*CALM, *BAD, 3.0])) == [("ba", 20, None)]
 
