@@ -3,6 +3,7 @@
 import asyncio
 import random
 import threading
+from concurrent.futures import wait
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ import torch
 from structlog.testing import capture_logs
 
 from decodiloco.config import RunConfig
+from decodiloco.errors import BlobMissing
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.batches import StoppedWaiting, TokenBatches
 from decodiloco.training.ranks import Ranks
@@ -107,12 +109,14 @@ class StoredBlocks:
         self.shards, self.stored = shards, {}
 
     def read(self, shard, block):
+        if (shard, block) not in self.stored:
+            raise BlobMissing(f"block {block} of shard {shard} is not stored yet")
         tokens = self.stored[shard, block]
         return None if tokens is None else np.zeros(tokens, np.uint32)
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_learner_never_asks_for_a_block_that_is_not_stored(seed):
+def test_a_learner_never_needs_a_block_that_is_not_stored(seed):
     draws = random.Random(seed)
     run, slot = run_of(draws.choice([1, 3, 40])), draws.randrange(5)
     sizes = [
@@ -131,6 +135,7 @@ def test_a_learner_never_asks_for_a_block_that_is_not_stored(seed):
             needs.add(block, blocks.stored[block])
         batches = batches or TokenBatches(run, blocks, Ranks(torch.device("cpu")), slot, None)
         assert len(batches.next_batch()) == run.training.batch_sequences
+        wait([batches._ahead])  # else its reading ahead races with the next stores
     batches.close()
 
 
