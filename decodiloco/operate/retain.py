@@ -123,7 +123,7 @@ class RetentionPlan:
                 f"once {self.keep_merges} merges follow it"
             )
             yield (
-                f"{self.going_blobs:,} of the current blobs would be deleted, "
+                f"{self.going_blobs:,} of the current blobs would be deleted by then, "
                 f"{_format_size(self.going_bytes)} of {_format_size(self.bytes)}"
             )
             yield (

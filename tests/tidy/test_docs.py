@@ -69,6 +69,13 @@ def test_every_source_file_that_a_page_names_exists(path):
     assert set(named) - set(tracked()) == set()
 
 
+@pytest.mark.parametrize("path", PAGES)
+def test_every_module_that_a_page_runs_exists(path):
+    for module in re.findall(r"python -m ((?:tests|benchmarks)[\w.]*\w)", text_of(path)):
+        place = module.replace(".", "/")
+        assert {f"{place}.py", f"{place}/__main__.py"} & set(tracked()), module
+
+
 def test_the_manual_and_the_readme_stay_short():
     sizes = [len(text_of(path).splitlines()) for path in PAGES if path.startswith("docs/")]
 
