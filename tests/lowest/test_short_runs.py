@@ -103,7 +103,9 @@ def test_doctor_checks_the_cpu_where_there_is_no_gpu():
 
     done = subprocess.run(command, env=hidden, capture_output=True, text=True)
 
-    assert done.returncode == 2 and "give the CPU's digests" in done.stdout, done.stderr
+    assert done.returncode == 2, done.stderr
+    assert "cpu copies: exact" in done.stdout
+    assert "1 of 1 restarted; `verify` agrees" in done.stdout
 
 
 def test_a_run_that_listens_ends(tmp_path):
