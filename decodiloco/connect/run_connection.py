@@ -54,6 +54,10 @@ class RunAddress:
                 return redacted_address(self.nats) == f"nats://127.0.0.1:{port}"
         return False
 
+    def has_no_port(self) -> bool:
+        """Whether the folder's own server has yet to choose one, as in a new fork or a copy."""
+        return self.nats.partition("?")[0].endswith(":0")
+
     def store_of(self, opened: RunOpened) -> str:
         """The configured store, else the tape's. Raises UsageError if it needs an endpoint."""
         return self.store or recorded_store(opened, self.store_endpoint)
@@ -134,8 +138,8 @@ def check_reader(address: RunAddress, needs_all: bool = False) -> None:
     if address.nats_folder and address.is_stopped():  # its port may be another server's by now
         up = f"decodiloco up {address.nats_folder.parent}"
         raise ServerUnreachable(f"no NATS server answers: the folder's own is stopped; run `{up}`")
-    if address.nats.partition("?")[0].endswith(":0"):  # as in a fork's config before its start
-        raise ServerUnreachable("no NATS server answers: the run has not started; `up` starts it")
+    if address.has_no_port():
+        raise ServerUnreachable("no NATS server answers: none has run in this folder; run `up`")
     check_reader_key(address.nats, needs_all)
 
 

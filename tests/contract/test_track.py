@@ -168,6 +168,25 @@ def test_a_run_without_a_server_needs_an_archive(tracked, cli, dead_address):
     tracked.check(read_tensorboard(tracked.folder()))
 
 
+@pytest.mark.parametrize("port", [4222, 0], ids=["finished", "copied"])
+def test_a_folder_whose_own_server_is_stopped_gets_no_warning(tracked, port):
+    (tracked.root / "nats").mkdir()
+    (tracked.root / "nats/nats-server.conf").touch()
+    (tracked.root / "nats/port").write_text("4222")
+    (tracked.root / "run.toml").write_text(
+        f'[run]\nname = "{tracked.run.name}"\n'
+        f'[here]\nnats = "nats://127.0.0.1:{port}"\nstore = "{tracked.run.store.url}"\n'
+    )
+    tracked.archive()
+
+    with tracked.following(tracked.root) as process:
+        assert result_of(process)["closed"]
+
+    log = (tracked.root / "log").read_text()
+    assert "reading the archive" in log
+    assert '"warning"' not in log
+
+
 @pytest.mark.parametrize("damage", [lambda data: data + b"torn", lambda data: data[:-9]])
 def test_a_damaged_event_file_is_repaired(tracked, cli, nats_server, damage):
     assert cli(*tracked.command(tracked.publish(nats_server, 2)), "--once").code == 0

@@ -255,7 +255,10 @@ class RecordFeed:
 
     def _use_archive(self, error: ServerUnreachable) -> None:
         if self.outage is None:
-            get_logger(ROLE).warning("no server; reading the archive", error=str(error))
+            log = get_logger(ROLE)
+            is_expected = self._address.is_stopped() or self._address.has_no_port()
+            report = log.info if is_expected else log.warning
+            report("no server; reading the archive", error=str(error))
         assert self._store is not None
         self.outage, self._archive = error, ArchiveReader(self._store, self._address.run)
 
