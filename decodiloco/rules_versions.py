@@ -131,6 +131,10 @@ class RuleSet:
     blames_only_outliers: bool = _since(6)
     """A merge warns about a clipped delta only if another one is within the limit."""
 
+    compares_idle_deltas: bool = _since(6)
+    """In a window of idle deltas, each may be as long as the shortest other. Otherwise one learner
+    that was merged alone with tiny deltas can make a fragment leave out all later windows."""
+
 
 def _rule_set(version: int) -> RuleSet:
     return RuleSet(**{each.name: version in each.metadata["versions"] for each in fields(RuleSet)})

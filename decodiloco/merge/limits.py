@@ -213,8 +213,15 @@ class WindowNorms:
             references = [self._small_window_reference(index) for index in range(count)]
         # A learner that joins a converged run with a fresh optimizer takes steps of the old size,
         # and must not be excluded for it.
+        floor = REFERENCE_PEAK_FRACTION * self.peak
+        references = [max(reference, floor) for reference in references]
+        if self.peers or not rules_of(self.rules).compares_idle_deltas:
+            return tuple(references)
+        # A window that is left out adds nothing to the history. So a history that is far too short
+        # would exclude all idle deltas for good, unless they are a reference for one another.
         return tuple(
-            max(reference, REFERENCE_PEAK_FRACTION * self.peak) for reference in references
+            max(reference, self._shortest_other(index)) if reference else 0.0
+            for index, reference in enumerate(references)
         )
 
     def early_clips(self, norm_clip: float | None) -> tuple[float, ...]:
@@ -306,6 +313,10 @@ class WindowNorms:
             return None
         others = [peer for peer, norm in self.peers.items() if peer != index and norm]
         return max(others, key=self.peers.__getitem__, default=None)
+
+    def _shortest_other(self, index: int) -> float:
+        """The least norm among the window's other deltas; 0 if there are none."""
+        return min(self.norms[:index] + self.norms[index + 1 :], default=0.0)
 
     def _whole_clips(self, norm_clip: float, reference_min: float) -> tuple[float, ...]:
         """For each delta, the factor that shortens it to `norm_clip` times its reference."""

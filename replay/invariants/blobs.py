@@ -132,7 +132,7 @@ class MergeMatchesDeltas(Invariant):
         history = self._histories.setdefault(event.fragment, NormHistory())
         window = ReferenceWindow(ledger.rules, deltas, steps, history, activities)
         unlike = [i for i, at in enumerate(event.contributions) if at in round_.unlike]
-        fault = find_outlier(window, config.gates, event.left_out, unlike)
+        fault = find_outlier(window, config.gates, event.left_out, before.parameters, unlike)
         self.require(not fault, fault, position)
         tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
         clips = window.clip(tensors, math.inf if bound == "none" else bound, before.parameters)

@@ -94,7 +94,19 @@ class ReferenceWindow:
             usual = max(other[0] * ratio, positive_median(self._past))
         else:
             usual = self._alone(index)
-        return max(usual, self.history.peak / 10)
+        usual = max(usual, self.history.peak / 10)
+        others = [norm for at, norm in enumerate(self.norms) if at != index]
+        if self.rules >= 6 and usual and others and not self.working:
+            return max(usual, min(others))
+        return usual
+
+    def is_within_waking_limit(self, index: int, ratio_max: float, parameters: Tensors) -> bool:
+        """After only idle versions, a delta without another may be a share of the parameters."""
+        if self._past or self._other(index) or len(self.working) >= COHORT_MIN:
+            return False
+        elements = sum(each.size for each in parameters.values())
+        size = max(math.sqrt(elements), _norm(*parameters.values()))
+        return self.norms[index] * self.steps[index] <= ratio_max * size / 50 * (1 + TOLERANCE)
 
     def clip(
         self, tensors: Sequence[LayoutTensor], bound: float, parameters: Tensors
@@ -211,6 +223,7 @@ def find_outlier(
     window: ReferenceWindow,
     gates: GatesConfig,
     left_out: Sequence[LeftOut],
+    parameters: Tensors,
     unlike: Sequence[int] = (),
 ) -> str:
     """Returns why one of these merged deltas should have been left out, or "".
@@ -222,6 +235,8 @@ def find_outlier(
         return ""
     if gates.norm_extreme != "none":
         for index, norm in enumerate(window.norms):
+            if window.is_within_waking_limit(index, gates.norm_extreme, parameters):
+                continue
             middle = window.reference(index)
             if middle and norm > gates.norm_extreme * middle * (1 + TOLERANCE):
                 return f"merges a delta of norm {norm:.3g} per step; the median is {middle:.3g}"

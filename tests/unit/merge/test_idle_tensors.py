@@ -143,6 +143,24 @@ def test_a_delta_that_only_shrinks_is_compared_with_full_work(rules, kept, left_
     assert len(merged.left_out) == left_out
 
 
+@pytest.mark.parametrize(("rules", "left_out"), [(6, 0), (5, 2)])
+def test_tiny_deltas_of_one_learner_do_not_shut_out_idle_ones_for_good(rules, left_out):
+    tiny = encoded(noise(0, 0.0), noise(1, 1e-12))
+
+    *_, merged = merges(*[[IDLE]] * 9, *[[tiny]] * 5, [IDLE, IDLE], rules=rules)
+
+    assert len(merged.left_out) == left_out
+
+
+def test_an_erased_model_is_left_out_beside_an_idle_delta():
+    erased = encoded(BASE, noise(0, 0.0))
+
+    *_, merged = merges(*[[delta(1e-4)]] * 9, [erased, IDLE], rules=6)
+
+    assert [each.reason.split(":")[0] for each in merged.left_out] == ["extreme norm"]
+    assert merged.left_out[0].position < max(merged.contributions)
+
+
 def test_a_long_delta_beside_an_idle_one_does_not_become_the_peak():
     assert least_clip(merges(*[[delta(0.3), WORK, IDLE]] * 8)[-1]) < 0.25
 

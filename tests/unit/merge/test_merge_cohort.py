@@ -157,7 +157,7 @@ def test_a_merge_that_was_settled_before_leaves_nobody_out(bench):
 
 def find_outlier(deltas, steps, gates, left_out):
     return reference_merge.find_outlier(
-        ReferenceWindow(1, deltas, steps, NormHistory()), gates, left_out
+        ReferenceWindow(1, deltas, steps, NormHistory()), gates, left_out, deltas[0]
     )
 
 
