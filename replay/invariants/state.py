@@ -220,6 +220,6 @@ class MergesAreReproducible(Invariant):
 
 
 class RunRecovers(Invariant):
-    """After all faults end, the run makes progress and closes within a bounded time."""
+    """After all faults and the work they slowed, the run progresses and closes in bounded time."""
 
     name = "goes on"

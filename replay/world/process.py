@@ -34,6 +34,7 @@ class Machine:
     job_seconds: float = 0.0  # to compute one job of an executor
     transfer_seconds: float = 0.0  # to upload or download one blob
     slowness: float = 1.0
+    slowed_until_seconds: float = 0.0  # work that a fault has slowed can outlast that fault
     clock_error_seconds: float = 0.0
     loss_factor: float = 1.0  # of the losses that it reports
 
@@ -97,12 +98,19 @@ class Process:
         self.threads.wait(running, None)
         running.result()
 
-    def compute(self, work: str, seconds: float) -> None:
-        """Blocks a thread for work that takes about so long on a healthy machine."""
-        if seconds:
-            self.threads.sleep(
-                seconds * self.machine.slowness * self.draws[work].uniform(0.95, 1.05)
-            )
+    def compute(self, work: str, seconds: float, slowness: float = 1.0) -> None:
+        """Blocks a thread for work that takes about so long without faults.
+
+        `slowness` is that of a fault outside this machine.
+        """
+        if not seconds:
+            return
+        machine = self.machine
+        seconds = seconds * slowness * machine.slowness * self.draws[work].uniform(0.95, 1.05)
+        if slowness * machine.slowness > 1:
+            end_seconds = self._scheduler.now + seconds
+            machine.slowed_until_seconds = max(machine.slowed_until_seconds, end_seconds)
+        self.threads.sleep(seconds)
 
     def kill(self) -> None:
         """Like SIGKILL. Tasks and threads are unwound, but their cleanup reaches no port or log."""

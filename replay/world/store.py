@@ -161,8 +161,8 @@ class WorldStoreClient:
         if self._process.loop.held is not None:  # it was paused at its last point
             self._process.threads.sleep(0.0)
         with self.progress.track():
-            seconds = self._process.machine.transfer_seconds * self._store.slowness
-            self._process.compute(blob_kind(key), seconds)
+            seconds = self._process.machine.transfer_seconds
+            self._process.compute(blob_kind(key), seconds, self._store.slowness)
 
     def _request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
         threads, store = self._process.threads, self._store

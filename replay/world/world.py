@@ -219,7 +219,7 @@ class World:
         estimate_seconds = scenario.pass_seconds + merges_left * scenario.merge_every_seconds
         seconds = RECOVERY_SECONDS + SLOWDOWN_MAX * estimate_seconds
         tape.liveness.require(
-            self._run_until(has_progressed, seconds),
+            self._recovers(has_progressed, seconds),
             f"in {seconds:.0f} s without faults, versions {before} became {tape.state.versions}; "
             f"learners with an unrecorded delta: {self._unrecorded(offers)}",
             self.checks.position,
@@ -240,11 +240,17 @@ class World:
         tape = self.checks.tape
         seconds = CLOSING_SECONDS + SLOWDOWN_MAX * self.scenario.pass_seconds
         tape.liveness.require(
-            self._run_until(lambda: not self.cluster.unfinished, seconds),
+            self._recovers(lambda: not self.cluster.unfinished, seconds),
             f"{seconds:.0f} s after the request the run is {'' if tape.state.closed else 'not '}"
             f"closed; still running: {' '.join(self.cluster.unfinished)}",
             self.checks.position,
         )
+
+    def _recovers(self, is_done: Callable[[], bool], seconds: float) -> bool:
+        """Whether it is done within `seconds` after the last work that a fault has slowed."""
+        slowed_until = max(machine.slowed_until_seconds for machine in self.cluster.machines)
+        slowed_seconds = max(0.0, slowed_until - self.cluster.scheduler.now)
+        return self._run_until(is_done, slowed_seconds + seconds)
 
     def _run_until(self, is_done: Callable[[], bool], seconds: float) -> bool:
         scheduler = self.cluster.scheduler

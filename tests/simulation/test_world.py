@@ -53,6 +53,14 @@ def test_a_run_with_many_faults_keeps_every_invariant_and_ends(name):
     assert all(played(name).branches[f"hardship {each.kind}"] for each in stored(name).faults)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "name", ["tiny deltas among idle ones", "a slowed transfer outlasts its faults"]
+)
+def test_a_run_goes_on_after_a_fault_with_lasting_effects(name):
+    assert played(f"world: {name}").broken is None
+
+
 def test_the_hard_runs_have_every_fault():
     scenarios = [stored(name) for name in HARD]
     assert {fault.kind for each in scenarios for fault in each.faults} == set(FAULT_KINDS)
