@@ -1,4 +1,4 @@
-"""Runs a script of TRL and watches it: `python -m tests.scripts.watched KILL_AT SCRIPT ...`.
+"""Runs a script of TRL, watched: `python -m benchmarks.study.watched_trl KILL_AT SCRIPT ...`.
 
 Each batch whose loss is trained becomes a line of ID.jsonl. Learner b gets SIGKILL at that line.
 """

@@ -1,10 +1,11 @@
-"""DPO and GRPO beside plain TRL: `python -m tests.scripts.post_training NEW_FOLDER [SEEDS]`.
+"""DPO and GRPO beside plain TRL: `python -m benchmarks.study.post_training NEW_FOLDER [SEEDS]`.
 
 It gives figures of docs/explanation/study.md. The control is the example without its two lines.
 """
 
 import json
 import os
+import subprocess
 import sys
 from itertools import product
 from pathlib import Path
@@ -13,12 +14,16 @@ import torch
 
 from replay import open_tape
 from streams.events import LearnerLost
-from tests.scripts.__main__ import timed
 from tests.scripts.ordinary import EXAMPLES, REPOSITORY, ordinary_script
 from tests.scripts.sorting import scores, write_base
 
 BASE_STEPS = 60
 KILL_AT = {"grpo": 50, "dpo": 75}  # an eighth of the script's steps
+
+
+def python(folder, *arguments):
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout
 
 
 def trained(folder, base, method):
@@ -30,17 +35,17 @@ def trained(folder, base, method):
 
 def compare(folder, method, seed, base):
     name, alone, two = f"train_{method}.py", folder / "alone", folder / "two"
-    watched = ("-m", "tests.scripts.watched", str(KILL_AT[method]))
+    watched = ("-m", "benchmarks.study.watched_trl", str(KILL_AT[method]))
     options = ("--model", base, "--lr", "3e-4", "--seed", seed)
     alone.mkdir(parents=True)
     (alone / name).write_text(ordinary_script(name))
-    timed(alone, *watched, name, *options)
+    python(alone, *watched, name, *options)
     print(f"{method} seed {seed} alone: {trained(alone, base, method)}", flush=True)
     two.mkdir()
     up = ("-m", "decodiloco", "up", "--learners", "2", "--dir", "run", "--no-page", "--")
-    output, _ = timed(two, *up, sys.executable, *watched, EXAMPLES / name, *options)
-    verdict, _ = timed(two, "-m", "decodiloco", "verify", "run", "--invariants")
-    status, _ = timed(two, "-m", "decodiloco", "status", "run", "--json")
+    output = python(two, *up, sys.executable, *watched, EXAMPLES / name, *options)
+    verdict = python(two, "-m", "decodiloco", "verify", "run", "--invariants")
+    status = python(two, "-m", "decodiloco", "status", "run", "--json")
     events = [each.event for each in open_tape(two / "run/run.tape")]
     checks = {
         "kills": output.count("was ended by SIGKILL"),
