@@ -41,8 +41,12 @@ if __name__ == "__main__":
     ):
         here = load_config(hosted.invite("far")).here
         ours, theirs = open_store(here.store, here.store_endpoint), server.store("far", 60)
+        turns = []
         with closing(ours), closing(theirs):
-            turns = [(*rates(ours, turn), *rates(theirs, turn)) for turn in range(TURNS)]
+            for turn in range(TURNS):
+                turns.append((*rates(ours, turn), *rates(theirs, turn)))
+                for blob in (hosted.folder / "store" / RUN / "delta/far").iterdir():
+                    blob.unlink()  # to stay within the guest's quota
     up, down, weed_up, weed_down = map(statistics.median, zip(*turns, strict=True))
     print(f"up {up:.0f} Mbit/s, {up / weed_up:.2f} of SeaweedFS")
     print(f"down {down:.0f} Mbit/s, {down / weed_down:.2f} of SeaweedFS")

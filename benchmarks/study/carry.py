@@ -1,7 +1,7 @@
 """`python -m benchmarks.study.carry`: may a learner keep its coding error in its weights?
 
 Instead of a copy and a residual, it would keep only its coded delta, and adopt with
-live += patch + decode(delta). Prints the table in codecs.md, in about 20 minutes.
+live += patch + decode(delta). Prints a table of both ways, in about 20 minutes.
 """
 
 import statistics

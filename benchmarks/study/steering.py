@@ -165,7 +165,7 @@ def on(cluster: ProcessCluster) -> tuple[str, str]:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "learn":
+    if sys.argv[1:2] == ["learn"]:
         learn(Path(sys.argv[2]), sys.argv[3], sys.argv[4] == "1")
     else:
         parser = argparse.ArgumentParser(description=__doc__)

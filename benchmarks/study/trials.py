@@ -1,4 +1,4 @@
-"""`python -m benchmarks.study.trials errors|finetune|moments`: plain-loop tables of codecs.md."""
+"""`python -m benchmarks.study.trials errors|finetune|moments`: the plain loops behind codecs.md."""
 
 from __future__ import annotations
 
