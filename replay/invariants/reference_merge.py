@@ -104,8 +104,10 @@ class ReferenceWindow:
         """After only idle versions, a delta without another may be a share of the parameters."""
         if self._past or self._other(index) or len(self.working) >= COHORT_MIN:
             return False
-        elements = sum(each.size for each in parameters.values())
-        size = max(math.sqrt(elements), _norm(*parameters.values()))
+        size_min = math.sqrt(sum(each.size for each in parameters.values()))
+        if float(np.multiply(self.norms, self.steps).max()) <= size_min * (1 - TOLERANCE):
+            return False  # in such a window, the peak alone sets the limit
+        size = max(size_min, _norm(*parameters.values()))
         return self.norms[index] * self.steps[index] <= ratio_max * size / 50 * (1 + TOLERANCE)
 
     def clip(
