@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import accumulate
-from typing import Protocol, overload, runtime_checkable
+from typing import NamedTuple, Protocol, overload, runtime_checkable
 
 from blake3 import blake3
 
@@ -68,7 +68,7 @@ class BlobStore(BlobReader, Protocol):
     def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
         """The first `limit` sorted keys below `prefix` that are greater than `prefix + after`.
 
-        `after` is any text. In S3, up to 1,000 keys take one request.
+        `after` is any text. In a bucket, up to 1,000 keys take one request.
         """
 
     def delete(self, key: str) -> None:
@@ -87,6 +87,17 @@ class DistantStore(Protocol):
     """A store where each put takes a round trip."""
 
     is_distant: bool
+
+
+class DeletionProbe(NamedTuple):
+    """What a bucket has shown of a blob that was stored and deleted.
+
+    `remedies` turn off the features that still keep it. `storage_class` is the provider's name for
+    where it was stored; empty if the provider gave none.
+    """
+
+    remedies: Sequence[str] = ()
+    storage_class: str = ""
 
 
 class CallProgress:

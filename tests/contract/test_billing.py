@@ -4,6 +4,7 @@ The emulators have only Google's soft delete, so a proxy answers the other listi
 """
 
 import os
+import re
 import secrets
 import warnings
 from contextlib import closing
@@ -41,7 +42,7 @@ def warnings_of_creation(url, endpoint=None) -> list[str]:
     with closing(open_store(url, endpoint)) as store, warnings.catch_warnings(record=True) as seen:
         warnings.simplefilter("always")
         store_opening(run, trained_tensors(nn.Linear(4, 4)), store)
-    return [str(each.message) for each in seen if "keeps deleted blobs" in str(each.message)]
+    return [str(each.message) for each in seen if "you pay for all" in str(each.message)]
 
 
 def refusing(text: bytes, status: int = 403):
@@ -73,6 +74,21 @@ def test_creation_warns_of_versions_that_stay(s3_server, s3_proxy, versioning, r
     s3_proxy.refusal = refusing(refused)
 
     assert len(warnings_of_creation(url, s3_proxy.endpoint)) == count
+
+
+@pytest.mark.parametrize(
+    ("header", "days"),
+    [("Server: WasabiS3/7.20", 90), ("x-amz-storage-class: STANDARD_IA", 30), ("Server: x", None)],
+)
+def test_creation_warns_of_a_minimum_storage_time(s3_url, s3_proxy, header, days):
+    reply = (
+        f"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 1\r\n{header}\r\n\r\n".encode()
+    )
+    s3_proxy.refusal = lambda head: reply if re.match(b"HEAD .*/doctor/", head) else None
+
+    found = warnings_of_creation(s3_url, s3_proxy.endpoint)
+
+    assert [f"up to {days} days" in each for each in found] == ([True] if days else [])
 
 
 def test_creation_goes_on_without_an_answer(s3_url, s3_proxy):
@@ -145,6 +161,35 @@ def test_a_plain_bucket_raises_no_alarm_whatever_the_key_may_do(proxied, refused
     proxy.refusal = lambda head: refusing(refused)(head) or without_soft_delete(head)
 
     assert warnings_of_creation(url) == []
+
+
+def test_creation_names_a_cold_storage_class(proxied):
+    url, proxy = proxied
+    without_soft_delete = refusing(b"softDeleted", 400)
+    proxy.refusal = without_soft_delete
+
+    def cool(_, chunk):  # of the same length
+        return chunk.replace(b'"STANDARD"', b'"NEARLINE"').replace(b"tier: Hot", b"tier:Cool")
+
+    proxy.fault = cool
+
+    (warning,) = warnings_of_creation(url)
+    assert "for up to 30 days" in warning
+
+
+def test_a_listing_asks_for_one_page_from_its_start(proxied):
+    url, proxy = proxied
+    requests = []
+    with closing(open_store(f"{url}/{secrets.token_hex(4)}")) as store:
+        for number in range(10, 20):
+            store.put(f"run/report/{number}", [b"x"])
+        proxy.refusal = requests.append
+
+        assert store.keys_after("run/report/", "16-", 2) == ["run/report/17", "run/report/18"]
+
+    (request,) = requests
+    assert re.search(rb"(startOffset|startFrom)=\S*16-", request)
+    assert b"maxresults=2" in request.lower()
 
 
 def test_a_new_google_bucket_keeps_deleted_blobs(gcs_bucket):

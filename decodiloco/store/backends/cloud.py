@@ -27,6 +27,7 @@ CLIENTS = {
 }
 PART_BYTES = 8 * 1024 * 1024
 SERIAL_BYTES_MAX = 4 * PART_BYTES
+PAGE_KEYS_MAX = 1000
 PIECES_MAX = 32  # that Google joins in one request
 PIECE_MARK = ".piece-"  # no key has a dot
 _DENIAL = re.compile(r"Forbidden|, 401$|Authenticat|Authoriz|[Cc]redential")
@@ -85,11 +86,19 @@ class CloudStore(ABC):
 
     def keys(self, prefix: str) -> list[str]:
         names = self._call(blobs.checked_prefix(prefix)[:-1], self._files.find) or ()
-        found = (f"{self.url[:5]}{name}".removeprefix(f"{self.url}/") for name in names)
+        found = map(self._key_of, names)
         return sorted(key for key in found if key.startswith(prefix) and blobs.is_key(key))
 
     def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
-        return [key for key in self.keys(prefix) if key > prefix + after][:limit]
+        folder, found, token = blobs.checked_prefix(prefix)[:-1], list[str](), ""
+        while len(found) < limit:
+            page = self._call(folder, self._list_page, after, min(limit, PAGE_KEYS_MAX), token)
+            names, token = page or ((), "")
+            keys = map(self._key_of, names)
+            found += [key for key in keys if key > prefix + after and blobs.is_key(key)]
+            if not token:
+                break
+        return found[:limit]
 
     def delete(self, key: str) -> None:
         self._call(key, self._files.rm_file)
@@ -98,11 +107,22 @@ class CloudStore(ABC):
         """fsspec shares its clients in a process, and closes them at exit."""
         self._uploads.close()
 
-    def probe_deletion(self, key: str) -> list[str]:
+    def probe_deletion(self, key: str) -> blobs.DeletionProbe:
         """See `BilledStore`."""
         self._call(key, self._files.pipe_file, b"?")
-        self.delete(key)
-        return list(self._call(key, self._remedies_for_remains) or ())
+        try:
+            storage_class = self._call(key, self._storage_class) or ""
+        finally:
+            self.delete(key)
+        return blobs.DeletionProbe(self._call(key, self._remedies_for_remains) or (), storage_class)
+
+    @abstractmethod
+    def _list_page(self, folder: str, start: str, count: int, token: str) -> tuple[list[str], str]:
+        """Paths with their bucket, in order from `folder/start` on, and the next page's token."""
+
+    @abstractmethod
+    def _storage_class(self, path: str) -> str | None:
+        """The provider's name for the class or tier of a blob."""
 
     @abstractmethod
     def _remedies_for_remains(self, path: str) -> list[str]:
@@ -127,6 +147,10 @@ class CloudStore(ABC):
         finally:
             file.closed = True  # or the garbage collector would commit a part of the blob
 
+    def _key_of(self, path: str) -> str:
+        """For a path that begins with the bucket."""
+        return f"{self.url[:5]}{path}".removeprefix(f"{self.url}/")
+
     def _call(self, key: str, function: Callable[..., Any], *arguments: object) -> Any:
         """Calls with the key's URL; None if it is missing. The errors have no common base."""
         try:
@@ -150,6 +174,19 @@ class GoogleStore(CloudStore):
         """See `StagingStore`."""
         folder = blobs.checked_prefix(prefix)[:-1]
         return int(self._call(folder, self._delete_idle_pieces, idle_seconds) or 0)
+
+    def _list_page(self, folder: str, start: str, count: int, token: str) -> tuple[list[str], str]:
+        bucket, name, _ = self._files.split_path(folder)
+        query = {"prefix": f"{name}/", "startOffset": f"{name}/{start}", "maxResults": count}
+        if token:
+            query["pageToken"] = token
+        page = self._files.call("GET", "b/{}/o", bucket, json_out=True, **query)
+        paths = sorted(f"{bucket}/{item['name']}" for item in page.get("items", ()))
+        return paths, page.get("nextPageToken", "")
+
+    def _storage_class(self, path: str) -> str | None:
+        storage_class: str | None = self._files.info(path).get("storageClass")
+        return storage_class
 
     def _delete_idle_pieces(self, folder: str, idle_seconds: float) -> int:
         uploads: dict[str, dict[str, float]] = defaultdict(dict)
@@ -221,6 +258,27 @@ class GoogleStore(CloudStore):
 class AzureStore(CloudStore):
     """Azure itself discards the blocks of an unfinished upload after a week."""
 
+    def _list_page(self, folder: str, start: str, count: int, token: str) -> tuple[list[str], str]:
+        container, name, _ = self._files.split_path(folder)
+        client = self._files.service_client.get_container_client(container)
+
+        async def list_page() -> tuple[list[str], str]:
+            first = f"{name}/{start}"
+            options = {"include": ["metadata"], "start_from": first, "results_per_page": count}
+            listing = client.list_blobs(f"{name}/", **options)
+            pages = listing.by_page(token or None)
+            paths = [f"{container}/{x.name}" async for x in await anext(pages) if not _is_folder(x)]
+            return paths, pages.continuation_token or ""
+
+        page: tuple[list[str], str] = sync(self._files.loop, list_page)
+        return page
+
+    def _storage_class(self, path: str) -> str | None:
+        container, name, _ = self._files.split_path(path)
+        blob = self._files.service_client.get_blob_client(container, name)
+        tier: str | None = sync(self._files.loop, blob.get_blob_properties).blob_tier
+        return tier
+
     def _upload_in_parallel(self, path: str, body: blobs.JoinedParts) -> None:
         container, name, _ = self._files.split_path(path)
         blob = self._files.service_client.get_blob_client(container, name)
@@ -251,6 +309,11 @@ class AzureStore(CloudStore):
             if getattr(error, "status_code", None) in (400, 409):  # the account lacks the feature
                 return False
             raise
+
+
+def _is_folder(blob: Any) -> bool:
+    """An Azure account with a hierarchical namespace lists its folders as blobs."""
+    return bool((blob.metadata or {}).get("hdi_isfolder") == "true")
 
 
 def _describe(error: BaseException) -> str:

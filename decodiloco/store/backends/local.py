@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from stat import S_ISREG
 from typing import BinaryIO
@@ -145,11 +146,11 @@ class LocalStore:
 
     def keys(self, prefix: str) -> list[str]:
         with self._translate_errors(f"cannot list {prefix}"):
-            return sorted(self._walk(checked_prefix(prefix), ""))
+            return sorted(self._walk(checked_prefix(prefix)))
 
     def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
         with self._translate_errors(f"cannot list {prefix}"):
-            return heapq.nsmallest(limit, self._walk(checked_prefix(prefix), prefix + after))
+            return list(islice(self._walk_in_order(checked_prefix(prefix), after), limit))
 
     def delete(self, key: str) -> None:
         missing_ok = suppress(FileNotFoundError, NotADirectoryError)
@@ -175,8 +176,8 @@ class LocalStore:
     def _path(self, key: str) -> Path:
         return self.folder / checked_key(key)
 
-    def _walk(self, prefix: str, above: str) -> Iterator[str]:
-        """The keys below `prefix` that are greater than `above`, without a stat for each."""
+    def _walk(self, prefix: str) -> Iterator[str]:
+        """The keys below `prefix`, without a stat for each."""
         try:
             entries = os.scandir(self.folder / prefix)
         except (FileNotFoundError, NotADirectoryError):
@@ -185,9 +186,34 @@ class LocalStore:
             for entry in entries:
                 key = prefix + entry.name
                 if entry.is_dir(follow_symlinks=False):
-                    yield from self._walk(f"{key}/", above)
-                elif key > above and is_key(key) and entry.is_file():
+                    yield from self._walk(f"{key}/")
+                elif is_key(key) and entry.is_file():
                     yield key
+
+    def _walk_in_order(self, prefix: str, after: str) -> Iterator[str]:
+        """The keys after `prefix + after`, sorted.
+
+        A folder gives its names only all at once, so each is examined only when its turn comes.
+        """
+        folder = self.folder / prefix
+        try:
+            names = os.listdir(folder)  # noqa: PTH208  # a Path for each takes many times as long
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        names = [name for name in names if name > after or after.startswith(name)]
+        heapq.heapify(names)
+        while names:
+            name = heapq.heappop(names)
+            if name.endswith("/"):
+                if name > after:
+                    yield from self._walk_in_order(prefix + name, "")
+                elif after.startswith(name):
+                    yield from self._walk_in_order(prefix + name, after.removeprefix(name))
+            elif (folder / name).is_file():
+                if name > after and is_key(prefix + name):
+                    yield prefix + name
+            elif not (folder / name).is_symlink():
+                heapq.heappush(names, f"{name}/")  # a subfolder's keys sort with its slash
 
     def _make_durable_folder(self, folder: Path) -> None:
         """Create and sync a folder and its parents, once per store object."""

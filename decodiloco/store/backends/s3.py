@@ -23,6 +23,7 @@ from decodiloco.store.backends.s3_errors import AlreadyExists, RequestRefused, s
 from decodiloco.store.backends.transfer_pool import TransferPool
 from decodiloco.store.blobs import (
     BackgroundParts,
+    DeletionProbe,
     JoinedParts,
     Part,
     check_range,
@@ -149,20 +150,24 @@ class S3Store:
                         error=str(error),
                     )
 
-    def probe_deletion(self, key: str) -> list[str]:
+    def probe_deletion(self, key: str) -> DeletionProbe:
         """See `BilledStore`. Versions cost nothing if `delete` may remove them."""
         if self._client.hosted:  # a folder of the host
-            return []
+            return DeletionProbe()
         path = self._object_key(key)
         self.put(key, [b"?"])
-        response = self._call(key, "delete_object", Key=path)
+        try:
+            storage_class = _storage_class(self._call(key, "head_object", Key=path))
+        finally:
+            response = self._call(key, "delete_object", Key=path)
+        remedies = []
         if response.get("DeleteMarker"):
             try:
                 self._delete_versions(key, path)
             except (StoreDenied, RequestRefused):
                 # With versioning suspended, the marker "null" has replaced the blob.
-                return [] if response.get("VersionId") == "null" else [VERSIONS_REMEDY]
-        return []
+                remedies = [] if response.get("VersionId") == "null" else [VERSIONS_REMEDY]
+        return DeletionProbe(remedies, storage_class)
 
     def close(self) -> None:
         self._uploads.close()
@@ -288,3 +293,10 @@ class S3Store:
 
     def _describe(self, key: str) -> str:
         return f"blob {key}" + f" of {self.url} at {self._endpoint}" * (not self._client.hosted)
+
+
+def _storage_class(head: dict[str, Any]) -> str:
+    """Wasabi has only one, which it calls standard. Its server's name shows at any endpoint."""
+    if head["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("Wasabi"):
+        return "Wasabi"
+    return str(head.get("StorageClass", ""))
