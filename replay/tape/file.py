@@ -10,6 +10,7 @@ Numbers are big-endian. No record is empty, so a length of zero starts the seal.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,7 @@ from blake3 import blake3
 
 from replay.errors import PlaceUnknown, TapeCorrupt, TapeUnsealed
 from streams.chain import Chain, check_follows
-from streams.codec import ENVELOPE_BYTES_MAX, decode_envelope, pack, unpack
+from streams.codec import ENVELOPE_BYTES_MAX, decode_envelope, digest_of, pack, unpack
 from streams.envelope import Envelope
 from streams.errors import BadName, Unreadable, os_errors_as
 from streams.framing import COUNT, LENGTH, SEAL_BYTES, encode_file_header, encode_seal
@@ -30,6 +31,7 @@ VERSION = 1
 HEADER_BYTES_MAX = 4096
 READ_AHEAD_BYTES = 1 << 20
 UNHASHED_PIECES_MAX = 512  # lengths and records; hashed one by one they take several times as long
+PREVIOUS_ENDS_BYTES = 48  # a record has the digest of the one before it within so many bytes
 
 UNSEALED = (
     "the file ends without a seal: it is still being recorded, or the recorder was killed; "
@@ -84,7 +86,8 @@ class TapeFileScan:
         self._path = path
         self._hasher = blake3()
         self._unhashed: list[bytes] = []
-        self._last: Envelope | None = None
+        self._position = 0
+        self._digest = b""
         self.offset = 0
         self.ending = "unread"
         self.header = self._read_header()
@@ -92,8 +95,7 @@ class TapeFileScan:
     @property
     def chain(self) -> Chain:
         """The end of the tape as far as it was read."""
-        last, run = self._last, self.header.run
-        return Chain(run) if last is None else Chain(run, last.position, last.digest)
+        return Chain(self.header.run, self._position, self._digest)
 
     @property
     def hasher(self) -> blake3:
@@ -103,7 +105,7 @@ class TapeFileScan:
 
     def records(self) -> Iterator[Envelope]:
         """Complete, chained records up to the seal or the end."""
-        read, position, tip = self._file.read, 1, self.chain.tip
+        read, position, tip = self._file.read, self._position + 1, self.chain.tip
         while True:
             prefix = read(LENGTH.size)
             if len(prefix) < LENGTH.size:
@@ -125,8 +127,53 @@ class TapeFileScan:
                 raise TapeCorrupt(position, f"its bytes cannot be read ({error})") from None
             check_follows(envelope, position - 1, tip)
             self._add_read(prefix, payload)
-            self._last, position, tip = envelope, position + 1, envelope.digest
+            self._position, self._digest = position, envelope.digest
+            position, tip = position + 1, envelope.digest
             yield envelope
+
+    def skip_to_end(self) -> None:
+        """Like exhausting `records()`, but decodes no record that a later digest confirms."""
+        if not self._skip_sealed():
+            self._skip_chained()
+        self._file.seek(self.offset)
+        for _ in self.records():
+            pass
+
+    def _skip_sealed(self) -> bool:
+        """Moves to the seal, if there is one and it has the digest of all bytes before it."""
+        descriptor, hasher = self._file.fileno(), self.hasher.copy()
+        seal_at = os.fstat(descriptor).st_size - SEAL_BYTES
+        seal = os.pread(descriptor, SEAL_BYTES, seal_at) if seal_at > self.offset else b""
+        if not seal.startswith(LENGTH.pack(0)):
+            return False
+        for start in range(self.offset, seal_at, READ_AHEAD_BYTES):
+            hasher.update(os.pread(descriptor, min(READ_AHEAD_BYTES, seal_at - start), start))
+        count = COUNT.unpack_from(seal, LENGTH.size)[0]
+        digest = seal[LENGTH.size + COUNT.size :][: blake3.digest_size]
+        if seal != encode_seal(count, digest, hasher):
+            return False
+        self._hasher = hasher
+        self.offset = seal_at
+        self._position, self._digest = count, digest
+        return True
+
+    def _skip_chained(self) -> None:
+        """Moves past each record whose digest the next one carries."""
+        prefix, payload = self._next_undecoded()
+        if self.chain.tip not in payload[:PREVIOUS_ENDS_BYTES]:
+            return
+        while True:
+            digest, following = digest_of(payload), self._next_undecoded()
+            if digest not in following[1][:PREVIOUS_ENDS_BYTES]:
+                return
+            self._add_read(prefix, payload)
+            self._position, self._digest = self._position + 1, digest
+            prefix, payload = following
+
+    def _next_undecoded(self) -> tuple[bytes, bytes]:
+        """A length and up to so many bytes. `records` reports what is wrong with them."""
+        prefix = self._file.read(LENGTH.size)
+        return prefix, self._file.read(min(int.from_bytes(prefix), ENVELOPE_BYTES_MAX))
 
     def _read_seal(self, prefix: bytes) -> None:
         last = self.chain.position

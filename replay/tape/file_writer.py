@@ -97,8 +97,7 @@ def open_writer(path: Path, header: TapeFileHeader) -> TapeFileWriter:
         file = on_failure.enter_context(path.open("r+b"))
         _lock(file, path)
         scan = TapeFileScan(file, path)
-        for _ in scan.records():
-            pass
+        scan.skip_to_end()
         writer = TapeFileWriter(file, path, scan)
         on_failure.pop_all()
         return writer

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import resource
 from pathlib import Path
 
@@ -18,10 +19,10 @@ from replay.tape.file import (
     read_tape_file,
 )
 from replay.tape.file_writer import open_writer
-from streams.codec import encode_envelope
+from streams.codec import decode_envelope, encode_envelope
 from streams.envelope import Envelope
 from streams.errors import ChainBroken, Corrupt
-from streams.framing import SEAL_BYTES, encode_record
+from streams.framing import LENGTH, SEAL_BYTES, encode_record
 from tests.support.builders import RUN, joined, offered, one_of_each, opened, tape_of
 
 HEADER = TapeFileHeader(RUN, "file:///somewhere/store")
@@ -235,6 +236,37 @@ def test_a_corrupt_file_is_not_continued(path):
     with pytest.raises(Corrupt):
         open_writer(path, HEADER)
     assert path.read_bytes() == bytes(whole)
+
+
+@pytest.mark.parametrize("cut_bytes", [0, SEAL_BYTES])
+def test_no_changed_byte_of_a_confirmed_record_is_continued(path, cut_bytes):
+    whole = path.read_bytes()
+    header, records, _ = parts_of(SMALL, whole)
+    whole = whole[: len(whole) - cut_bytes]
+
+    for at in range(len(header) + LENGTH.size, len(header) + len(records[0])):
+        path.write_bytes(whole[:at] + bytes([whole[at] ^ 0x01]) + whole[at + 1 :])
+        with pytest.raises(Corrupt):
+            open_writer(path, HEADER)
+
+
+@pytest.mark.parametrize(("cut_bytes", "decoded_count"), [(0, 0), (SEAL_BYTES, 1)])
+def test_a_file_is_continued_without_decoding_its_history(
+    tmp_path, monkeypatch, cut_bytes, decoded_count
+):
+    tape = tape_of(one_of_each())
+    path = written(tmp_path / "run.tape", tape[:-1])
+    os.truncate(path, path.stat().st_size - cut_bytes)
+    decoded = []
+    monkeypatch.setattr(
+        "replay.tape.file.decode_envelope",
+        lambda data: decoded.append(data) or decode_envelope(data),
+    )
+
+    written(path, tape[-1:])
+
+    assert len(decoded) == decoded_count
+    assert tuple(read_tape_file(path)) == tape
 
 
 def test_one_process_at_a_time_records_into_a_file(tmp_path):
