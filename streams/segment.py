@@ -42,6 +42,10 @@ class Segment:
     def last(self) -> int:
         return self.before.position + len(self.records)
 
+    @property
+    def end(self) -> Chain:
+        return Chain(self.before.run, self.last, self.records[-1].digest)
+
 
 def encode_segment(before: Chain, records: Sequence[Envelope]) -> bytes:
     """Encodes a segment. Raises ChainBroken for records that do not follow `before`."""

@@ -81,6 +81,7 @@ def restore(
         ),
     ] = False,
     settings: Settings = None,
+    prints_progress: Annotated[bool, typer.Option("--print-progress", hidden=True)] = False,
 ) -> None:
     """Restore a run's tape from its archive to NATS servers that have lost it.
 
@@ -93,7 +94,9 @@ def restore(
     path = find_run_config(run, config, settings)
     loaded = load_config(path, settings or ())
     from decodiloco.launch.folder import check_own_store, embedded_server, was_locked_by_up
+    from decodiloco.launch.relayed_progress import printed_progress
     from decodiloco.operate.restore import restore_run
+    from decodiloco.process.progress import progress
 
     if path.name == DEFAULT_RUN:
         check_own_store(path.parent)
@@ -105,6 +108,7 @@ def restore(
                 path.parent,
                 keys,
                 "continue" if give_up else "replace" if replace else "refuse",
+                printed_progress if prints_progress else progress,  # the first is for `up`
             ):
                 typer.echo(line)
     except ServerUnreachable as error:

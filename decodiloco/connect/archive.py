@@ -1,19 +1,24 @@
 """Lists, reads and verifies the segments of a run's archive.
 
-Two archivers may choose different segment boundaries. Segments may therefore overlap, provided that
-the overlapping records are identical.
+A writer continues after the newest segment, but two may do so at the same moment. Segments may
+therefore overlap, provided that the overlapping records are identical.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import cached_property
 
 from blake3 import blake3
 
+from decodiloco.connect.numbered_keys import NumberedKeys, highest_keys
 from decodiloco.errors import BlobMissing
+from decodiloco.process.daemon_executor import DaemonExecutor
+from decodiloco.process.progress import ReportProgress, ignore_progress
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import archive_key, prefixes_of
 from streams.chain import Chain
@@ -23,6 +28,8 @@ from streams.manifest import manifest_of
 from streams.segment import RECORDS_MAX, SEGMENT_BYTES_MAX, Segment, decode_segment, encode_segment
 
 CODEC = "segment"
+FETCH_THREADS = 24  # as many small requests as the S3 client sends at once
+FETCHED_AHEAD_MAX = 2 * FETCH_THREADS  # segments, of about half a megabyte at most in a usual run
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -76,43 +83,78 @@ def read_segment(store: BlobStore, run: str, name: SegmentName) -> Segment:
     return segment
 
 
+def has_archive(store: BlobStore, run: str) -> bool:
+    """Whether anything is stored as the run's archive."""
+    return bool(store.keys_after(prefixes_of(run)["archive"], "", 1))
+
+
+def newest_segment(store: BlobStore, run: str, after: int = 0) -> Segment | None:
+    """The segment that begins last, if it begins after a position. Raises as `read_segment`."""
+    newest = highest_keys(store, prefixes_of(run)["archive"], after)
+    return read_longest(store, run, newest) if newest.keys else None
+
+
+def read_longest(store: BlobStore, run: str, found: NumberedKeys) -> Segment:
+    """The longest of the segments that begin at one position."""
+    names = (SegmentName(found.number, key.rpartition("-")[2], key) for key in found.keys)
+    return max((read_segment(store, run, name) for name in names), key=lambda each: each.last)
+
+
 def find_archive_end(store: BlobStore, run: str) -> Chain:
-    """The end of the archive. Reads only the newest segments, which is enough to resume."""
-    names = list_segments(store, run)
-    chain = Chain(run)
-    for name in names:
-        if name.first_position == names[-1].first_position:
-            segment = read_segment(store, run, name)
-            if segment.last > chain.position:
-                chain = Chain(run, segment.last, segment.records[-1].digest)
-    return chain
+    """The end of the archive. Reads only the newest segment, which is enough to resume."""
+    segment = newest_segment(store, run)
+    return segment.end if segment else Chain(run)
 
 
-def read_archive(store: BlobStore, run: str) -> Iterator[Envelope]:
+def read_archive(
+    store: BlobStore, run: str, report_progress: ReportProgress = ignore_progress
+) -> Iterator[Envelope]:
     """Yield every archived record in order, verifying the chain and all overlaps.
 
-    Raises SegmentCorrupt, naming the segment, for an altered segment, a gap or a fork (different
-    events at one position).
+    Progress is counted in segments. Raises SegmentCorrupt, naming the segment, for an altered
+    segment, a gap or a fork (different events at one position).
     """
-    chain = Chain(run)
-    digests: list[bytes] = []
-    for name in list_segments(store, run):
+    names, chain = list_segments(store, run), Chain(run)
+    recent = deque[bytes](maxlen=RECORDS_MAX + 1)  # the digests that a later segment can overlap
+
+    def digest_at(position: int) -> bytes:
+        return recent[position - chain.position - 1]
+
+    for done, (name, fetched) in enumerate(_fetch_ahead(store, run, names), 1):
         if name.first_position > chain.position + 1:
             raise SegmentCorrupt(
                 f"the archive of run {run} has a gap: positions {chain.position + 1} to "
                 f"{name.first_position - 1} are missing before segment {name.key}"
             )
-        segment = read_segment(store, run, name)
+        segment = fetched.result()
         before = segment.before
-        if before.position and before.digest != digests[before.position - 1]:
+        if before.position and before.digest != digest_at(before.position):
             raise _fork_error(name, before.position)
         for record in segment.records:
             if record.position > chain.position:
                 chain = chain.extend(record)
-                digests.append(record.digest)
+                recent.append(record.digest)
                 yield record
-            elif record.digest != digests[record.position - 1]:
+            elif record.digest != digest_at(record.position):
                 raise _fork_error(name, record.position)
+        report_progress(done, len(names))
+
+
+def _fetch_ahead(
+    store: BlobStore, run: str, names: Sequence[SegmentName]
+) -> Iterator[tuple[SegmentName, Future[Segment]]]:
+    """Each name in order, with its segment, while the next ones are being read."""
+    threads = DaemonExecutor(min(FETCH_THREADS, len(names)), "segments")
+    ahead: deque[tuple[SegmentName, Future[Segment]]] = deque()
+    try:
+        for count, name in enumerate(names, 1):
+            ahead.append((name, threads.submit(read_segment, store, run, name)))
+            # The window opens gradually, since many readers want only the first record.
+            if len(ahead) >= min(FETCHED_AHEAD_MAX, (count + 1) / 2):
+                yield ahead.popleft()
+        yield from ahead
+    finally:
+        threads.shutdown()
 
 
 def _fork_error(name: SegmentName, position: int) -> SegmentCorrupt:
@@ -123,10 +165,7 @@ def _fork_error(name: SegmentName, position: int) -> SegmentCorrupt:
 
 
 class ArchiveReader:
-    """A `TapeReader` of an archive. Raises SegmentCorrupt for a changed segment and for a gap.
-
-    Segments overlap where two archivers cut the tape differently.
-    """
+    """A `TapeReader` of an archive. Raises SegmentCorrupt for a changed segment and for a gap."""
 
     def __init__(self, store: BlobStore, run: str) -> None:
         self._store = store
@@ -143,7 +182,12 @@ class ArchiveReader:
         return last
 
     def refresh(self) -> None:
-        """Makes the next access list the segments again."""
+        """Makes the next access list the segments again, unless the newest are still the same."""
+        first = self._names[-1].first_position if self._names else 1
+        known = tuple(name.key for name in self._names if name.first_position == first)
+        prefix = prefixes_of(self._run)["archive"]
+        if highest_keys(self._store, prefix, first - 1, searches=False).keys == known:
+            return
         for cached in ("last", "_names"):
             vars(self).pop(cached, None)
 

@@ -2,39 +2,33 @@
 
 It polls the tape's end every second with up to three small requests and reads events only when a
 segment is due. It is safe to kill: the next archiver resumes after the newest stored segment.
+The leader archives too, before it deletes, so each of them looks for the other's segments.
 
 An old copy of the tape may still reach the archive's end. So each poll looks for the newest record
-of the poll before, and the store is asked at the start and after a gap between polls.
+of the poll before, and the store is asked as `ComparisonSchedule` says.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
 from decodiloco.config.times import ARCHIVE_STOP_SECONDS_MAX
-from decodiloco.connect.archive import (
-    SegmentName,
-    encode_archive_segment,
-    find_archive_end,
-    read_segment,
-)
+from decodiloco.connect.archive import encode_archive_segment, newest_segment
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
-from decodiloco.connect.tape_check import compare_with_store, highest_key
+from decodiloco.connect.tape_check import ComparisonSchedule, compare_with_store
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.health.waits import DenialLimit, Waits, retry_denied
 from decodiloco.process.logs import get_logger
 from decodiloco.process.signals import stop_on_signal
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.keys import prefixes_of
 from streams.chain import Chain, altered_error, truncated_error
 from streams.envelope import Envelope
-from streams.errors import ServerUnreachable, TransientError
+from streams.errors import SegmentCorrupt, ServerUnreachable, TransientError
 from streams.events import RunClosed
-from streams.segment import RECORDS_MAX
+from streams.segment import RECORDS_MAX, Segment
 from streams.tape import BATCH_MAX, Tape, read_existing
 
 ARCHIVE_DENIED_SECONDS_MAX = 600.0  # for a store that denies access; then: the archive fails
@@ -42,7 +36,6 @@ ARCHIVE_POLL_SECONDS = 1.0  # for new events to archive; then: another look
 # For LearnerLeft events after RunClosed; then: the archive is complete.
 ARCHIVE_COMPLETE_SECONDS = 5.0
 END_READS_MAX = 4  # a just-deposed stream leader may still serve stale reads
-GAP_POLLS = 3  # after so many missed polls, events may have been written and lost unseen
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +50,14 @@ class ArchiveResult:
 class Archiver:
     """Appends a run's new events to its archive. Create it with `open`."""
 
-    def __init__(self, tape: Tape, store: BlobStore, chain: Chain, is_mirror: bool = False) -> None:
+    def __init__(
+        self,
+        tape: Tape,
+        store: BlobStore,
+        chain: Chain,
+        is_mirror: bool = False,
+        poll_seconds: float = ARCHIVE_POLL_SECONDS,
+    ) -> None:
         self.chain = chain
         self.event_count = 0
         self.segment_count = 0
@@ -69,19 +69,28 @@ class Archiver:
         # The newest record that was seen. Its digest covers all before it, the archived ones too.
         self._seen = chain
         self._clock = asyncio.get_running_loop().time
-        self._polled_at = -math.inf
+        self._comparisons = ComparisonSchedule(poll_seconds)
+        self._newest_first = 0  # where the newest known segment begins
         # Kept until it is stored, so that every retry uploads the same bytes.
         self._encoded_segment: tuple[str, bytes, Chain] | None = None
         self._log = get_logger("archive")
 
     @classmethod
-    async def open(cls, tape: Tape, store: BlobStore, is_mirror: bool = False) -> Archiver:
+    async def open(
+        cls,
+        tape: Tape,
+        store: BlobStore,
+        is_mirror: bool = False,
+        poll_seconds: float = ARCHIVE_POLL_SECONDS,
+    ) -> Archiver:
         """Find the end of the archive and check that it matches this tape.
 
         Raises SegmentCorrupt if the newest segment was altered, and as `count_pending` does.
         """
-        chain = await asyncio.to_thread(find_archive_end, store, tape.run)
-        archiver = cls(tape, store, chain, is_mirror)
+        newest = await asyncio.to_thread(_newest_near, store, tape.run, await tape.last())
+        chain = newest.end if newest else Chain(tape.run)
+        archiver = cls(tape, store, chain, is_mirror, poll_seconds)
+        archiver._newest_first = newest.first if newest else 0
         await archiver.count_pending()
         if chain.position:
             recent = await tape.read(max(0, chain.position - BATCH_MAX))
@@ -98,10 +107,9 @@ class Archiver:
         if self._is_mirror:  # it may fall back and catch up, while the tape has lost nothing
             self._seen = self.chain
         self._seen = await self._read_end()
-        has_gap = self._clock() - self._polled_at >= GAP_POLLS * ARCHIVE_POLL_SECONDS
-        if has_gap and not self._is_mirror:
+        if not self._is_mirror and self._comparisons.is_due(self._seen.position, self._clock()):
             await compare_with_store(self._tape, self._store, may_read_archive=True)
-        self._polled_at = self._clock()
+        self._comparisons.note_look(self._seen.position, self._clock())
         return self._seen.position - self.chain.position
 
     async def _read_end(self) -> Chain:
@@ -129,19 +137,44 @@ class Archiver:
         end = self.chain.position + pending
         while self.chain.position < end:
             if self._encoded_segment is None:
-                start = self.chain.position
-                events = read_events(self._tape, min(end, start + RECORDS_MAX), after=start)
-                records = [each async for each in events]
-                key, payload = encode_archive_segment(self.chain, records)
-                after = Chain(self.chain.run, records[-1].position, records[-1].digest)
-                self._encoded_segment = key, payload, after
+                records = await _next_records(self._tape, self.chain, end)
                 self._note_closing(records)
+                await self._skip_archived(records)
+                if not (records := _records_after(self.chain, records)):
+                    continue
+                key, payload = encode_archive_segment(self.chain, records)
+                self._encoded_segment = key, payload, _end_at(self.chain.run, records[-1])
             key, payload, after = self._encoded_segment
             await asyncio.to_thread(self._store.put, key, [payload])
             self._log.info("archived", key=key, to=after.position, bytes=len(payload))
             self.event_count += after.position - self.chain.position
             self.segment_count += 1
+            self._newest_first = self.chain.position + 1
             self.chain, self._encoded_segment = after, None
+
+    async def _skip_archived(self, records: list[Envelope]) -> None:
+        """Moves past another writer's segments. Raises ChainBroken unless the tape has them."""
+        run = self._tape.run
+        try:
+            newest = await asyncio.to_thread(newest_segment, self._store, run, self._newest_first)
+        except SegmentCorrupt as error:  # an interrupted upload, which its writer may yet repeat
+            self._log.warning("archiving the events of a damaged segment again", error=str(error))
+            return
+        if newest is None or newest.last <= self.chain.position:
+            return
+        last = records[: newest.last - self.chain.position][-1]
+        if self._is_mirror and last.position < newest.last:  # it may lack the rest as yet
+            self.chain = _end_at(run, last)
+            return
+        async for record in read_events(self._tape, newest.last, after=last.position):
+            self._note_closing([record])
+            last = record
+        if last.digest != newest.end.digest:
+            tape = f"the tape of run {run}"
+            raise altered_error(tape, last.position, newest.end.digest, last.digest)
+        self._newest_first = newest.first
+        self.chain = newest.end
+        self._seen = max(self._seen, self.chain, key=lambda each: each.position)
 
     def _note_closing(self, records: list[Envelope]) -> None:
         self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
@@ -154,31 +187,55 @@ class ArchiveGuard:
         self._tape = tape
         self._store = store
         self._end = Chain(tape.run)
+        self._newest_first = 0  # where the newest known segment begins
         self._lock = asyncio.Lock()
 
     async def cover(self, position: int, last: int) -> None:
         """If the archive ends before `position`, extends it up to `last`."""
         async with self._lock:
-            if self._end.position < position:
-                self._end = await asyncio.to_thread(self._find_end)
+            is_far_behind = not self._newest_first or last - self._end.position > RECORDS_MAX
+            if self._end.position < position and is_far_behind:
+                await self._skip_archived(last)
             while self._end.position < position:
-                start = self._end.position
-                events = read_events(self._tape, min(last, start + RECORDS_MAX), after=start)
-                records = [each async for each in events]
-                key, payload = encode_archive_segment(self._end, records)
-                await asyncio.to_thread(self._store.put, key, [payload])
-                self._end = Chain(self._tape.run, records[-1].position, records[-1].digest)
+                records = await _next_records(self._tape, self._end, last)
+                await self._skip_archived(last)
+                records = _records_after(self._end, records)
+                if records and self._end.position < position:
+                    key, payload = encode_archive_segment(self._end, records)
+                    await asyncio.to_thread(self._store.put, key, [payload])
+                    self._newest_first = records[0].position
+                    self._end = _end_at(self._tape.run, records[-1])
 
-    def _find_end(self) -> Chain:
-        """Searches from the known end, since listing a long archive takes many requests."""
-        run = self._tape.run
-        floor = max(0, self._end.position - RECORDS_MAX)
-        first, key = highest_key(self._store, prefixes_of(run)["archive"], floor)
-        if not key:
-            return self._end
-        segment = read_segment(self._store, run, SegmentName(first, key.rpartition("-")[2], key))
-        found = Chain(run, segment.last, segment.records[-1].digest)
-        return max(self._end, found, key=lambda end: end.position)
+    async def _skip_archived(self, last: int) -> None:
+        store, run = self._store, self._tape.run
+        if self._newest_first:
+            newest = await asyncio.to_thread(newest_segment, store, run, self._newest_first)
+        else:
+            newest = await asyncio.to_thread(_newest_near, store, run, last)
+        if newest is not None and newest.last > self._end.position:
+            self._newest_first = newest.first
+            self._end = newest.end
+
+
+async def _next_records(tape: Tape, end: Chain, last: int) -> list[Envelope]:
+    """Those of the next segment. Reading takes long, so a writer looks for other segments after."""
+    events = read_events(tape, min(last, end.position + RECORDS_MAX), after=end.position)
+    return [each async for each in events]
+
+
+def _records_after(end: Chain, records: list[Envelope]) -> list[Envelope]:
+    return [each for each in records if each.position > end.position]
+
+
+def _end_at(run: str, record: Envelope) -> Chain:
+    return Chain(run, record.position, record.digest)
+
+
+def _newest_near(store: BlobStore, run: str, last: int) -> Segment | None:
+    """The newest segment. Near the tape's `last` position, where it usually is, few requests do."""
+    if last > RECORDS_MAX and (near := newest_segment(store, run, last - RECORDS_MAX)):
+        return near
+    return newest_segment(store, run)
 
 
 async def archive(
@@ -196,7 +253,7 @@ async def archive(
     The loop retries while NATS or the store is unreachable. Raises Corrupt if the tape or the
     archive was altered, PermissionDenied, and StoreDenied if it lasts.
     """
-    open_archiver = partial(Archiver.open, tape, store, is_mirror)
+    open_archiver = partial(Archiver.open, tape, store, is_mirror, poll_seconds)
     archiver = await retry_denied(open_archiver, get_logger("archive"))
     if once:
         await archiver.archive_pending(await archiver.count_pending())

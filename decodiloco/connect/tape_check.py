@@ -13,8 +13,9 @@ prove an opening.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -24,8 +25,9 @@ from blake3 import blake3
 
 from decodiloco.config import TimesConfig
 from decodiloco.config.times import own_heartbeat_seconds_max
-from decodiloco.connect.archive import SegmentName, read_segment
+from decodiloco.connect.archive import read_longest
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.numbered_keys import highest_keys, number_of
 from decodiloco.errors import BlobCorrupt, StoreDenied, StoreUnreachable, TapeBehind, TapeLost
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of, recovery_key
@@ -39,14 +41,15 @@ TAPE_RECHECK_SECONDS = 0.2  # for a tape that is behind the store; then: it is r
 RECHECKS = 4  # a deposed stream leader may still answer for a moment, with old data
 FIRST_READ_RECORDS = 32
 READS_MAX = 100
+# For a watched tape that stands still, doubled each time; then: it is compared with the store.
+TAPE_STILL_SECONDS = 60.0
+GAP_LOOKS = 3  # after so many missed looks, events may have been written and lost unseen
 
 KINDS_AFTER_OPENING = ("archive", "report", "snapshot", "recovery", "checkpoint", "delta")
 
 _NOTE_NAME = re.compile(r"([0-9]+)-([0-9]+)-([0-9]+)-([0-9]+)-[0-9a-f]{16}")
 
 PAGE_KEYS = 1000
-SEARCH_STEPS_MAX = 24
-_NAME = re.compile(r"([1-9][0-9]{0,14})-[0-9a-f]{16}")
 
 
 async def check_tape(backends: Backends, may_read_archive: bool = False) -> int:
@@ -144,6 +147,39 @@ def _lost_error(store: BlobStore, run: str, key: str, may_read: bool) -> TapeLos
     )
 
 
+class ComparisonSchedule:
+    """When a process that looks at the tape's end every `look_seconds` must also ask the store.
+
+    That is at the start, after a gap between its looks, and if the tape is shorter than it was.
+    Events may also be written and lost between two looks. No syncer continues such a tape, so one
+    that stands still is compared too, at doubling intervals.
+    """
+
+    def __init__(self, look_seconds: float) -> None:
+        self._gap_seconds = GAP_LOOKS * look_seconds
+        self._last = 0
+        self._looked_at = -math.inf
+        self._moved_at = 0.0
+        self._due_at = 0.0
+
+    def is_due(self, last: int, now_seconds: float) -> bool:
+        """Whether to compare a tape that ends at this position."""
+        has_gap = now_seconds - self._looked_at >= self._gap_seconds
+        stands_still = last == self._last and now_seconds >= self._due_at
+        return has_gap or last < self._last or stands_still
+
+    def note_look(self, last: int, now_seconds: float) -> None:
+        """Call it after each look, unless a comparison was due and has failed."""
+        if last != self._last:
+            self._moved_at = now_seconds
+            self._due_at = now_seconds + TAPE_STILL_SECONDS
+        elif now_seconds >= self._due_at:
+            still_seconds = now_seconds - self._moved_at
+            self._due_at = now_seconds + still_seconds
+        self._last = last
+        self._looked_at = now_seconds
+
+
 class TapeWatch:
     """Compares the tape with the store again whenever a syncer was paused or cut off.
 
@@ -238,15 +274,15 @@ def find_evidence(
     """
     prefixes, note = prefixes_of(run), newest_note(store, run)
     position, round_ = end.position, end.round or 0
-    given_up: Container[str] = ()
+    given_up: Collection[str] = ()
     if note.snapshot > position or note.round > round_:
         given_up = read_given_up_keys(store, note) if may_read else ()
         if not given_up:  # lost and new blobs cannot be told apart
             position, round_ = max(position, note.snapshot), max(round_, note.round)
-    snapshot = highest_key(store, prefixes["snapshot"], position, given_up).number
+    snapshot = highest_keys(store, prefixes["snapshot"], position, given_up).number
     merged = 0
     if end.round is not None:
-        merged = highest_key(store, prefixes["report"], round_, given_up, searches).number
+        merged = highest_keys(store, prefixes["report"], round_, given_up, searches).number
     archived = _archive_end(store, run, end.position, may_read)
     resumed = note.position if note.position > end.position else 0
     return Evidence(max(snapshot, archived, resumed), merged, archived)
@@ -255,12 +291,12 @@ def find_evidence(
 def _archive_end(store: BlobStore, run: str, position: int, may_read: bool) -> int:
     """The last archived position if it is after `position`, otherwise 0."""
     floor = max(0, position - RECORDS_MAX) if may_read else position
-    first, key = highest_key(store, prefixes_of(run)["archive"], floor)
-    last = first
-    if key and may_read:
+    newest = highest_keys(store, prefixes_of(run)["archive"], floor)
+    last = newest.number
+    if newest.keys and may_read:
         # The key is evidence by itself. Archiver and restore report a damaged segment.
         with suppress(Corrupt, StoreDenied):
-            last = read_segment(store, run, SegmentName(first, key.rpartition("-")[2], key)).last
+            last = read_longest(store, run, newest).last
     return last if last > position else 0
 
 
@@ -316,47 +352,3 @@ def write_note(store: BlobStore, run: str, position: int, round_: int) -> None:
     if keys or before.key:
         payload = "\n".join(keys).encode() + b"\n"
         store.put(recovery_key(run, numbers, manifest_of(payload, "text")), [payload])
-
-
-class NumberedKey(NamedTuple):
-    """A key and its number; the defaults stand for no key."""
-
-    number: int = 0
-    key: str = ""
-
-
-def number_of(key: str, prefix: str) -> int:
-    """The number in a key; 0 for a key of another form."""
-    match = _NAME.fullmatch(key, len(prefix))
-    return int(match[1]) if match else 0
-
-
-def highest_key(
-    store: BlobStore, prefix: str, floor: int, ignored: Container[str] = (), searches: bool = True
-) -> NumberedKey:
-    """The key with the highest number above `floor`; number 0 if there is none.
-
-    Lists at most two pages if there is none. Otherwise it doubles and bisects, and returns the
-    highest key seen after SEARCH_STEPS_MAX steps of at most four pages. Without `searches` it
-    returns the highest key of the first two pages.
-
-    Stores sort keys as text, and the numbers are not padded. A number above n either has as many
-    digits and sorts right after n, or has more and sorts after the next power of ten: two pages
-    show it.
-    """
-
-    def above(number: int) -> NumberedKey:
-        keys = store.keys_after(prefix, str(10 ** len(str(number))), PAGE_KEYS)
-        keys += store.keys_after(prefix, str(number), PAGE_KEYS)
-        found = (NumberedKey(number_of(key, prefix), key) for key in keys if key not in ignored)
-        return max((each for each in found if each.number > number), default=NumberedKey())
-
-    best, ceiling = above(floor), 0
-    for _ in range(SEARCH_STEPS_MAX if searches else 0):
-        if not best.key or not (higher := above(best.number)).key:
-            break
-        guess = (higher.number + ceiling) // 2 if ceiling > higher.number else 2 * higher.number
-        best = max(higher, above(guess))
-        if best == higher:
-            ceiling = guess
-    return best

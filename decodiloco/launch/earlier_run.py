@@ -32,6 +32,8 @@ from decodiloco.store.keys import BLOB_KINDS, prefixes_of
 from decodiloco.store.run.stored_opening import find_opening
 from streams.errors import Failure, TransientError, UsageError, os_errors_as
 
+FIRST_KEYS = 16
+
 
 def stored_settings(config: Config, limit_seconds: float | None = None) -> RunConfig | None:
     """The settings that the run was created with; None unless the store has exactly one opening."""
@@ -62,13 +64,21 @@ def is_replaceable(folder: Path, config: Config) -> bool:
     with _open(config) as store:
         if _is_of_another_folder(store, folder):
             return False
-        keys = store.keys(prefixes_of(config.run.name)["global"])
+        versions = prefixes_of(config.run.name)["global"]
+        # A run that has trained shows it in its first keys, and may have millions more.
+        if not all(map(_is_initial, store.keys_after(versions, "", FIRST_KEYS))):
+            return False
+        keys = store.keys(versions)
         opening = find_opening(store, config.run.name)
     if opening and opening.parent:  # a fork holds its parent's work
         return False
     if holds_tape(folder):
-        return bool(keys) and all(key.rpartition("/")[2].startswith("0-") for key in keys)
+        return bool(keys) and all(map(_is_initial, keys))
     return not keys and not (folder / "run.tape").exists()
+
+
+def _is_initial(version_key: str) -> bool:
+    return version_key.rpartition("/")[2].startswith("0-")
 
 
 def set_aside(folder: Path, config: Config, note: Callable[[str], None]) -> None:

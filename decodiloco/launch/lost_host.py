@@ -10,12 +10,13 @@ import shlex
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from itertools import count, takewhile
 from pathlib import Path
 
 from decodiloco.config import Config
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS
-from decodiloco.connect.archive import list_segments, read_segment
+from decodiloco.connect.archive import has_archive, newest_segment
 from decodiloco.connect.backends import Backends, opened_store
 from decodiloco.connect.tape_check import check_tape, last_position
 from decodiloco.errors import TapeLost
@@ -23,6 +24,7 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.problems import format_age
 from decodiloco.launch.logs import LogReader
 from decodiloco.launch.plan import role_process
+from decodiloco.launch.relayed_progress import RELAY_SECONDS, ProgressRelay
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.store.blobs import BlobStore
 from streams.envelope import Envelope
@@ -61,21 +63,33 @@ async def restore_lost_tape(
             return
         await _check_old_host_is_gone(backends.store, run, note)
     note(f"restoring run {run} from {backends.store.url}")
-    restore = role_process(str(folder), "restore")
-    log = LogReader(supervisor.log_path(restore))
-    try:
-        await supervisor.run_once(restore)
-    finally:
-        await asyncio.shield(supervisor.stop([restore.name]))
-    for line in log.new_lines():
-        if b"`decodiloco up`" not in line:  # its advice is what happens next
-            note(line.decode(errors="replace"))
+    for line in await _run_restore(folder, supervisor):
+        if "`decodiloco up`" not in line:  # its advice is what happens next
+            note(line)
     access = AccessFolder(folder)
     if access.exists() and not access.guests():
         note(
             "WARNING: the old host's invitations are not valid here, and the run does not wait for "
             "their machines; on each, stop `join` and start it with a new invitation"
         )
+
+
+async def _run_restore(folder: Path, supervisor: Supervisor) -> list[str]:
+    """Shows the progress of `decodiloco restore`, and returns the other lines that it printed."""
+    restore = role_process(str(folder), "restore", "--print-progress")
+    log, report = LogReader(supervisor.log_path(restore)), list[str]()
+    running = asyncio.create_task(supervisor.run_once(restore))
+    try:
+        with closing(ProgressRelay()) as relay:
+            while not running.done():
+                await asyncio.wait([running], timeout=RELAY_SECONDS)
+                lines = (line.decode(errors="replace") for line in log.new_lines())
+                report += [line for line in lines if not relay.take(line)]
+        running.result()
+    finally:
+        running.cancel()
+        await asyncio.shield(supervisor.stop([restore.name]))
+    return report
 
 
 async def check_no_other_host(config: Config, note: Callable[[str], None]) -> None:
@@ -98,8 +112,8 @@ async def _check_old_host_is_gone(store: BlobStore, run: str, note: Callable[[st
 
 
 def _last_archived(store: BlobStore, run: str) -> Envelope | None:
-    names = list_segments(store, run)
-    return read_segment(store, run, names[-1]).records[-1] if names else None
+    segment = newest_segment(store, run)
+    return segment.records[-1] if segment else None
 
 
 def _offer(store: BlobStore, run: str, last: Envelope) -> str:
@@ -107,7 +121,7 @@ def _offer(store: BlobStore, run: str, last: Envelope) -> str:
     arguments = shlex.join(sys.argv[sys.argv.index("up") + 1 :] if "up" in sys.argv else ())
     # The lost host numbered a script's runs by its folders, which this one does not have.
     numbered = (f"{run}-{number}" for number in count(2))
-    later = ", ".join(takewhile(lambda name: list_segments(store, name), numbered))
+    later = ", ".join(takewhile(lambda name: has_archive(store, name), numbered))
     return (
         f"run {run} has no tape, but has an archive in {store.url}, last written {age} ago. If "
         f"its host is gone for good, continue it here:\n  decodiloco up --restore {arguments}\n"

@@ -1,17 +1,17 @@
 """`decodiloco restore`: recreates a run's streams from its archive, or gives up lost events.
 
-The whole archive is verified before any server is modified. Every record is restored byte for byte
-at its original position, so the tape has the same digest and followers can continue. If the store
-cannot give the archive's last state, the tape ends at the newest one that it can give.
+The whole archive is fetched and verified before any server is modified. Every record is restored
+byte for byte at its original position, so the tape has the same digest and followers can continue.
+If the store cannot give the archive's last state, the tape ends at the newest one that it can give.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, closing
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import count, islice
 from pathlib import Path
 from shlex import quote
@@ -22,8 +22,8 @@ from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.archive import (
     SegmentName,
     encode_archive_segment,
+    find_archive_end,
     list_segments,
-    read_archive,
     read_segment,
 )
 from decodiloco.connect.backends import Backends, opened_store
@@ -40,9 +40,10 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.storing import repair_version
 from decodiloco.merge.versions import VersionReader
+from decodiloco.operate.fetched_archive import FetchedArchive
 from decodiloco.operate.keys import operator_endpoint, roster_learners
 from decodiloco.operate.resume_point import find_resume_point
-from decodiloco.process.progress import progress
+from decodiloco.process.progress import ReportProgress, progress
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import is_newest_stored
@@ -75,6 +76,8 @@ from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed, read_exist
 
 WRITER = "restore"
 HOW_TO_START = "repeat your `decodiloco up` command, or start the syncers and then the learners"
+
+ShowProgress = Callable[[str], AbstractContextManager[ReportProgress]]
 
 
 @dataclass(slots=True)
@@ -149,6 +152,7 @@ def restore_run(
     folder: Path,
     keys: Path | None = None,
     old_tape: Literal["refuse", "replace", "continue"] = "refuse",
+    show_progress: ShowProgress = progress,
 ) -> Iterator[str]:
     """Restore the run and yield the lines of a report.
 
@@ -161,7 +165,8 @@ def restore_run(
     if old_tape == "continue":
         yield from asyncio.run(give_up_run(config, endpoint, learners))
     else:
-        summary = asyncio.run(restore(config, endpoint, learners, old_tape == "replace"))
+        replace = old_tape == "replace"
+        summary = asyncio.run(restore(config, endpoint, learners, replace, show_progress))
         yield from summary.describe(time.time())
     yield from _rename_recording(folder / "run.tape")
     if config.here.nats_key is not None and keys is None and not AccessFolder(folder).exists():
@@ -188,7 +193,11 @@ def _rename_recording(recording: Path) -> Iterator[str]:
 
 
 async def restore(
-    config: Config, endpoint: str, learners: Sequence[Identity], replace: bool = False
+    config: Config,
+    endpoint: str,
+    learners: Sequence[Identity],
+    replace: bool = False,
+    show_progress: ShowProgress = progress,
 ) -> ArchiveSummary:
     """Restore the tape and create consumers for `learners`. Resumes an interrupted restore.
 
@@ -203,34 +212,42 @@ async def restore(
     from streams.nats.provision import provision_consumers
 
     run = config.run
-    async with opened_store(config.here.store, config.here.store_endpoint) as store:
-        summary = await asyncio.to_thread(check_archive, config, store)
-        async with await connect(endpoint, "restore") as connection:
-            position = summary.chain.position
-            if replace:
-                await _check_same_history(connection.tape(run.name), store)
-                archived = (summary.whole or summary).chain.position
-                await restore.delete_tape(connection, run.name, archived)
-            restored = await restore.begin_restore(connection, run.name, summary.replicas)
-            if summary.whole is not None:
-                await asyncio.to_thread(cut_archive, store, run.name, position)
-            await append_missing(connection.tape(run.name), store, restored, summary.chain)
-            await asyncio.to_thread(write_note, store, run.name, position, summary.round)
-            await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
-            await restore.end_restore(connection, run.name, run.regions, summary.replicas)
-            for identity in learners:  # after the mirrors, to which they may belong
-                await provision_consumers(connection, identity)
+    async with AsyncExitStack() as stack:
+        here = config.here
+        store = await stack.enter_async_context(opened_store(here.store, here.store_endpoint))
+        archive = stack.enter_context(closing(FetchedArchive(store, run.name)))
+        summary = await asyncio.to_thread(check_archive, config, archive, show_progress)
+        connection = await stack.enter_async_context(await connect(endpoint, "restore"))
+        tape, position = connection.tape(run.name), summary.chain.position
+        if replace:
+            await _check_same_history(tape, archive)
+            archived = (summary.whole or summary).chain.position
+            await restore.delete_tape(connection, run.name, archived)
+        restored = await restore.begin_restore(connection, run.name, summary.replicas)
+        if summary.whole is not None:
+            await asyncio.to_thread(cut_archive, store, run.name, position)
+        with show_progress("writing the tape") as report_progress:
+            await append_missing(tape, archive, restored, position, report_progress)
+        await asyncio.to_thread(_check_not_grown, store, summary.chain)
+        await asyncio.to_thread(write_note, store, run.name, position, summary.round)
+        await restore.delete_old_inboxes(connection, run.name, summary.inboxes)
+        await restore.end_restore(connection, run.name, run.regions, summary.replicas)
+        for identity in learners:  # after the mirrors, to which they may belong
+            await provision_consumers(connection, identity)
     return summary
 
 
-def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
-    """Verify the whole archive and check that it belongs to the configured run."""
-    run = config.run.name
+def check_archive(
+    config: Config, archive: FetchedArchive, show_progress: ShowProgress = progress
+) -> ArchiveSummary:
+    """Fetch and verify the whole archive, and check that it belongs to the configured run."""
+    run, store = archive.run, archive.store
     summary = ArchiveSummary(Chain(run))
-    for record in read_archive(store, run):
-        summary.add(record)
-        if record.position == 1:
-            summary.replicas = _check_opening(config, store, record).tape_replicas
+    with show_progress("fetching the archive") as report_progress:
+        for record in archive.fetch(report_progress):
+            summary.add(record)
+            if record.position == 1:
+                summary.replicas = _check_opening(config, store, record).tape_replicas
     if not summary.chain.position:
         raise TransientError(
             f"run {run} has no archive in {store.url}, so it cannot be restored; "
@@ -239,15 +256,14 @@ def check_archive(config: Config, store: BlobStore) -> ArchiveSummary:
         )
     assert summary.opened is not None
     opening = read_opening(store, summary.opened)
-    read_tape = partial(read_archive, store, run)
-    with progress("rebuilding") as report_progress:
-        point = find_resume_point(store, opening, read_tape, report_progress)
+    with show_progress("rebuilding") as report_progress:
+        point = find_resume_point(store, opening, archive.records, report_progress)
     if not point.cause:
         return summary
     earlier = ArchiveSummary(
         Chain(run), replicas=summary.replicas, whole=summary, cause=point.cause
     )
-    for record in islice(read_tape(), point.position):
+    for record in islice(archive.records(), point.position):
         earlier.add(record)
     return earlier
 
@@ -266,10 +282,11 @@ def cut_archive(store: BlobStore, run: str, position: int) -> None:
         _move_segment(store, run, name.key)
 
 
-async def append_missing(tape: Tape, store: BlobStore, restored: int, chain: Chain) -> None:
-    """Append the archived records after the first `restored`, which must match the archive."""
-    records = read_archive(store, tape.run)
-    end = Chain(tape.run)
+async def append_missing(
+    tape: Tape, archive: FetchedArchive, restored: int, last: int, report_progress: ReportProgress
+) -> None:
+    """Append the records up to `last` after the first `restored`, which must match the archive."""
+    records = islice(archive.records(), last)
     while batch := await asyncio.to_thread(_next_batch, records):
         existing = [record for record in batch if record.position <= restored]
         if existing:
@@ -281,21 +298,25 @@ async def append_missing(tape: Tape, store: BlobStore, restored: int, chain: Cha
                     f"run {tape.run}: another process wrote to the tape during the restore "
                     f"({outcome.why}); stop every syncer, delete its stream, and restore again"
                 )
-        end = Chain(tape.run, batch[-1].position, batch[-1].digest)
-    if end != chain:
-        raise SegmentCorrupt(
-            f"the archive of run {tape.run} ended at position {chain.position} when it was checked "
-            f"and at {end.position} when it was restored: stop `decodiloco archive`, and "
-            "restore again"
-        )
-    if restored > chain.position:
+        report_progress(batch[-1].position, last)
+    if restored > last:
         raise Disagreement(
-            f"run {tape.run}: the stream has {restored} events, the archive {chain.position}; "
+            f"run {tape.run}: the stream has {restored} events, the archive {last}; "
             "delete the stream and restore again"
         )
 
 
-async def _check_same_history(tape: Tape, store: BlobStore) -> None:
+def _check_not_grown(store: BlobStore, checked: Chain) -> None:
+    end = find_archive_end(store, checked.run)
+    if end.position > checked.position:
+        raise SegmentCorrupt(
+            f"the archive of run {checked.run} ended at position {checked.position} when it was "
+            f"checked and at {end.position} when it was restored: stop `decodiloco archive`, and "
+            "restore again"
+        )
+
+
+async def _check_same_history(tape: Tape, archive: FetchedArchive) -> None:
     """Raises StreamExists if the archive has another record in place of the tape's last one."""
     last = await last_position(tape)
     try:
@@ -304,9 +325,9 @@ async def _check_same_history(tape: Tape, store: BlobStore) -> None:
         return
     if not existing:
         return
-    records = islice(read_archive(store, tape.run), last - 1, last)
-    archived = await asyncio.to_thread(_next_batch, records)
+    archived = await asyncio.to_thread(_next_batch, archive.records(last - 1))
     if archived and archived[0].digest != existing[0].digest:
+        store = archive.store
         raise StreamExists(
             f"run {tape.run}: the tape and the archive in {store.url} differ at position {last}, "
             "so the tape is not replaced: it may be another run of that name. Check here.nats and "

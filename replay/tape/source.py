@@ -14,7 +14,7 @@ from stat import S_ISDIR, S_ISREG
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import unquote
 
-from decodiloco.connect.archive import ArchiveReader, list_segments
+from decodiloco.connect.archive import ArchiveReader, has_archive
 from decodiloco.process.progress import Notify, ReportProgress
 from decodiloco.store.backends.open_store import open_store, recorded_store
 from decodiloco.store.blobs import BlobStore
@@ -273,7 +273,7 @@ def _from_archive_url(text: str, store: str | None, endpoint: str | None) -> Tap
 
 def _has_archive(source: TapeSource) -> bool:
     with closing(source.open_archive()) as store:
-        return bool(list_segments(store, source.run))
+        return has_archive(store, source.run)
 
 
 def _why_not_live(address: RunAddress, tape: Path) -> str | None:

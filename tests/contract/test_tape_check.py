@@ -202,9 +202,9 @@ async def test_a_running_archiver_notices_an_old_copy_that_has_grown_again(run):
 
 
 async def test_an_archiver_that_was_cut_off_asks_the_store_what_it_missed(run, monkeypatch):
+    monkeypatch.setattr("decodiloco.connect.tape_check.GAP_LOOKS", 0)
     running, tape, store = await archiver_at(run, archived=5, seen=9)
     store.put(f"{run.name}/report/3-{'0' * 16}", [b"merged while the archiver was away"])
-    monkeypatch.setattr(archiver, "GAP_POLLS", 0)
 
     with pytest.raises(TapeBehind, match=r"position 9 .*reached round 3"):
         await running.count_pending()

@@ -2,10 +2,13 @@
 
 from bisect import bisect_right
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from decodiloco.connect.tape_check import SEARCH_STEPS_MAX, highest_key, newest_note, number_of
+from decodiloco.connect.numbered_keys import SEARCH_STEPS_MAX, highest_keys, number_of
+from decodiloco.connect.tape_check import newest_note
+from streams.segment import RECORDS_MAX
 
 PREFIX = "run/recovery/"
 DIGEST = "0123456789abcdef"
@@ -32,9 +35,23 @@ def test_the_highest_key_is_found_from_any_floor(first, stride, count, share):
     numbers = range(first, first + stride * count, stride)
     store, highest = SortedKeys(f"{number}-{DIGEST}" for number in numbers), numbers[-1]
 
-    assert (highest_key(store, PREFIX, highest).number, store.requests) == (0, 2)
-    assert highest_key(store, PREFIX, min(int(highest * share), highest - 1)).number == highest
+    assert (highest_keys(store, PREFIX, highest).number, store.requests) == (0, 2)
+    assert highest_keys(store, PREFIX, min(int(highest * share), highest - 1)).number == highest
     assert store.requests <= 4 + 4 * SEARCH_STEPS_MAX
+
+
+@pytest.mark.parametrize("floor", [2000, 9999, 20_000, 99_001, 200_000])
+def test_a_key_is_found_after_the_longest_segment_that_follows_the_shortest(floor):
+    numbers = [*range(1, min(floor, 30_000)), floor, floor + RECORDS_MAX]
+    store = SortedKeys(f"{number}-{DIGEST}" for number in numbers)
+
+    assert highest_keys(store, PREFIX, floor, searches=False).number == floor + RECORDS_MAX
+
+
+def test_ignored_keys_hide_no_other():
+    store = SortedKeys(f"{number}-{DIGEST}" for number in range(1000, 2001))
+
+    assert highest_keys(store, PREFIX, 1000, frozenset(store.keys[:-1])).number == 2000
 
 
 @given(st.text("0123456789-a/²", max_size=30), st.sampled_from(["", f"-{DIGEST}"]))
