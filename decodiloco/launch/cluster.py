@@ -33,6 +33,7 @@ from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.launch.servers import running_gateway, running_nats, running_page
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
+from decodiloco.monitor.status.snapshot import StatusSnapshot
 from decodiloco.store.run.stored_opening import read_opening
 from streams.access.invitation import SUFFIX
 from streams.envelope import Envelope
@@ -99,6 +100,7 @@ class Cluster:
         self._mergers = merger_processes(str(machine.folder), machine.size.mergers)
         self._nats: NatsServer | None = None  # None if the run uses another server
         self._copies: TapeCopies | None = None
+        self._snapshot: StatusSnapshot | None = None  # from the same moment as `progress`
         self._tasks: list[asyncio.Task[None]] = []  # they run until the run is finished
         self._last_event_seconds = 0.0
         # What later processes wait for:
@@ -198,7 +200,9 @@ class Cluster:
                 f"outer optimizer: {run.outer.method}, lr {run.outer.lr}, momentum "
                 f"{run.outer.momentum}; the model is merged in {run.fragments} fragments"
             )
-        return RunProgress(opening), max(1, earlier_end)
+        self._snapshot = StatusSnapshot(self._machine.folder, opening, first, self._note)
+        earlier = await self._snapshot.resume(backends.tape)
+        return RunProgress(opening, earlier), max(1, earlier_end)
 
     @contextmanager
     def _keeping_folder_reusable(self) -> Iterator[None]:
@@ -224,11 +228,13 @@ class Cluster:
                 self._note(line)
 
     async def _catch_up(self, tape: Tape, progress: RunProgress, earlier_end: int) -> None:
-        """Apply the events of earlier starts."""
+        """Apply the events of earlier starts that the snapshot lacks."""
         now = asyncio.get_running_loop().time()
-        async for envelope in read_events(tape, earlier_end):
+        async for envelope in read_events(tape, earlier_end, progress.state.position):
             self._apply(progress, envelope, now)
         state = progress.state
+        if state.last_opened or state.closing:
+            self._note_first_round()
         if state.learners:
             text = f"continuing run {state.run} at merge {state.step}"
             for_author = f"{text}; for a new run, use another --dir"
@@ -290,10 +296,13 @@ class Cluster:
 
     def _apply(self, progress: RunProgress, envelope: Envelope, now: float) -> str | None:
         if isinstance(envelope.event, RoundOpened | RunClosing):
-            self._round_opened.set()
-            if self._machine.size.has_idle_standby:  # the first round did not need it
-                self._standby_needed.set()
+            self._note_first_round()
         return progress.apply(envelope, now)
+
+    def _note_first_round(self) -> None:
+        self._round_opened.set()
+        if self._machine.size.has_idle_standby:  # the first round did not need it
+            self._standby_needed.set()
 
     async def _follow_tape(self, backends: Backends, progress: RunProgress) -> None:
         loop = asyncio.get_running_loop()
@@ -318,7 +327,7 @@ class Cluster:
 
     async def _wait_until_finished(self, progress: RunProgress, may_lag: bool) -> None:
         """Update the display until the run is over. Raises TransientError when it cannot go on."""
-        assert self._copies is not None
+        assert self._copies is not None and self._snapshot is not None
         loop, folder = asyncio.get_running_loop(), self._machine.folder
         self._last_event_seconds = loop.time()
         while not self._workload.is_finished(progress):
@@ -328,6 +337,7 @@ class Cluster:
                     "command to continue"
                 )
             self._copies.raise_failure()
+            self._snapshot.save_if_due(progress.folded)
             if progress.lacks_syncer(loop.time()):  # a frozen one is not restarted
                 self._standby_needed.set()
             if not self._round_opened.is_set():
@@ -376,3 +386,5 @@ class Cluster:
                     last = await backends.tape.last()
                     async for envelope in read_events(backends.tape, last, progress.state.position):
                         progress.apply(envelope, 0.0)
+        if progress and self._snapshot:
+            self._snapshot.save(progress.folded)

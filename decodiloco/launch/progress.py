@@ -15,20 +15,16 @@ from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
 from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.report import StatusReport, status_report
-from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.monitor.status.snapshot import FoldedTape
 from decodiloco.protocol.state import RunState
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.retention import KeptStates
 from streams.envelope import Envelope
 from streams.event_parts import BatchPart
 from streams.events import (
-    DeltaRefused,
-    FragmentMerged,
     HardshipInjected,
     LearnerJoined,
     LearnerLeft,
     LearnerLost,
-    MessageRefused,
     SyncerTookOver,
 )
 from streams.heartbeats import Heartbeat
@@ -53,11 +49,11 @@ class LeaderOutage:
 class RunProgress:
     """What the display, the planned faults and the summary are made from."""
 
-    def __init__(self, opening: Opening) -> None:
-        self.view = empty_view(opening)
-        self.kept = KeptStates(opening.step)
+    def __init__(self, opening: Opening, earlier: FoldedTape | None = None) -> None:
+        self.folded = earlier or FoldedTape.empty(opening)
+        self.view = self.folded.view
+        self.kept = self.folded.kept
         self.leader: str | None = None
-        self.refused = 0
         self.expected: Sequence[str] = ()  # learners that were started or invited
         self.own: Sequence[str] = ()  # learners that this command runs, and whose output it shows
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
@@ -66,27 +62,37 @@ class RunProgress:
         self.all_kept = False  # each own script had the final weights at its exit, on some rank
         self.has_second_training = False  # the command went on to one, which was refused
         self.starting: set[str] = set()  # own learners until they join, SYNCERS until one leads
-        self.injected_faults: list[HardshipInjected] = []
         self.missed_faults = 0  # planned ones that have not happened, so far
         self.late_faults = 0  # by more than a cycle
         self.unreported_steps = 0  # of killed learners, which only their heartbeats have shown
         self.outages: list[LeaderOutage] = []
-        self.merge_gap_seconds = 0.0
         self._silent_seconds = faded_seconds(opening.run.times)
         self._heartbeats: dict[str, tuple[float, Heartbeat]] = {}
         self._syncer_heartbeats: dict[str, tuple[float, Heartbeat]] = {}
         self._syncer_heard_seconds: float | None = None
         self._applied_seconds = 0.0
         self.parts: dict[str, BatchPart] = {}  # by learner, as last shown
-        self.training_seconds = 0.0  # from the first round to the end, with a live learner
-        self._event_seconds = 0.0
         self._killed: set[str] = set()
-        self._struck: dict[str, str] = {}  # by learner, its last injected fault since its join
-        self._last_merge_seconds: float | None = None
 
     @property
     def state(self) -> RunState:
         return self.view.state
+
+    @property
+    def refused(self) -> int:
+        return self.folded.totals.refused
+
+    @property
+    def injected_faults(self) -> list[HardshipInjected]:
+        return self.folded.totals.injected_faults
+
+    @property
+    def training_seconds(self) -> float:
+        return self.folded.totals.training_seconds
+
+    @property
+    def merge_gap_seconds(self) -> float:
+        return self.folded.totals.merge_gap_seconds
 
     def restart(self, learners: Iterable[str]) -> None:
         """The events so far are of earlier starts. Syncers and these learners are starting."""
@@ -96,40 +102,17 @@ class RunProgress:
 
     def apply(self, envelope: Envelope, now_seconds: float) -> str | None:
         """Apply the next event of the tape; its text, if it is worth a line in the progress log."""
-        is_training = self.state.last_opened and self.state.live_learners and not self.state.closed
-        if is_training and not isinstance(envelope.event, SyncerTookOver):  # as days after a crash
-            self.training_seconds += envelope.time_seconds - self._event_seconds
-        self._event_seconds = envelope.time_seconds
-        self.view.apply(envelope)
-        self.kept.add(envelope)
+        self.folded.apply(envelope)
         self._applied_seconds = now_seconds
         description = describe(envelope.event)
         text = None if description.level == "detail" else str(description)
         match envelope.event:
             case LearnerJoined(learner=learner):
                 self._killed.discard(learner)
-                self._struck.pop(learner, None)
                 self.starting.discard(learner)
                 self._heartbeats.pop(learner, None)
             case LearnerLeft(learner=learner) | LearnerLost(learner=learner):
                 self._killed.discard(learner)
-                has_left = isinstance(envelope.event, LearnerLeft)
-                causes = ("leave",) if has_left else ("kill", "pause")
-                is_injected = self._struck.get(learner) in causes
-                if not (self.live_learners or is_injected):
-                    self._last_merge_seconds = None  # a stopped run is no gap between merges
-            case DeltaRefused():
-                self.refused += 1
-            case MessageRefused(count=count):
-                self.refused += count
-            case FragmentMerged():
-                if self._last_merge_seconds is not None:
-                    gap_seconds = envelope.time_seconds - self._last_merge_seconds
-                    self.merge_gap_seconds = max(self.merge_gap_seconds, gap_seconds)
-                self._last_merge_seconds = envelope.time_seconds
-            case HardshipInjected() as fault:
-                self.injected_faults.append(fault)
-                self._struck[fault.target] = fault.hardship
             case SyncerTookOver(syncer=syncer):
                 self.leader = syncer
                 self.starting.discard(SYNCERS)

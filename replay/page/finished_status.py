@@ -2,21 +2,37 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
+from decodiloco.monitor.status.cache_file import print_note
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.rollback import ForkSource
-from decodiloco.monitor.status.run_view import empty_view
-from decodiloco.store.run.retention import KeptStates
+from decodiloco.monitor.status.snapshot import FoldedTape, StatusSnapshot
 from replay.page.indexed_run import shell_arguments
-from replay.state.rebuild import read_run
-from replay.tape.source import find_source
+from replay.state.rebuild import opening_event, read_opening
+from replay.tape.source import TapeSource, find_source
 
 
 def finished_status(place: str, store_endpoint: str | None = None) -> StatusReport | None:
     """None if the run is not closed: that its server is stopped is then the news."""
-    with read_run(find_source(place, None, store_endpoint)) as (opening, _, envelopes):
-        view, kept = empty_view(opening), KeptStates(opening.step)
-        for envelope in envelopes:
-            view.apply(envelope)
-            kept.add(envelope)
-    fork = ForkSource(shell_arguments(place, None, store_endpoint), kept.ranges())
+    folded = _fold(find_source(place, None, store_endpoint))
+    view = folded.view
+    fork = ForkSource(shell_arguments(place, None, store_endpoint), folded.kept.ranges())
     return status_report(view, {}, view.time_seconds, source=fork) if view.state.closed else None
+
+
+def _fold(source: TapeSource) -> FoldedTape:
+    with closing(source.open_reader()) as reader:
+        first = next(reader.read(0), None)
+        opened = opening_event(first, source)
+        assert first is not None
+        with closing(source.open_store(opened)) as store:
+            opening = read_opening(store, opened)
+        snapshot = StatusSnapshot(source.path and source.path.parent, opening, first, print_note)
+        saved = snapshot.load()
+        record = next(reader.read(saved.position - 1), None) if saved.position else None
+        folded = snapshot.confirm(saved, record)
+        for envelope in reader.read(folded.position):
+            folded.apply(envelope)
+    snapshot.save_if_due(folded)
+    return folded

@@ -1,7 +1,6 @@
 """A tape with its history and its store: answers what a run was like at any position.
 
-`IndexFile` is the index of a long tape as a file beside it: magic, blake3 of the rest, msgpack. It
-is a cache. One that cannot be read or written costs time, and is never an error.
+`IndexFile` is the index of a long tape as a `CacheFile` beside it.
 
 A `Feed` is where the dashboard gets its events; `RecordedFeed` is that of a recorded tape.
 """
@@ -11,48 +10,46 @@ from __future__ import annotations
 import asyncio
 import shlex
 import time
-from array import array
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
-from importlib.metadata import version
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Protocol
-
-import msgspec
-from blake3 import blake3
+from typing import Protocol
 
 from decodiloco.connect.archive import ArchiveReader
 from decodiloco.errors import BlobMissing
 from decodiloco.monitor.rounds import RoundFold
+from decodiloco.monitor.status.cache_file import (
+    CacheFile,
+    decode_saved,
+    encode_saved,
+    with_checksum,
+)
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.process.daemon_executor import DaemonExecutor
 from decodiloco.process.progress import Notify, ReportProgress, ignore_progress, progress
 from decodiloco.store.blobs import BlobStore, hide_credentials
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.retention import KeptStates
 from replay.errors import NotReached, PlaceSilent
-from replay.page.history import KEYFRAMES_BYTES_MAX, SPACING_EVENTS, RunHistory, SavedHistory
+from replay.page.history import SPACING_EVENTS, RunHistory, SavedHistory
 from replay.page.moments import Plain, plain_moment, plain_round, recorded_status
 from replay.state.rebuild import opening_event, read_opening
 from replay.tables.norms import read_norms
 from replay.tape.file import UNSEALED
 from replay.tape.growing_reader import GrowingFileReader
-from replay.tape.output_file import output_file
 from replay.tape.source import TAPE_NAME, TapeSource
 from replay.times import PAGE_PROBE_SECONDS
 from streams.address import strip_credentials
 from streams.envelope import Envelope
-from streams.errors import Failure, Unreadable
+from streams.errors import Failure
 from streams.sanitize import sanitize
 
 PAGE_ARCHIVE_SECONDS = 30.0  # for new segments of a watched archive; then: it is listed again
 BATCH_EVENTS = 2000
 NO_REPORT = "No norms: the store does not have this merge's report; retention deletes old ones."
 
-MAGIC = f"decodiloco index 4 {version('decodiloco')}\n".encode()
-INDEX_BYTES_MAX = 4 * KEYFRAMES_BYTES_MAX
 UNSAVED_EVENTS_MAX = 10_000  # fewer are folded in under a second
 
 ARCHIVED = "this is the archive of an open run, which may be ahead of it or stopped"
@@ -196,74 +193,30 @@ class IndexFile:
     def __init__(self, source: TapeSource, note: Notify) -> None:
         beside = source.stores.beside
         tape = source.path or (beside.with_name(TAPE_NAME) if beside else None)
-        self.path: Path | None = tape.with_name(f"{tape.name}.index") if tape else None
-        self._note = note
+        self._file = CacheFile(Path(f"{tape}.index"), "index", note) if tape else None
         self._position = 0
 
     def load(self, opening: Opening) -> RunHistory | None:
         """The saved history. The caller checks that it is that of its tape."""
-        try:
-            if self.path is None or not self.path.is_file():
-                return None
-            if self.path.stat().st_size > INDEX_BYTES_MAX:
-                raise Unreadable("it is too large")
-            history = decode_index(opening, self.path.read_bytes())
-        except (OSError, Unreadable) as error:
-            self.reject(str(error))
-            return None
-        self._position = history.position
+        history = self._file.read(partial(decode_index, opening)) if self._file else None
+        self._position = history.position if history else 0
         return history
 
     def reject(self, why: str) -> None:
-        self._note(f"ignoring the index {self.path}: {why}; reading the whole tape")
+        assert self._file is not None
+        self._file.reject(why)
         self._position = 0
 
     def save(self, history: RunHistory) -> None:
         """Writes the file, if that spares the next start enough events."""
-        if self.path is None or history.position - self._position <= UNSAVED_EVENTS_MAX:
-            return
-        self._position = history.position
-        try:
-            with output_file(self.path, "index") as temporary:
-                temporary.write_bytes(with_checksum(encode_saved(history.saved())))
-        except Failure as error:
-            why = str(error).partition("; name another")[0]
-            self._note(f"cannot write the {why}; the next start reads these events again")
-
-
-def encode_saved(saved: SavedHistory) -> bytes:
-    return msgspec.msgpack.encode(saved, enc_hook=_to_plain)
-
-
-def with_checksum(body: bytes) -> bytes:
-    return MAGIC + blake3(body).digest() + body
+        if self._file and history.position - self._position > UNSAVED_EVENTS_MAX:
+            self._position = history.position
+            self._file.write(with_checksum(encode_saved(history.saved())))
 
 
 def decode_index(opening: Opening, payload: bytes) -> RunHistory:
     """Raises Unreadable."""
-    if not payload.startswith(MAGIC):
-        raise Unreadable("it was not written by this release")
-    body = memoryview(payload)[len(MAGIC) + blake3.digest_size :]
-    if not payload.startswith(blake3(body).digest(), len(MAGIC)):
-        raise Unreadable("it is damaged")
-    try:
-        saved = msgspec.msgpack.decode(body, type=SavedHistory, dec_hook=_kept_states)
-        return RunHistory(opening, saved)
-    except (msgspec.DecodeError, ValueError, LookupError, OverflowError, RecursionError):
-        raise Unreadable("it has another format") from None
-
-
-def _to_plain(value: Any) -> Any:
-    return vars(value) if isinstance(value, KeptStates) else value.tolist()
-
-
-def _kept_states(_: type, plain: Any) -> KeptStates:
-    kept = KeptStates()
-    for name, empty in vars(kept).items():
-        is_array = isinstance(empty, array)
-        value = array(empty.typecode, plain[name]) if is_array else type(empty)(plain[name])
-        setattr(kept, name, value)
-    return kept
+    return RunHistory(opening, decode_saved(payload, SavedHistory))
 
 
 class Feed(Protocol):

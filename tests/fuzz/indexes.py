@@ -8,9 +8,10 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+from decodiloco.monitor.status.cache_file import encode_saved, with_checksum
 from replay.errors import TapeCorrupt
 from replay.page.history import RunHistory
-from replay.page.indexed_run import decode_index, encode_saved, with_checksum
+from replay.page.indexed_run import decode_index
 from replay.tape.growing_reader import GrowingFileReader
 from streams.errors import ChainBroken, Unreadable
 from tests.fuzz.mutation import Mutator

@@ -13,6 +13,7 @@ import shlex
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from pathlib import Path
 from typing import cast
 
 from decodiloco.config import TimesConfig
@@ -31,7 +32,7 @@ from decodiloco.connect.run_connection import (
     read_first_event,
     read_run_opening,
 )
-from decodiloco.connect.tape_check import check_tape
+from decodiloco.connect.tape_check import ComparisonSchedule, check_tape
 from decodiloco.errors import (
     BlobCorrupt,
     BlobMissing,
@@ -42,13 +43,14 @@ from decodiloco.errors import (
 )
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.problems import Problem, kind_of_wait
+from decodiloco.monitor.status.cache_file import print_note
 from decodiloco.monitor.status.probes import DiskProbe, TimedStore
 from decodiloco.monitor.status.report import StatusReport, partial_report, status_report
 from decodiloco.monitor.status.rollback import ForkSource
-from decodiloco.monitor.status.run_view import RunView, empty_view
+from decodiloco.monitor.status.snapshot import FoldedTape, StatusSnapshot
 from decodiloco.monitor.status.usage import ProbeResults
 from decodiloco.store.blobs import BlobStore
-from decodiloco.store.run.retention import KeptStates
+from decodiloco.store.run.opening import Opening
 from streams.address import strip_credentials
 from streams.envelope import Envelope
 from streams.errors import Failure, StreamMissing, TransientError
@@ -57,6 +59,7 @@ from streams.heartbeats import Heartbeat, Heartbeats
 from streams.nats.connection import Connection
 from streams.nats.stream_sizes import StreamSize, read_stream_sizes
 from streams.sanitize import sanitize
+from streams.tape import read_existing
 
 TAIL_EVENTS = 1000
 LONG_TAPE_EVENTS = 5000
@@ -81,40 +84,46 @@ class StatusReader:
         self._tape = connection.tape(address.run)
         self._store = store
         self._wait_seconds = store.wait_seconds
-        self._view: RunView | None = None
-        self._kept = KeptStates()
+        self._opening: Opening | None = None  # once the store has given it, for a whole tape
+        self._folded: FoldedTape | None = None
+        self._snapshot: StatusSnapshot | None = None
+        self._comparisons = ComparisonSchedule(STATUS_CHECK_SECONDS)
         self._checked_seconds = float("-inf")
 
     async def read(self, preview: Callable[[StatusReport], None] | None = None) -> StatusReport:
         """The status now. `preview` gets an incomplete report before a long tape is read."""
         probes = await self.probe()
         if isinstance(self.failure, TapeLost | TapeBehind):
-            self._view = None
+            self._opening = self._folded = None
             return partial_report(self._address.run, RunActivity(), {}, time.time(), probes)
-        view = self._view
-        if view is None:
+        if self._opening is None:
             return await self._read_tail(probes)
-        if preview and await self._tape.last() - view.state.position > LONG_TAPE_EVENTS:
+        snapshot, folded = await self._resume(self._opening)
+        if preview and await self._tape.last() - folded.position > LONG_TAPE_EVENTS:
             preview(await self._read_tail(probes))
-        if not view.state.position:
-            self._kept = KeptStates(view.state.step)
+        await self._read_to_end(folded.position, folded.apply)
+        await self._listen(folded.view.activity)
+        await self._read_to_end(folded.position, folded.apply)
+        snapshot.save_if_due(folded)
+        source = ForkSource(self._arguments(), folded.kept.ranges())
+        return status_report(folded.view, self.monitor.recent(), time.time(), probes, source)
 
-        def apply(envelope: Envelope) -> None:
-            view.apply(envelope)
-            self._kept.add(envelope)
+    async def _resume(self, opening: Opening) -> tuple[StatusSnapshot, FoldedTape]:
+        if self._snapshot is None or self._folded is None:
+            (first,) = await read_existing(self._tape, 0, 1)
+            self._snapshot = StatusSnapshot(self._folder(), opening, first, print_note)
+            self._folded = await self._snapshot.resume(self._tape)
+        return self._snapshot, self._folded
 
-        await self._read_to_end(view.state.position, apply)
-        await self._listen(view.activity)
-        await self._read_to_end(view.state.position, apply)
-        source = ForkSource(self._arguments(), self._kept.ranges())
-        return status_report(view, self.monitor.recent(), time.time(), probes, source)
+    def _folder(self) -> Path | None:
+        """That of `up`, if the run was named by it."""
+        address = self._address
+        return address.recorded_folder or (address.nats_folder and address.nats_folder.parent)
 
     def _arguments(self) -> str:
         """The words that name the run in another command, without credentials."""
         address = self._address
-        if folder := address.recorded_folder or (
-            address.nats_folder and address.nats_folder.parent
-        ):
+        if folder := self._folder():
             return shlex.quote(str(folder))
         server, mark, files = strip_credentials(address.nats).partition("?")
         words = [f"{server.rstrip('/')}/{address.run}{mark}{files}"]
@@ -175,7 +184,7 @@ class StatusReader:
             await asyncio.sleep(0.02)
 
     async def _check_store(self) -> None:
-        """Reads the opening and compares the tape with the store. Sets `failure`."""
+        """Reads the opening, and at times compares the tape with the store. Sets `failure`."""
         if time.monotonic() - self._checked_seconds < STATUS_CHECK_SECONDS:
             return
         self._store.wait_seconds = self._wait_seconds
@@ -185,8 +194,8 @@ class StatusReader:
             self.monitor.times = opening.run.times
             self._store.wait_seconds = max(self._wait_seconds, STATUS_CHECK_SECONDS)
             with suppress(StoreDenied):  # a viewer need not have the right to list
-                await self._check_tape()
-            self._view, self.failure = self._view or empty_view(opening), None
+                await self._check_tape_if_due()
+            self._opening, self.failure = opening, None
         except (*_STORE_FAILURES, TapeBehind, TapeLost) as failure:
             self.failure = failure
         self._checked_seconds = time.monotonic()
@@ -200,6 +209,13 @@ class StatusReader:
                 await self._check_tape()
             raise
 
+    async def _check_tape_if_due(self) -> None:
+        last = await self._tape.last()
+        has_shrunk = self._folded is not None and last < self._folded.position
+        if self.failure or has_shrunk or self._comparisons.is_due(last, time.monotonic()):
+            await self._check_tape()
+        self._comparisons.note_look(last, time.monotonic())
+
     async def _check_tape(self) -> None:
         heartbeats = self.connection.heartbeats(self._address.run)
         store = cast(BlobStore, self._store)
@@ -210,7 +226,7 @@ class StatusReader:
         """Empty if our key may not ask for them, or a region does not answer in time."""
         identity, address = self.connection.identity, self._address
         if identity is None or identity.role in ("operator", "viewer"):
-            regions = self._view.state.config.regions if self._view else ()
+            regions = self._opening.run.regions if self._opening else ()
             with suppress(TransientError, TimeoutError):
                 async with asyncio.timeout(self._wait_seconds):
                     link = self.connection.link

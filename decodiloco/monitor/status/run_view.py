@@ -107,15 +107,27 @@ class RunView:
     def compact(self) -> None:
         """Drop what no later status report needs, so that the size does not grow with the tape.
 
-        Of the evaluations, the first on each text and the newest remain. A learner's ended periods
-        become one of the same total length.
+        A learner's ended periods become one of the same total length.
         """
-        first = {each.dataset_digest: each for each in reversed(self.evaluations[:-1])}
-        self.evaluations = [*first.values(), *self.evaluations[-1:]]
+        self.drop_evaluations(lambda _: False)
         for periods in self.active_periods.values():
             if len(ended := periods[:-1]) > 1:
                 periods[:-1] = [ActivePeriod(0.0, 0, *total(ended, self.time_seconds))]
         self.activity.compact(self.state.offers)
+
+    def drop_evaluations(self, is_needed: Callable[[int], bool]) -> None:
+        """Leaves the first and best on each text, the newest, and those of the needed merges."""
+        first: dict[bytes, int] = {}
+        best: dict[bytes, int] = {}
+        every = self.evaluations
+        for index, each in enumerate(every):
+            first.setdefault(each.dataset_digest, index)
+            if each.loss < every[best.setdefault(each.dataset_digest, index)].loss:
+                best[each.dataset_digest] = index
+        marked = {*first.values(), *best.values(), len(every) - 1}
+        self.evaluations = [
+            each for index, each in enumerate(every) if index in marked or is_needed(each.step)
+        ]
 
     def comparable_evaluations(self) -> list[EvaluationReported]:
         """The evaluations on the same validation text as the newest one."""

@@ -11,8 +11,8 @@ from decodiloco.health.loss_spikes import LossSpike
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.summary import summarize, summary_lines
 from decodiloco.monitor.status.report import status_report
+from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.store.backends.memory import MemoryStore
-from replay.page.history import decode_view, encode_view
 from replay.page.moments import plain_moment, recorded_status
 from streams.value import replace
 from tests.support.builders import joined, offered

@@ -10,10 +10,11 @@ from decodiloco.health.problems import explained
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.summary import summarize, summary_lines
 from decodiloco.monitor.status.describe import describe
+from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.monitor.status.watch import format_report
 from decodiloco.protocol.state import Timings
 from decodiloco.protocol.token_accounts import TOKEN_OUTCOMES, FragmentAccount
-from replay.page.history import RunHistory, decode_view, encode_view
+from replay.page.history import RunHistory
 from replay.page.moments import plain_moment, recorded_status
 from streams.event_parts import ChangedSetting, LineRates
 from streams.events import SettingsChanged

@@ -6,8 +6,8 @@ from decodiloco.monitor.metrics.values import metric_values
 from decodiloco.monitor.status.learner_usage import add_report, traffic_report
 from decodiloco.monitor.status.report import NO_PROBES, partial_report, status_report
 from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.monitor.status.watch import format_report
-from replay.page.history import decode_view, encode_view
 from replay.page.moments import plain_moment, recorded_status
 from streams.event_parts import Traffic
 from streams.json_text import to_json

@@ -8,8 +8,10 @@ from itertools import islice, pairwise
 
 import pytest
 
+from decodiloco.monitor.status.cache_file import encode_saved, with_checksum
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.run_view import empty_view
+from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.monitor.track.tracker import flat_settings
 from decodiloco.store.run.opening import run_opened_event
 from replay.page.columns import COLUMNS_MAX, EvaluationCurve
@@ -19,16 +21,8 @@ from replay.page.history import (
     SPANS_MAX,
     RunHistory,
     TimeAxis,
-    decode_view,
-    encode_view,
 )
-from replay.page.indexed_run import (
-    IndexFile,
-    decode_index,
-    encode_saved,
-    open_indexed_run,
-    with_checksum,
-)
+from replay.page.indexed_run import IndexFile, decode_index, open_indexed_run
 from replay.page.moments import plain_moment, recorded_status
 from replay.tape.source import find_source
 from streams.events import DeltaOffered
@@ -100,10 +94,11 @@ def test_a_compacted_view_gives_the_same_status():
     now = view.time_seconds + 100
 
     small = decode_view(driver.opening, encode_view(view))
+    small.compact()
 
     assert status_report(small, {}, now) == status_report(view, {}, now)
     assert status_report(small, {}, now)["goodput"] > 0
-    assert (len(small.evaluations), len(small.active_periods["a"])) == (3, 2)
+    assert (len(small.evaluations), len(small.active_periods["a"])) == (4, 2)
 
 
 def test_lanes_show_incarnations_leaders_and_what_was_left_out(run):

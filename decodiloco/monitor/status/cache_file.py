@@ -1,0 +1,115 @@
+"""A file with what was folded from a tape: the status snapshot, or the dashboard's index.
+
+    file = magic with the release, blake3 of the rest, msgpack
+
+It is a cache. One that cannot be read or written costs time and a note, and is never an error.
+"""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from collections.abc import Callable
+from contextlib import suppress
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+from blake3 import blake3
+from pydantic import BaseModel
+
+from decodiloco.process.progress import Notify
+from decodiloco.store.run.retention import KeptStates
+from streams.atomic_file import write_atomically
+from streams.errors import Unreadable
+from streams.events import BuffersStored
+
+MAGIC = f"decodiloco index 5 {version('decodiloco')}\n".encode()
+FILE_BYTES_MAX = 2**30
+
+T = TypeVar("T")
+
+
+class CacheFile:
+    """`what` names it in notes. Its user checks that the content is that of its tape."""
+
+    def __init__(self, path: Path, what: str, note: Notify) -> None:
+        self._path = path
+        self._what = what
+        self._note = note
+        self._has_failed = False
+
+    def read(self, decode: Callable[[bytes], T]) -> T | None:
+        """None if there is no usable file. `decode` raises Unreadable."""
+        try:
+            if not self._path.is_file():
+                return None
+            if self._path.stat().st_size > FILE_BYTES_MAX:
+                raise Unreadable("it is too large")
+            return decode(self._path.read_bytes())
+        except (OSError, Unreadable) as error:
+            self.reject(str(error))
+            return None
+
+    def reject(self, why: str) -> None:
+        """Deletes the file, so that the note comes only once."""
+        self._note(f"ignoring the {self._what} {self._path}: {why}; reading the whole tape")
+        with suppress(OSError):
+            self._path.unlink()
+
+    def write(self, payload: bytes) -> None:
+        """Only the first failure is noted."""
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(self._path, payload, is_durable=False)
+        except OSError as error:
+            if not self._has_failed:
+                self._note(
+                    f"cannot write the {self._what} {self._path}: {error.strerror or error}; the "
+                    "next start reads these events again"
+                )
+            self._has_failed = True
+
+
+def print_note(text: str) -> None:
+    """For a command whose output is the report."""
+    print(f"decodiloco: {text}", file=sys.stderr, flush=True)
+
+
+def encode_saved(saved: object) -> bytes:
+    """The msgpack of a dataclass, which may hold events and `KeptStates`."""
+    return msgspec.msgpack.encode(saved, enc_hook=_to_plain)
+
+
+def with_checksum(body: bytes) -> bytes:
+    return MAGIC + blake3(body).digest() + body
+
+
+def decode_saved(payload: bytes, kind: type[T]) -> T:
+    """The content of a file. Raises Unreadable."""
+    if not payload.startswith(MAGIC):
+        raise Unreadable("it was not written by this release")
+    body = memoryview(payload)[len(MAGIC) + blake3.digest_size :]
+    if not payload.startswith(blake3(body).digest(), len(MAGIC)):
+        raise Unreadable("it is damaged")
+    try:
+        return msgspec.msgpack.decode(body, type=kind, dec_hook=_from_plain)
+    except (msgspec.DecodeError, ValueError, LookupError, OverflowError, RecursionError):
+        raise Unreadable("it has another format") from None
+
+
+def _to_plain(value: Any) -> Any:
+    return value.tobytes() if isinstance(value, array) else vars(value)
+
+
+def _from_plain(kind: Any, plain: Any) -> Any:
+    if issubclass(kind, BaseModel):
+        return kind.model_validate(plain, strict=False)
+    kept = KeptStates()
+    for name, empty in vars(kept).items():
+        is_array = isinstance(empty, array)
+        value = array(empty.typecode, plain[name]) if is_array else type(empty)(plain[name])
+        setattr(kept, name, value)
+    kept.statistics = {at: _from_plain(BuffersStored, x) for at, x in kept.statistics.items()}
+    return kept
