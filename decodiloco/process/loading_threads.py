@@ -1,7 +1,11 @@
-"""Loads a module of compiled kernels in a thread, at most once in a process."""
+"""Loads a module of compiled kernels in a thread, at most once in a process.
+
+The process waits for these threads when it exits: an exit in the middle of LLVM's work can abort.
+"""
 
 from __future__ import annotations
 
+import atexit
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -12,11 +16,11 @@ _lock = threading.Lock()
 _loading: dict[str, Future[None]] = {}  # by module, from the start of its thread on
 
 
-def start_once(module: str, load: Callable[[], None], name: str) -> threading.Thread | None:
-    """Calls `load` in a new thread, and returns that; None if the module has had its thread."""
+def start_once(module: str, load: Callable[[], None], name: str) -> None:
+    """Calls `load` in a new thread, unless the module has had one, or the process is exiting."""
     with _lock:
-        if module in _loading:
-            return None
+        if module in _loading or not threading.main_thread().is_alive():
+            return
         loading = _loading[module] = Future()
 
     def run() -> None:
@@ -29,7 +33,7 @@ def start_once(module: str, load: Callable[[], None], name: str) -> threading.Th
 
     thread = threading.Thread(target=run, name=name, daemon=True)
     thread.start()
-    return thread
+    atexit.register(thread.join)
 
 
 def loading_of(module: str) -> Future[None] | None:

@@ -6,7 +6,6 @@ nobody waits for the compiler, and a process that compresses little never import
 
 from __future__ import annotations
 
-import atexit
 import importlib
 import itertools
 from types import ModuleType
@@ -26,8 +25,8 @@ def codec_kernels_for(elements: int) -> ModuleType | None:
     if _codec_kernels is not None:
         return _codec_kernels
     is_wanted = elements >= LARGE_ELEMENTS_MIN or next(_codings) == SMALL_CODINGS_MAX
-    if is_wanted and (thread := start_once(_CODEC_KERNELS, _load_codecs_or_warn, "codec loops")):
-        atexit.register(thread.join)  # an exit in the middle of LLVM's work can crash
+    if is_wanted:
+        start_once(_CODEC_KERNELS, _load_codecs_or_warn, "codec loops")
     return _codec_kernels
 
 

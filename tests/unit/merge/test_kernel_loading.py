@@ -1,5 +1,7 @@
 """Kernels load on first use or in the background, even mid-merge, without changing any result."""
 
+import subprocess
+import sys
 import threading
 from fractions import Fraction
 
@@ -124,3 +126,19 @@ def test_merge_tensor_reads_its_deltas_only_through_the_kernels(monkeypatch, rul
     merge_tensor(deltas, [1, 2, 3], rule)
 
     assert len(calls) == passes
+
+
+def test_a_process_does_not_exit_while_a_thread_loads_kernels():
+    code = (
+        "import threading\n"
+        "from decodiloco.process.loading_threads import start_once\n"
+        "def load():\n"
+        "    threading.main_thread().join()\n"
+        "    start_once('late', lambda: print('too late'), 'late')\n"
+        "    sum(range(10**7)); print('loaded')\n"
+        "start_once('kernels', load, 'kernels')\n"
+    )
+
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+
+    assert (done.returncode, done.stdout) == (0, "loaded\n")
