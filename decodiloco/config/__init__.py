@@ -7,6 +7,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from decodiloco.config.here import HereConfig
     from decodiloco.config.loading import CONFIG_BYTES_MAX, load_config, parse_config
     from decodiloco.config.run_times import TimesConfig
     from decodiloco.config.settings import (
@@ -16,7 +17,6 @@ if TYPE_CHECKING:
         Config,
         EndConfig,
         GatesConfig,
-        HereConfig,
         MergeConfig,
         OuterConfig,
         RetentionConfig,

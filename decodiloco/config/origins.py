@@ -10,9 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from decodiloco.config.here import HereConfig
 from decodiloco.config.loading import apply_override
 from decodiloco.config.resolving import OUTER_KEYS, flatten
-from decodiloco.config.settings import Config, HereConfig, RunConfig
+from decodiloco.config.settings import Config, RunConfig
 from decodiloco.config.table import STORED_KEYS
 from decodiloco.config.training import FITTED_KEYS, LoraConfig
 from streams.address import strip_credentials

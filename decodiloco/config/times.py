@@ -43,6 +43,13 @@ STOP_NOTICE_SECONDS = 25.0  # of the 30 that the shortest spot notice gives
 # For connections that do not close, part of STOP_NOTICE_SECONDS; then: the rest is for leaving the
 # run.
 STOP_NOTICE_MARGIN_SECONDS = 9.0
+# For a script's next step after a stop signal, or twice its last step; then: it is interrupted
+# where it is.
+STOP_STEP_SECONDS = 10.0
+# For the same stop to arrive again, as from a scheduler and from a launcher; then: a further signal
+# counts as a second request.
+REPEATED_SIGNAL_SECONDS = 1.0
+HANG_SECONDS = 600.0  # the default of `here.hang_seconds`
 CONNECTIONS_CLOSE_SECONDS = 3.0  # for a learner's connections to close; then: they are dropped
 NETWORK_STOP_SECONDS = 5.0  # for the network thread to stop; then: the process exits without it
 TRAINER_LOG_SECONDS = 15.0  # for the next log line with step and loss; then: a line in the log
@@ -97,6 +104,7 @@ TAPE_IDLE_SECONDS_MAX = 180.0  # for any event on the tape of an open run; then:
 LEARNERS_LEAVE_SECONDS_MAX = 90.0
 # For the end of a line of a script, such as a progress bar; then: its newest state is shown.
 SCRIPT_BAR_SECONDS = 10.0
+INTERRUPT_SECONDS = 15.0  # for a script to leave after Ctrl-C; then: it gets SIGTERM
 SIGTERM_SECONDS = 30.0  # for a process to exit after SIGTERM; then: it gets SIGKILL
 SIGKILL_SECONDS = 5.0  # for a process to exit after SIGKILL; then: it is abandoned
 GATEWAY_NAME_SECONDS = 5.0  # for a gateway to name its run; then: the invitation's run is used

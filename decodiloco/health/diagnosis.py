@@ -12,6 +12,7 @@ from decodiloco.health.activity import Presence, RunActivity
 from decodiloco.health.problems import Problem, format_age, format_some, worst_first
 from decodiloco.health.relay import (
     disk_error_in,
+    hang_in,
     is_leading,
     problems_in,
     seconds_since_evaluation,
@@ -64,7 +65,7 @@ def diagnose(
     """
     if wrong_log := [each for each in observed if each.kind in ("log_lost", "log_old")]:
         return wrong_log  # all else would be concluded from the wrong tape
-    found = [*_waits(heartbeats), *observed]
+    found = [*_waits(heartbeats), *_hangs(activity, heartbeats), *observed]
     if differences := [*activity.differences.found.values()]:
         found.append(Problem("scripts_differ", format_some(differences, ". ")))
     if activity.phase == "closed":
@@ -126,6 +127,19 @@ def _unwritable_disks(heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:
     errors = {each.sender: why for each in heartbeats.values() if (why := disk_error_in(each))}
     if errors:
         yield Problem("disk_unwritable", f"{format_some(sorted(errors))} ({errors[min(errors)]})")
+
+
+def _hangs(activity: RunActivity, heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:
+    """The last heartbeat of a learner that has left for its hang is still recent for a while."""
+    gone = {name for name, learner in activity.learners.items() if learner.status == "left"}
+    hangs = {
+        heartbeat.sender: text
+        for _, heartbeat in sorted(heartbeats.items())
+        if (text := hang_in(heartbeat)) and heartbeat.sender not in gone
+    }
+    if hangs:
+        parts = [f"learner {name} has made {text}" for name, text in hangs.items()]
+        yield Problem("learner_hung", format_some(parts, ". "), subject=min(hangs))
 
 
 def _waits(heartbeats: Mapping[str, Heartbeat]) -> Iterator[Problem]:

@@ -79,6 +79,11 @@ KINDS = {
     "no_quorum": ProblemKind(
         "error", "the quorum cannot be met", "start the missing learners, or others with new ids"
     ),
+    "learner_hung": ProblemKind(
+        "error",
+        "a script may hang",
+        "see the whole stack in its log; if it only needs longer, raise here.hang_seconds",
+    ),
     "round_stalled": ProblemKind(
         "error", "a round is not merged", "see the logs of the processes that it waits for"
     ),
@@ -133,7 +138,14 @@ KINDS = {
 """A cause comes before its effects. The keys are public: they are in JSON and in metrics."""
 
 MISSING_LEARNERS = ("too_few_joined", "no_quorum")
-_OF_LEARNERS = ("duplicate_id", "quarantined", "clipping", "scripts_differ", "disk_unwritable")
+_OF_LEARNERS = (
+    "duplicate_id",
+    "learner_hung",
+    "quarantined",
+    "clipping",
+    "scripts_differ",
+    "disk_unwritable",
+)
 _GUEST_HEADLINES = {"log_full": "the host's disk is full", "no_leader": "the host does not merge"}
 
 

@@ -15,6 +15,7 @@ from streams.heartbeats import Heartbeat, HeartbeatValue
 FINAL_EVALUATION = "final evaluation"  # what a learner that has finished may stay for
 PROBLEMS_SENT_MAX = 4
 TEXT_BYTES_MAX = 280  # five texts and their keys must fit into a heartbeat
+HANG_BYTES_MAX = 700  # with its stack; it must fit beside a learner's two other texts
 
 
 def wait_values(what: str, why: str) -> dict[str, HeartbeatValue]:
@@ -45,6 +46,16 @@ def seconds_since_evaluation(heartbeat: Heartbeat) -> float:
 def disk_values(write_error: str) -> dict[str, HeartbeatValue]:
     """The heartbeat values of a learner whose disk has this error, if it has one."""
     return {"disk_error": _shorten(write_error)} if write_error else {}
+
+
+def hang_values(text: str) -> dict[str, HeartbeatValue]:
+    """The heartbeat values of a learner whose script hangs, as this text says, if it does."""
+    return {"hang": _shorten(text, HANG_BYTES_MAX)} if text else {}
+
+
+def hang_in(heartbeat: Heartbeat) -> str:
+    """For how long and where the sender's script has made no progress; empty if it makes some."""
+    return heartbeat.text("hang", HANG_BYTES_MAX)
 
 
 def lacking_values(fragments: Collection[int]) -> dict[str, HeartbeatValue]:
@@ -93,9 +104,9 @@ def is_leading(heartbeat: Heartbeat) -> bool:
     return heartbeat.role == "syncer" and heartbeat.count("leading") == 1
 
 
-def _shorten(text: str) -> str:
+def _shorten(text: str, bytes_max: int = TEXT_BYTES_MAX) -> str:
     """Drops the middle: errors begin with an address and end with the cause."""
-    data, half = text.encode(errors="replace"), (TEXT_BYTES_MAX - 3) // 2
-    if len(data) > TEXT_BYTES_MAX:
+    data, half = text.encode(errors="replace"), (bytes_max - 3) // 2
+    if len(data) > bytes_max:
         data = data[:half] + b"..." + data[-half:]
     return data.decode(errors="ignore")

@@ -27,6 +27,7 @@ from decodiloco.open_run import open_run
 from decodiloco.session.alone import AloneMember, is_alone
 from decodiloco.session.join import join
 from decodiloco.session.length import ScriptLength
+from decodiloco.session.loader_workers import shield_workers
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_script
 from decodiloco.session.schedules import FollowedSchedule, followable
@@ -87,6 +88,8 @@ class TrainerDriver:
         self._shared: SharedLength | None = None  # also if it does not
         self._config, self._learner = config, learner
         self._new_epoch: int | None = None  # until its first batch
+        if self.phase is not Phase.ALONE:
+            shield_workers()  # a trainer may start its loaders before it joins
 
     @property
     def has_joined(self) -> bool:

@@ -28,7 +28,7 @@ from decodiloco.integrations.transformers_numbers import TrainerNumbers
 from decodiloco.integrations.trl import Generations, run_defaults, state_of_trl
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
-from decodiloco.process.signals import handle_sigterm
+from decodiloco.process.signals import take_signal
 from decodiloco.session.alone import endless
 from decodiloco.session.data_order import DataSource, loader_of
 from decodiloco.session.length import ScriptLength, measure_data, tokens_in
@@ -142,7 +142,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             waited, patience = each.early_stopping_patience_counter, each.early_stopping_patience
             control.should_training_stop |= has_stopped(each, waited, patience)
         self._files.find_kept(args, state, driver.is_shared)
-        if handle_sigterm(partial(setattr, driver, "leave", "preempted")):
+        if take_signal(signal.SIGTERM, lambda *_: setattr(driver, "leave", "preempted")):
             driver.exits.callback(signal.signal, signal.SIGTERM, signal.SIG_DFL)
         self._numbers.set_origins(state)
         if args.eval_on_start:

@@ -30,7 +30,7 @@ from decodiloco.launch.lost_host import refuse_lost_tape, restore_lost_tape
 from decodiloco.launch.plan import ClusterSize, ProcessSpec, merger_processes, syncer_processes
 from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.replay_tools import ReplayTools
-from decodiloco.launch.servers import running_gateway, running_nats, running_page
+from decodiloco.launch.servers import recording_leaves, running_gateway, running_nats, running_page
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.monitor.status.snapshot import StatusSnapshot
@@ -375,7 +375,9 @@ class Cluster:
         syncers = [process.name for process in self._syncers]
         if progress and progress.state.closing and progress.state.closed is None:
             await supervisor.stop(syncers)
-        await self._workload.stop(progress)
+        is_open = progress is not None and not progress.state.closing
+        async with recording_leaves(self._nats, self._syncers[0] if is_open else None, supervisor):
+            await self._workload.stop(progress)
         await supervisor.stop(syncers)
         await supervisor.stop([process.name for process in self._mergers])
         if self._copies is not None:

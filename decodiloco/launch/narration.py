@@ -93,6 +93,8 @@ def _learner_text(learner: StatusReport, awaited: list[str]) -> str:
     state, waiting = learner["state"], learner["waiting"]
     if state in ("training", "waiting") and learner["evaluating"]:
         state = "evaluating"
+    elif state == "hung":
+        state = "no progress"
     elif state == "waiting" and waiting == "other learners" and awaited:
         state = f"waiting for {', '.join(awaited)} to join"
     elif state == "waiting":

@@ -12,9 +12,8 @@ from functools import cache
 from itertools import cycle, islice
 from pathlib import Path
 
-from decodiloco.config import Config
+from decodiloco.config import Config, HereConfig
 from decodiloco.config.resolving import with_defaults
-from decodiloco.config.settings import HereConfig
 from decodiloco.config.training import HF_CPU_SEQUENCES
 from decodiloco.process.launch import GPU_MARK
 

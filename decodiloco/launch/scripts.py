@@ -16,30 +16,28 @@ import signal
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from subprocess import DEVNULL
 from typing import Literal
 
-import psutil
-
 from decodiloco.config import Config
 from decodiloco.config.times import SIGKILL_SECONDS, SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
+from decodiloco.launch.attempt import Attempt
 from decodiloco.launch.command import named_files
 from decodiloco.launch.display import Display
-from decodiloco.launch.logs import SHOWN_WARNING, ScriptOutput
+from decodiloco.launch.hang_watch import HangPolicy
+from decodiloco.launch.logs import SHOWN_WARNING
 from decodiloco.launch.placement import GpuWatch
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Restarts, Supervisor, how_it_ended
 from decodiloco.launch.working_folder import MainLock
 from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.process.launch import Launch, Stage
+from decodiloco.process.signals import STOP_SIGNALS, stop_signal
 from streams.errors import Failure, UsageError
 
 JOIN_POLL_SECONDS = 0.05  # for the first script to join, while others wait; then: another look
-RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; then: another look
-RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
 PORT_ADVICE = "set no port in the command or the script: each learner gets its own MASTER_PORT"
 MAIN_IS_DOWN = (
     "no script here has `session.is_main` until the main learner is back, so its files may miss "
@@ -54,7 +52,7 @@ Ending = Literal["done", "interrupted", "unjoined", "early", "final", "late"]
 """How an attempt ended.
 
     done          exit code 0 after a join, or a second training after a finished one
-    interrupted   killed, preempted, or failed in the middle of training: a restart may help
+    interrupted   killed, preempted, hung, or failed in the middle of training: a restart may help
     unjoined      exit code 0 without a join
     early         failed before its H-th step: a restart may help if the script trains elsewhere
     final         a wrong call of the session, or the user has quit a debugger
@@ -67,6 +65,8 @@ def ending_of(status: int, stages: Counter[str]) -> Ending:
     if stages["repeated"]:  # the exit code is that of the refused training, or a shell hides it
         return "done" if stages["finished"] or stages["checked"] else "final"
     if stages["preempted"]:  # Lightning then exits with 0
+        return "interrupted"
+    if stages["hung"] and not stages["finished"]:  # otherwise torchrun has restarted it
         return "interrupted"
     if not status:
         return "done" if stages["joined"] or stages["finished"] else "unjoined"
@@ -152,7 +152,9 @@ class ScriptLearners:
         self.on_failure: Callable[[str], Awaitable[None]] | None = None
         # Closes the run when the main learner's script has stopped. A guest has none.
         self.on_stop: Callable[[], Awaitable[None]] | None = None
+        self.hangs = HangPolicy()
         self._learners = list(learners)
+        self._attempts: dict[str, Attempt] = {}  # by id, those that have not been seen to end
         self._supervisor = supervisor
         self._is_main_done = False  # its script has had the chance to save its results
         self._display, self._shows_info = display, shows_info
@@ -194,9 +196,22 @@ class ScriptLearners:
         return sorted(id_ for id_, stages in self.done.items() if stages[stage])
 
     async def stop(self) -> None:
-        """A script that waits for input takes no further step, at which it would leave."""
-        seconds = SIGKILL_SECONDS if self._display.is_prompting else SIGTERM_SECONDS
-        await self._supervisor.stop([each.name for each in self._learners], seconds)
+        """Passes Ctrl-C on as SIGINT, and any other stop as SIGTERM. Cancel `run` first.
+
+        A script that waits for input takes no further step, at which it would leave.
+        """
+        is_prompting = self._display.is_prompting
+        seconds = SIGKILL_SECONDS if is_prompting else SIGTERM_SECONDS
+        is_interrupted = stop_signal() == signal.SIGINT
+        names = [each.name for each in self._learners]
+        attempts = [*self._attempts.values()]
+        self._attempts.clear()
+        for attempt in attempts:
+            attempt.list_processes()
+        await asyncio.gather(
+            self._supervisor.stop(names, seconds, interrupted=names if is_interrupted else ()),
+            *(attempt.wait_ended(seconds, is_interrupted) for attempt in attempts),
+        )
 
     async def _replace_main(self) -> None:
         """If the main learner is gone, a sibling runs again in its role, and saves its files."""
@@ -260,7 +275,7 @@ class ScriptLearners:
                 await self.on_failure(spec.id)
             # Once the run is over, one restart is enough to fetch and save the final model.
             is_hopeless = ending in ("final", "late") or (self._has_finished and restarts.count)
-            how = "was preempted" if stages["preempted"] else how_it_ended(status)
+            how = "was preempted" if stages["preempted"] else _how_it_failed(status, stages)
             has_worked = bool(stages["steady"])  # a script may load for long before it fails
             if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
                 await self._give_up(spec, failure, 1 + restarts.count)
@@ -310,7 +325,7 @@ class ScriptLearners:
                 f"`{command}` ended without joining the run; call decodiloco.join(model=..., "
                 "optimizer=...) in it, or add a callback, and pass no config"
             )
-        text = f"learner {spec.id}: `{command}` {how_it_ended(status)}"
+        text = f"learner {spec.id}: `{command}` {_how_it_failed(status, stages)}"
         if ending == "late":
             text += " after the run's end"
         elif stages["debugged"] and len(self._learners) > 1:
@@ -321,42 +336,41 @@ class ScriptLearners:
 
     async def _attempt(self, spec: ProcessSpec, launch: Launch) -> int:
         """Runs the command once, and returns its exit code."""
-        launch.forget_stages()
         if launch.role == "sibling" or is_lone_torchrun(spec.arguments):
             spec = replace(spec, variables=(*spec.variables, *_own_port().items()))
-        output = ScriptOutput(self._supervisor.log_path(spec), self._shows_info)
+        attempt = Attempt(spec, self._supervisor, self._display, self.hangs, self._shows_info)
+        self._attempts[spec.id] = attempt
         has_input = len(self._learners) == 1  # several would take each other's keys
         running = asyncio.ensure_future(
             self._supervisor.run_process(spec, None if has_input else DEVNULL)
         )
-        ranks, clock = _Descendants(), asyncio.get_running_loop().time
-        stages: Counter[str] = Counter()
         try:
             while not running.done():
                 is_awaited = self._first_alone and len(self._learners) > 1
                 seconds = JOIN_POLL_SECONDS if is_awaited else SUPERVISOR_POLL_SECONDS
                 await asyncio.wait([running], timeout=seconds)
-                ranks.look(self._supervisor.pid(spec.name), clock(), bool(stages["stepped"]))
-                for line in output.new_lines(clock(), running.done()):
-                    self._display.print(f"[{spec.id}] {line}")
-                    if launch.check and line.startswith(SHOWN_WARNING):
-                        self.warnings.append(line.removeprefix(SHOWN_WARNING))
-                    if launch.role == "sibling" and "address already in use" in line.lower():
-                        self._display.note(f"learner {spec.id} found a port taken; {PORT_ADVICE}")
-                if has_input and (prompt := output.take_prompt()):
-                    self._display.print(f"[{spec.id}] {prompt}", is_prompt=True)
-                if running.done() or not stages["steady"]:
-                    stages = launch.stages()
-                    self._gpus.look(spec.id, dict(spec.variables), stages)
-                    self._note_stages(stages, is_running=not running.done())
+                self._note_output(launch, attempt.show_output(running.done()))
+                if has_input:
+                    attempt.show_prompt()
+                attempt.look()
+                self._gpus.look(spec.id, dict(spec.variables), attempt.stages)
+                self._note_stages(attempt.stages, is_running=not running.done())
         finally:
             running.cancel()
-        # A shell dies of SIGTERM at once, while its script is still leaving.
-        if self._supervisor.was_struck(spec.name):
-            await ranks.wait_ended(SIGTERM_SECONDS)
-        if running.result():
-            ranks.kill()
-        return running.result()
+        status = running.result()
+        if -status in STOP_SIGNALS or self._supervisor.was_struck(spec.name):
+            await attempt.wait_ended(SIGTERM_SECONDS)
+        if status:
+            attempt.kill()
+        del self._attempts[spec.id]
+        return status
+
+    def _note_output(self, launch: Launch, lines: Sequence[str]) -> None:
+        for line in lines:
+            if launch.check and line.startswith(SHOWN_WARNING):
+                self.warnings.append(line.removeprefix(SHOWN_WARNING))
+            if launch.role == "sibling" and "address already in use" in line.lower():
+                self._display.note(f"learner {launch.learner} found a port taken; {PORT_ADVICE}")
 
     def _note_stages(self, stages: Counter[str], is_running: bool) -> None:
         self._has_trained |= bool(stages["steady"] or (stages["stepped"] and stages["finished"]))
@@ -365,6 +379,10 @@ class ScriptLearners:
         self._has_stepped |= is_past_start or bool(stages["stepped"] and is_running)
         if is_past_start or (stages["joined"] and is_running):
             self.start_all()
+
+
+def _how_it_failed(status: int, stages: Counter[str]) -> str:
+    return "hung" if stages["hung"] else how_it_ended(status)
 
 
 def _in_role(spec: ProcessSpec, role: str) -> ProcessSpec:
@@ -378,33 +396,3 @@ def _own_port() -> dict[str, str]:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
     return {"MASTER_PORT": port, "PET_MASTER_PORT": port}
-
-
-class _Descendants:
-    """Ranks outlive a killed torchrun, in sessions of their own, and would keep their GPUs."""
-
-    def __init__(self) -> None:
-        self._processes: list[psutil.Process] = []
-        self._looked_seconds = 0.0
-        self._has_seen_all = False  # the last look came after a step, which takes every rank
-
-    def look(self, pid: int | None, now_seconds: float, has_stepped: bool) -> None:
-        """A look reads every process of the machine, so it is rare once all ranks are running."""
-        seconds = RANKS_POLL_SECONDS if self._has_seen_all else RANKS_START_POLL_SECONDS
-        if pid is not None and now_seconds - self._looked_seconds >= seconds:
-            self._looked_seconds, self._has_seen_all = now_seconds, has_stepped
-            with suppress(psutil.Error):
-                self._processes = psutil.Process(pid).children(recursive=True) or self._processes
-
-    async def wait_ended(self, seconds_max: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds_max):
-                for process in self._processes:
-                    with suppress(psutil.Error):
-                        while process.status() != psutil.STATUS_ZOMBIE:  # noqa: ASYNC110 (no child)
-                            await asyncio.sleep(JOIN_POLL_SECONDS)
-
-    def kill(self) -> None:
-        for process in self._processes:
-            with suppress(psutil.Error):
-                process.kill()

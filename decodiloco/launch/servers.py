@@ -11,6 +11,7 @@ from shlex import quote
 from urllib.parse import urlsplit
 
 from decodiloco.config import Config
+from decodiloco.config.times import SIGTERM_SECONDS, SUPERVISOR_POLL_SECONDS
 from decodiloco.gateway.access import AccessFolder
 from decodiloco.gateway.address import ListenAddress
 from decodiloco.launch.config import explicit_settings
@@ -20,6 +21,7 @@ from decodiloco.launch.folder import embedded_port, start_server, write_config
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import Supervisor
 from decodiloco.process.command_line import PAGE_PORT
+from decodiloco.process.signals import stop_signal
 from streams.address import redacted_address
 from streams.errors import Failure, TransientError, UsageError
 from streams.nats.server import NatsServer, is_embedded
@@ -63,6 +65,42 @@ async def running_nats(
     finally:
         if server is not None:
             await asyncio.to_thread(server.stop)
+
+
+@asynccontextmanager
+async def recording_leaves(
+    server: NatsServer | None, syncer: ProcessSpec | None, supervisor: Supervisor
+) -> AsyncIterator[None]:
+    """While the learners stop after a signal, starts these two again if they have got it too.
+
+    systemd and SLURM signal every process of a job at once. A learner's last checkpoint counts
+    only if the tape has it.
+    """
+
+    async def keep_server(server: NatsServer) -> None:
+        while server.is_running():  # noqa: ASYNC110 (it is no child of the event loop)
+            await asyncio.sleep(SUPERVISOR_POLL_SECONDS)
+        server.restart()  # not in a thread, which a cancellation would leave behind
+        supervisor.register_external("nats-server", server.pid)
+
+    async def keep_syncer(syncer: ProcessSpec) -> None:
+        if supervisor.pid(syncer.name) is not None:
+            await supervisor.wait_ended([syncer.name], SIGTERM_SECONDS)
+        if supervisor.pid(syncer.name) is None:
+            await supervisor.run_process(syncer)
+
+    tasks = []
+    if stop_signal() is not None and server is not None:
+        tasks.append(asyncio.create_task(keep_server(server)))
+    if stop_signal() is not None and syncer is not None:
+        tasks.append(asyncio.create_task(keep_syncer(syncer)))
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        # If one of them fails, the learners say that their last message was not delivered.
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _needs_another_server(config: Config) -> bool:

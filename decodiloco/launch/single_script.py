@@ -107,6 +107,7 @@ class SingleScript:
         scripts = ScriptLearners([spec], supervisor, self._display, shows_info=True)
         scripts.on_failure = partial(check_invitation, self._config)
         scripts.main_lock = main
+        scripts.hangs.hang_seconds = self._config.here.hang_seconds
         scripts.on_stop = self._close_run if may_steer(self._config.here) else None
         rotating = asyncio.ensure_future(keep_rotating(self._folder, self._note))
         try:

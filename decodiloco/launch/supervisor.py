@@ -125,7 +125,7 @@ class Supervisor:
 
         if (pid := self.pid(name)) is not None:
             self._struck.add(name)
-            _signal_group(pid, signal.SIGTERM)
+            signal_group(pid, signal.SIGTERM)
             self.signal_all(name, signal.SIGCONT)
             asyncio.get_running_loop().call_later(SIGTERM_SECONDS, end_notice)
 
@@ -174,7 +174,7 @@ class Supervisor:
         names = [name for name in names if self.pid(name) is not None]
         processes = [self._running[name] for name in names]
         for name, process in zip(names, processes, strict=True):
-            _signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
+            signal_group(process.pid, signal.SIGINT if name in interrupted else signal.SIGTERM)
             if name in self._held:  # it may be paused, or take no step at which it would leave
                 is_waiting = self.is_held(name) and not self.was_struck(name)
                 self.signal_all(name, signal.SIGKILL if is_waiting else signal.SIGCONT)
@@ -182,7 +182,7 @@ class Supervisor:
             await self.wait_ended(names, timeout_seconds)
             for process in processes:
                 if process.returncode is None:
-                    _signal_group(process.pid, signal.SIGKILL)
+                    signal_group(process.pid, signal.SIGKILL)
         self._write_pid_file()
 
     def delete_pid_file(self) -> None:
@@ -307,6 +307,6 @@ def _stop_processes(processes: Sequence[psutil.Process]) -> None:
     psutil.wait_procs(alive, timeout=SIGKILL_SECONDS)
 
 
-def _signal_group(pid: int, number: signal.Signals) -> None:
-    with suppress(ProcessLookupError):  # it ended in between
+def signal_group(pid: int, number: signal.Signals) -> None:
+    with suppress(ProcessLookupError, PermissionError):  # it has ended; macOS says the latter
         os.killpg(pid, number)

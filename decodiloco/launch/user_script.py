@@ -17,6 +17,7 @@ from decodiloco.config.resolving import continued_config
 from decodiloco.config.times import SUPERVISOR_POLL_SECONDS
 from decodiloco.connect.close import SENDER, random_incarnation
 from decodiloco.connect.tape_check import last_position
+from decodiloco.health.problems import format_age
 from decodiloco.launch.cluster import LocalMachine
 from decodiloco.launch.command import up_advice
 from decodiloco.launch.earlier_run import (
@@ -63,10 +64,12 @@ class UserScript:
         self._machine = machine
         self._scripts = ScriptLearners(processes, machine.supervisor, machine.display)
         self._scripts.on_stop = self._close_run
+        self._scripts.hangs.hang_seconds = self.config.here.hang_seconds
         self._inbox: Inbox | None = None  # from `train` on
         self._has_sent_closing = False
         self._running: asyncio.Task[None] | None = None
         self._has_ended = False  # all scripts, and none with an error that ends the cluster
+        self._is_waiting_over = False  # for learners that stay in the run after its end
 
     async def create_run(self, tape: Tape) -> None:
         with creating_run(tape.run):
@@ -88,6 +91,25 @@ class UserScript:
         self._scripts.main_lock.take()
 
     async def train(self, progress: RunProgress, inbox: Inbox) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._limit_waits_after_end(progress))
+            await self._run_scripts(progress, inbox)
+
+    async def _limit_waits_after_end(self, progress: RunProgress) -> None:
+        """Our own scripts are restarted if they hang. Others are waited for as the syncers do."""
+        await _until(lambda: progress.state.closed is not None)
+        seconds_max = progress.state.config.times.orphan_seconds_max
+        self._scripts.hangs.end_run(seconds_max)
+        await asyncio.sleep(seconds_max)
+        clock = asyncio.get_running_loop().time
+        await _until(lambda: self._has_ended and progress.lacks_syncer(clock()))
+        self._machine.display.note(
+            f"WARNING: ending without {', '.join(progress.live_learners)}, which did not ask for "
+            f"the final model within {format_age(seconds_max)} of the run's end"
+        )
+        self._is_waiting_over = True
+
+    async def _run_scripts(self, progress: RunProgress, inbox: Inbox) -> None:
         self._inbox = inbox
         if progress.state.closing and not progress.state.closed:  # the syncers wait for them all
             self._scripts.start_all()
@@ -108,7 +130,8 @@ class UserScript:
         self._has_ended = True
 
     def is_finished(self, progress: RunProgress) -> bool:
-        return self._has_ended and progress.is_finished(has_evaluator=False)
+        have_all_left = progress.is_finished(has_evaluator=False)
+        return self._has_ended and (have_all_left or self._is_waiting_over)
 
     def idle_seconds_max(self, is_closed: bool) -> float:
         return math.inf  # a script may load, evaluate or save for hours

@@ -72,6 +72,7 @@ class RootMember:
         self._clock = runtime.host.monotonic
         self._membership = Membership(runtime, open_tensors)
         self.opened = self._membership.opened
+        self.hang_report = self._membership.hang_report
         self._steps = _StepCounter(model.optimizers[0])
         with self._collective("join", RANK_LOAD_SECONDS_MAX):
             self.view = self._membership.view
@@ -169,6 +170,8 @@ class RootMember:
 
 class PeerMember:
     """A rank other than 0."""
+
+    hang_report = None
 
     def __init__(
         self, config: Config, model: UserModel, wire: Wire, places: Backends | None

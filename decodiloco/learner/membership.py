@@ -31,6 +31,7 @@ from decodiloco.errors import (
 )
 from decodiloco.health.batch_parts import part_text
 from decodiloco.health.relay import FINAL_EVALUATION
+from decodiloco.learner.hang_report import HangReport
 from decodiloco.learner.leaving import leave_run
 from decodiloco.learner.machine import holds
 from decodiloco.learner.machine.local_events import CaptureTimed, TrainingEnded
@@ -125,6 +126,10 @@ class Member(Protocol):
     def opened(self) -> RunConfig:
         """The settings that the run was created with."""
 
+    @property
+    def hang_report(self) -> HangReport | None:
+        """None in a process that does not talk to the run."""
+
     def step(self, report: StepReport) -> None: ...
 
     def hold(self, has_signal: bool) -> None:
@@ -158,6 +163,7 @@ class Membership:
     def __init__(
         self, runtime: LearnerRuntime, open_tensors: Callable[[Opening], LearnerTensors]
     ) -> None:
+        self.hang_report = HangReport(runtime)
         self._runtime = runtime
         self._leave_reason: LeaveReason | None = None
         self._has_logged_cooldown = False

@@ -20,7 +20,13 @@ from decodiloco.health.problems import (
     format_size,
     kind_of_wait,
 )
-from decodiloco.health.relay import evaluation_values, is_leading, problems_in, wait_values
+from decodiloco.health.relay import (
+    evaluation_values,
+    hang_values,
+    is_leading,
+    problems_in,
+    wait_values,
+)
 from decodiloco.health.token_rate import TokenRate
 from decodiloco.health.waits import ProblemLog
 from decodiloco.process.host import REAL_HOST, Host
@@ -42,6 +48,7 @@ class WaitLog:
         self.invitation = invitation  # None unless this learner is a guest
         self.learning_rate = 0.0  # of the last step, for heartbeats
         self.held_for = ""  # what training itself waits for, such as "last merges"; else empty
+        self.hang = ""  # for how long and where the script has made no progress; else empty
         self.is_joining = False  # from the learner's start until its join is on the tape
         self._clock = host.monotonic
         self.log = host.logger("learner").bind(run=run, learner=learner)
@@ -138,6 +145,7 @@ class WaitLog:
         return {
             **waiting,
             **slow,
+            **hang_values(self.hang),
             **evaluation_values(max(0.0, self._clock() - self._evaluation_end_seconds)),
             "tokens_per_second": self._rate.measure(self._clock(), tokens_trained),
             "lr": self.learning_rate,

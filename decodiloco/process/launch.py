@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import signal
 import time
 from collections import Counter
 from collections.abc import Mapping
@@ -20,8 +21,12 @@ HOLD_FILE_VARIABLE = f"{PREFIX}HOLD_FILE"
 HELD_POLL_SECONDS = 0.02  # for the planned return of a learner that is down; then: another look
 GPU_MARK = "gpu:"
 ARGUMENTS_MARK = "arguments:"
+PID_MARK = "pid:"
+# Has a script print its stack, even while a call holds the GIL. Other programs ignore it.
+STACK_SIGNAL = signal.SIGURG
 
 Stage = Literal[
+    "joining",
     "joined",
     "stepped",
     "steady",
@@ -35,13 +40,17 @@ Stage = Literal[
     "left",
     "repeated",
     "checked",
+    "watched",
+    "unwatched",
+    "hung",
 ]
 """`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
 for a usage error, and `debugged` when the user has quit a debugger. `stopped` is for a script that
 exits before its last step without an exception or a signal: only its exit code tells whether it
 meant to. At its exit, a script has `kept` the final weights, or has `replaced` them. `repeated`
 is for a further process of the command that was refused as a second training. `checked` ends the
-trial of `up --check`."""
+trial of `up --check`. From `watched` to `unwatched`, a script looks for its own hangs, and touches
+the stage file. It has `hung` if it was ended for one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +99,22 @@ class Launch:
     def mark_arguments(self, digest: str) -> None:
         """Tells later processes of the command what this one was started with."""
         self._append(ARGUMENTS_MARK + digest)
+
+    def mark_pid(self) -> None:
+        """Tells the launcher which processes of its command have joined."""
+        self._append(f"{PID_MARK}{os.getpid()}")
+
+    def touch(self) -> None:
+        """Shows the launcher that this process still runs Python code."""
+        if self.stage_file:
+            with suppress(OSError):
+                os.utime(self.stage_file)
+
+    def touched(self) -> int:
+        """A number that changes with each mark and each `touch`; 0 before the first."""
+        with suppress(OSError):
+            return Path(self.stage_file).stat().st_mtime_ns
+        return 0
 
     def _append(self, line: str) -> None:
         if self.stage_file:

@@ -8,12 +8,18 @@ import signal
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from types import FrameType
 from typing import Any
 
 from streams.errors import Failure
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 WATCHED_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)  # schedulers warn with these
+
+Handler = Callable[[int, FrameType | None], None]
+
+_stop_signal: int | None = None
 
 
 def handled_signals() -> list[signal.Signals]:
@@ -29,20 +35,31 @@ def stop_on_signal(stop: Callable[[], object]) -> None:
         loop.add_signal_handler(number, stop)
 
 
-def handle_sigterm(handler: Callable[[], None]) -> bool:
+def take_signal(number: int, handler: Handler) -> bool:
     """Unless the program has a handler, or this is not the main thread. Returns whether it did."""
-
-    def handle(*_: object) -> None:
-        handler()
-
-    def reset() -> None:  # a pool ends its forked processes by SIGTERM
-        if signal.getsignal(signal.SIGTERM) is handle:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-    if is_free := _can_set_handlers() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, handle)
-        os.register_at_fork(after_in_child=reset)
+    is_free = _can_set_handlers() and signal.getsignal(number) is _default_handler(number)
+    if is_free:
+        signal.signal(number, handler)
+        # A pool ends its forked processes by SIGTERM.
+        os.register_at_fork(after_in_child=partial(release_signal, number, handler))
     return is_free
+
+
+def release_signal(number: int, handler: Handler) -> None:
+    """Undoes `take_signal`, unless the program has installed another handler since."""
+    if _can_set_handlers() and signal.getsignal(number) == handler:
+        signal.signal(number, _default_handler(number))
+
+
+def ignore_stop_signals(numbers: Iterable[int] = STOP_SIGNALS) -> None:
+    """By a handler, since the programs that this process starts would inherit SIG_IGN."""
+    for number in numbers:
+        signal.signal(number, lambda *_: None)
+
+
+def stop_signal() -> int | None:
+    """The signal that has cancelled the work of `run_until_stopped`, if one has."""
+    return _stop_signal
 
 
 @contextmanager
@@ -96,25 +113,27 @@ def run_until_stopped(
     Later signals are ignored, so that they cannot interrupt the shutdown. If a task group fails,
     its first error is raised.
     """
-    stopped = False
+    global _stop_signal
+    _stop_signal = None
 
     async def guarded() -> None:
         task = asyncio.ensure_future(work)
 
-        def stop() -> None:
-            nonlocal stopped
-            if not stopped:
-                stopped = True
+        def stop(number: int) -> None:
+            global _stop_signal
+            if _stop_signal is None:
+                _stop_signal = number
                 task.cancel()
                 if on_stop is not None:
                     with suppress(OSError):  # it may print to a closed terminal
                         on_stop()
 
-        stop_on_signal(stop)
+        for number in handled_signals():
+            asyncio.get_running_loop().add_signal_handler(number, stop, number)
         try:
             await task
         except asyncio.CancelledError:
-            if not stopped:
+            if _stop_signal is None:
                 raise
 
     failure = None
@@ -125,13 +144,17 @@ def run_until_stopped(
         failure = first_error(group)
     if failure is not None:  # Python 3.11.2 would wrap an error of `except*` in a new group
         raise failure from None
-    return not stopped
+    return _stop_signal is None
 
 
 def first_error(group: BaseExceptionGroup[BaseException]) -> BaseException:
     """The first error in a possibly nested group."""
     first = group.exceptions[0]
     return first_error(first) if isinstance(first, BaseExceptionGroup) else first
+
+
+def _default_handler(number: int) -> Handler | signal.Handlers:
+    return signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
 
 
 def _can_set_handlers() -> bool:

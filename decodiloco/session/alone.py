@@ -44,6 +44,8 @@ def _print_alone_notice() -> None:
 class AloneMember:
     """The `Member` of no run. Its settings have the script's peak learning rate and its length."""
 
+    hang_report = None
+
     def __init__(self, optimizers: Sequence[Any], length: ScriptLength) -> None:
         _print_alone_notice()
         # Tokens are not counted. A batch stands for one, so that `clock` and `lr` still advance.

@@ -15,6 +15,7 @@ does nothing yet: only the script's next use of the session shows that it has me
 
 from __future__ import annotations
 
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,9 +25,11 @@ from typing import TypeVar
 from decodiloco.errors import warn
 from decodiloco.learner.membership import Ending
 from decodiloco.process.signals import STOP_SIGNALS, watching_signals
+from decodiloco.session.hang_watch import Activity
 from decodiloco.session.loop import SharedLoop
 from decodiloco.session.policy import SharedLength
 from decodiloco.session.shown_weights import ShownWeights
+from decodiloco.session.siblings import AFTER_EVALUATION
 from streams.errors import UsageError
 
 T = TypeVar("T")
@@ -58,6 +61,8 @@ class ScriptEnd:
         # An exception that was being handled at the join, and so is no failure: a script may do all
         # its work in an `except` block.
         self._handled = sys.exception()
+        if policy.hang_watch is not None:
+            policy.hang_watch.start(self._activity)
 
     @property
     def state(self) -> State:
@@ -71,6 +76,24 @@ class ScriptEnd:
         """Whether the script has made its last step, or has left its loop."""
         is_training = self._loop is not None and self._loop.has_batch
         return self.state is State.STOPPED or (self._is_over and not is_training)
+
+    @property
+    def is_exit_due(self) -> bool:
+        """Whether the ranks have agreed to stop, and no handler of the script sees to that."""
+        view = self._member.view
+        stop = self._policy.stages.stop
+        if view.leave_reason != "preempted":
+            return False
+        if view.has_ended:  # in that very step: after SIGTERM, the script may still save its model
+            return stop.number == signal.SIGINT and not stop.is_raised
+        return bool(stop.number) or signal.SIGTERM in stop.taken or self.state is State.PARTED
+
+    def stop_exception(self) -> BaseException:
+        """What to raise after the leave. All scripts of a machine may then save the same file."""
+        exception = self._policy.stages.stop_exception()
+        if isinstance(exception, KeyboardInterrupt):
+            self._weights.turns.take(AFTER_EVALUATION)
+        return exception
 
     def through(self, items: Iterator[T]) -> Iterator[T]:
         """Yields the epochs or steps of the script's loop, and notices if that is left."""
@@ -150,6 +173,20 @@ class ScriptEnd:
         is_leaving = self._member.view.leave_reason is not None
         return self._has_failed or is_leaving or self._policy.stages.was_signalled
 
+    def _activity(self) -> Activity:
+        """What the script is doing. The thread of the `HangWatch` asks."""
+        state = self.state
+        steps = self._policy.steps
+        if state not in (State.TRAINING, State.STOPPED):
+            return Activity("over", steps)
+        if state is State.STOPPED:
+            return Activity("after loop", steps)
+        if self._member.view.is_held:
+            return Activity("waiting", steps)
+        if self._weights.is_evaluating:
+            return Activity("evaluation", steps)
+        return Activity("step" if steps else "first step", steps)
+
     def _stop(self, ending: Ending) -> None:
         """Ends the training before the script's last step."""
         self.was_early = True
@@ -171,7 +208,7 @@ class ScriptEnd:
             member.end_training(ending)
             with watching_signals(STOP_SIGNALS) as signals:
                 while member.view.is_held:
-                    member.hold(bool(signals) or stages.has_sigterm)
+                    member.hold(bool(signals) or bool(stages.stop.number))
             if member.view.is_finished:
                 self.on_finished()
 

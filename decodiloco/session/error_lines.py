@@ -13,9 +13,9 @@ from streams.sanitize import sanitize_lines
 
 @cache
 def shorten_own_errors() -> None:
-    """Installs an exception hook that prints a `Failure` as one line. Further calls do nothing.
+    """Installs an exception hook that prints a `Failure`, or a Ctrl-C, as one line.
 
-    Other exceptions go to the hook that the script had.
+    Other exceptions go to the hook that the script had. Further calls do nothing.
     """
     earlier_hook = sys.excepthook
 
@@ -23,6 +23,8 @@ def shorten_own_errors() -> None:
         if isinstance(error, Failure):
             line = f"{_place_in_script(trace)}{kind.__name__}: {error}"
             print(sanitize_lines(line), file=sys.stderr)
+        elif isinstance(error, KeyboardInterrupt):
+            print(sanitize_lines(f"{_place_in_script(trace)}KeyboardInterrupt"), file=sys.stderr)
         else:
             earlier_hook(kind, error, trace)
 

@@ -48,6 +48,7 @@ from decodiloco.session.length import (
     size_data,
     tokens_in,
 )
+from decodiloco.session.loader_workers import shield_workers
 from decodiloco.session.loop_schedules import Interval, LoopSchedules
 from decodiloco.session.parts import ScriptBatch
 from decodiloco.session.policy import OwnLength, SharedLength
@@ -119,10 +120,10 @@ def join(
     trained = _user_model(model, optimizer, masters or {}, on_adopt, state, averages)
     if config is not None and not (epochs or steps):
         return _own_session(as_config(config), learner, trained, places, group, greater_is_better)
-    batch = ScriptBatch(limit="rows" if split_batches else "script")
-    length = ScriptLength(steps or 0, batch_tokens=tokens_per_step or 0, batch=batch)
+    length = _stated_length(steps, tokens_per_step, split_batches)
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
+    shield_workers()
     if data is not None:
         length = _length_over(measure_data(data, count_tokens, split_batches), epochs, steps)
     enter = partial(join_script, config, learner, trained, stepping.of(length), places, group)
@@ -185,6 +186,7 @@ def _own_session(
     """Joins an existing run for a loop that keeps its own length, schedule and data."""
     if Launch.read().member:
         raise UsageError("this script would join a live run; retrain with the run's own script")
+    shield_workers()
     learner, ranks = meet_ranks(config, learner, trained, places, group)
     member = join_member(config, learner, trained, places, ranks)
     host = REAL_HOST if places is None else places.host
@@ -261,6 +263,12 @@ def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) ->
         )
     if is_needed and not given:
         raise UsageError("decodiloco.join: split_batches or a scheduler needs `epochs` or `steps`")
+
+
+def _stated_length(steps: int | None, tokens: int | None, split_batches: bool) -> ScriptLength:
+    """Returns the length as far as the arguments of `join` tell it, without reading `data`."""
+    batch = ScriptBatch(limit="rows" if split_batches else "script")
+    return ScriptLength(steps or 0, batch_tokens=tokens or 0, batch=batch)
 
 
 def _length_over(one_pass: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:

@@ -34,6 +34,7 @@ from decodiloco.learner.step_hook import with_hooks
 from decodiloco.process.host import REAL_HOST
 from decodiloco.session.clock import StepClock
 from decodiloco.session.data_order import DataShard, DataSource, ResumableBatches, ShardedBatches
+from decodiloco.session.hang_watch import HangWatch
 from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
 from decodiloco.session.loader_passes import LoaderPasses
 from decodiloco.session.parts import BatchDivision, ScriptBatch
@@ -124,6 +125,8 @@ class SharedLength(OwnLength):
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         self._device = compute_device(next(x for group in groups for x in group["params"]))
         self.stages = ScriptStages(member, self._device)
+        self.hooks.callback(self.stages.stop.release)
+        self.hang_watch: HangWatch | None = None  # `join_script` sets it, and `ScriptEnd` starts it
         # The speed and other figures that go to the run with each delta.
         self.report = WorkReport(length, optimizers, bool(self.stages.launch.shares_device))
         self.clock = StepClock(length.steps)

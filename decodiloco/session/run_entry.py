@@ -38,6 +38,7 @@ from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.fitting import allowed_batch, fitted_run, with_resumed_epochs
+from decodiloco.session.hang_watch import HangWatch
 from decodiloco.session.identity import ScriptIdentity, check_first_training, check_model
 from decodiloco.session.length import ScriptLength
 from decodiloco.session.outside import mark_kept
@@ -120,6 +121,7 @@ def join_script(
     if is_launched:
         _check_first_join(parameter)
         check_first_training(launch)
+    launch.mark("joining")
     identity = ScriptIdentity.of(launch, trained.optimizers)
     config = await_host(launch.config()) if config is None else as_config(config)
     rank_tokens = length.batch_tokens
@@ -149,9 +151,11 @@ def join_script(
         if not member.view.has_ended:
             compare_with_run(config, member, trained, length, may_set_end=places is None)
     rank_fraction = rank_tokens / (length.batch_tokens or 1)
-    return SharedLength(
-        member, length, trained.optimizers, config.here.batch_size_max, rank_fraction
-    )
+    rows_max = config.here.batch_size_max
+    policy = SharedLength(member, length, trained.optimizers, rows_max, rank_fraction)
+    if places is None and not member.view.has_ended:  # given places may have a virtual clock
+        policy.hang_watch = HangWatch(member, config.here.hang_seconds, ranks)
+    return policy
 
 
 def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) -> SharedLength:

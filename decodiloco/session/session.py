@@ -11,7 +11,6 @@ to write the script's files. The launcher reads a script's *stages* from its *st
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
@@ -29,7 +28,7 @@ from decodiloco.learner.step_hook import Loss, MicroBatches, StepHook
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.launch import Launch
-from decodiloco.session import at_exit
+from decodiloco.session import arguments, at_exit
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.averages import AverageHorizon
 from decodiloco.session.data_order import DataSource, ResumableBatches
@@ -43,7 +42,7 @@ from decodiloco.session.session_clock import SessionClock
 from decodiloco.session.shown_weights import ShownWeights, evaluation_mode
 from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
 from decodiloco.session.step_loop import StepLoop
-from decodiloco.session.stepping import StepReporter, check_reason, pack_cursor
+from decodiloco.session.stepping import StepReporter
 from decodiloco.session.validation_results import ValidationResults
 from streams.codec import unpack
 from streams.errors import UsageError
@@ -60,8 +59,8 @@ class Session:
 
     Call all methods on the training thread, between two optimizer steps, and on every rank.
 
-    A script that has stated its length needs no `with`. On SIGTERM it leaves and exits, so no
-    unfinished model is saved.
+    A script that has stated its length needs no `with`. On SIGTERM or Ctrl-C it leaves, and gets
+    SystemExit or KeyboardInterrupt.
     """
 
     def __init__(
@@ -217,8 +216,7 @@ class Session:
 
     def every(self, steps: int) -> bool:
         """Whether the last `step` has brought `global_step` to or past a multiple of `steps`."""
-        if not hasattr(steps, "__index__") or steps < 1:
-            raise UsageError(f"session.every: pass a whole number above 0, not {steps!r}")
+        arguments.check_count("every", steps)
         loop = self._counting_loop("every")
         loop.uses_every = True
         before, done = loop.global_steps()
@@ -245,8 +243,7 @@ class Session:
 
         Ask in every step. It is `whole` in an evaluation, and without `split_batches=True`.
         """
-        if not hasattr(whole, "__index__") or whole < 1:
-            raise UsageError(f"session.batch_size: pass a whole number above 0, not {whole!r}")
+        arguments.check_count("batch_size", whole)
         if self._loop is None or self._loop.has_data:
             raise UsageError("session.batch_size: pass `steps` and `tokens_per_step` to join")
         is_training = self._report is None and not self._member.view.has_ended
@@ -297,7 +294,7 @@ class Session:
         self._check_report("step", tokens, leave)
         if self._hook is not None:
             raise UsageError("session.step: the attached optimizer calls it; use session.record")
-        self._step(int(tokens), loss, pack_cursor("step", cursor), leave)
+        self._step(int(tokens), loss, arguments.pack_cursor("step", cursor), leave)
 
     def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Calls `function` while the model holds the merged weights, and records its loss.
@@ -335,6 +332,10 @@ class Session:
             yield self._report
             return
         self._finish_if_due()
+        if self.has_left_early and self._shared and self._shared.stages.was_stopped:
+            warn("this learner has left the run after a signal, so the model has its own weights")
+            yield _ignore  # the script may evaluate or save in its `except KeyboardInterrupt`
+            return
         if self.has_left_early:
             raise UsageError("this learner has left the run, and has no merged weights")
         # Whether the script has put weights of its own into the model.
@@ -384,7 +385,7 @@ class Session:
         the sum of the tokens, their mean loss, and the last cursor.
         """
         self._check_report("record", tokens, leave)
-        packed = pack_cursor("record", cursor)
+        packed = arguments.pack_cursor("record", cursor)
         if self._is_alone:  # no hook sees the optimizer, so each batch counts as progress
             self._step(int(tokens), loss, packed, leave)
         elif self._hook is None:
@@ -404,7 +405,7 @@ class Session:
         is given up. Do not call it from a signal handler: set a flag there, and call this between
         two steps.
         """
-        check_reason(reason)
+        arguments.check_reason(reason)
         self._detach()
         with self._shared.leaving(reason) if self._shared else nullcontext():
             if not self._member.view.has_ended:
@@ -420,7 +421,7 @@ class Session:
     def close(self) -> None:
         """Leaves, if the session has not ended yet. After a `break`, it first calls `finish`."""
         self._finish_if_due()
-        self.leave(self.leave_reason or "asked")
+        self.leave("preempted" if self._is_stopped else self.leave_reason or "asked")
 
     # What a trainer's driver asks; `SharedLength` describes those that it answers. Scripts of 0.4
     # could call these too, so they keep their names. A docstring would put them into the manual.
@@ -472,12 +473,18 @@ class Session:
         """Leaves the run. A loop that has trained, and not failed, calls `finish` first."""
         if self._shared:
             self._shared.stages.note_error(error)
-        if isinstance(error, Exception) and not self._member.view.has_ended:
+        if isinstance(error, Exception) and not (self._member.view.has_ended or self._is_stopped):
             self._member.fail(error)
         has_looped = self._loop and self._shared and self._shared.steps
         if has_looped and not is_failure(error):
             self.finish()
-        self.leave(self.leave_reason or "asked")
+        self.leave("preempted" if self._is_stopped else self.leave_reason or "asked")
+
+    @property
+    def _is_stopped(self) -> bool:
+        """Whether a stop signal is why it leaves. An error that follows one is its effect."""
+        was_stopped = self._shared is not None and self._shared.stages.was_stopped
+        return was_stopped and not self._member.view.has_ended
 
     def _check_report(self, call: str, tokens: int, leave: LeaveReason | None) -> None:
         """Raises UsageError if `step` or `record` is not allowed now, or has a bad argument."""
@@ -485,10 +492,7 @@ class Session:
             raise UsageError("this session has ended; stop when `session.finished`, or rejoin")
         if self._report is not None:
             raise UsageError(f"session.{call}: the merged weights must not be trained")
-        if tokens < 0:
-            raise UsageError(f"session.{call}: tokens must be >= 0, got {tokens}")
-        if leave is not None:
-            check_reason(leave)
+        arguments.check_report(call, tokens, leave)
 
     def _report_loss(self, value: float) -> None:
         """Records the result of an evaluation of the merged or the final weights."""
@@ -561,12 +565,10 @@ class Session:
             self._weights.finish(may_train=False)
 
     def _exit_if_preempted(self) -> None:
-        """Leaves and exits after SIGTERM, unless the script's own handler has a step left."""
-        if self._shared and self._end and self.leave_reason == "preempted":
-            is_ours = self._shared.stages.handles_sigterm or self._end.state is State.PARTED
-            if is_ours and not self._member.view.has_ended:
-                self.leave("preempted")
-                raise SystemExit(128 + signal.SIGTERM)
+        """Leaves after a stop signal, and raises its exception."""
+        if self._shared and self._end and self._end.is_exit_due:
+            self.leave("preempted")
+            raise self._end.stop_exception()
 
     def _exit_if_trial(self) -> None:
         """Under `up --check`, exits before the script can save its model."""

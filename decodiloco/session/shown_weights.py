@@ -37,6 +37,7 @@ class ShownWeights:
 
     def __init__(self, trained: UserModel, member: Member) -> None:
         self.turns = FileTurns()  # at the script's files, with the other learners of this machine
+        self.is_evaluating = False  # from `show`, with its download, until training goes on
         self._trained = trained
         self._member = member
         self._is_shown = False  # whether the model holds the merged weights
@@ -79,6 +80,7 @@ class ShownWeights:
 
     def show(self) -> None:
         """Puts the merged weights into the model, unless it has them already."""
+        self.is_evaluating = True
         self.turns.end(AFTER_EVALUATION)
         if not self._is_shown:
             self._own = []
@@ -130,6 +132,7 @@ class ShownWeights:
     def hide(self, has_stepped: bool = False) -> None:
         """Gives the learner its own weights back, with what the script has done since `keep`."""
         self._steps += has_stepped
+        self.is_evaluating = False
         self._own = []
         if not self._is_shown or self._member.view.has_ended:
             return

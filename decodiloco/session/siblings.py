@@ -27,7 +27,7 @@ SAVE_SECONDS_MAX = 10.0  # for another script of this machine to save; then: bot
 TURN_POLL_SECONDS = 0.01  # for a turn at the script's files; then: another look
 # The two turns, each as the byte that it locks.
 LAST_LINES = 0  # for what a script does after its training, until it exits
-AFTER_EVALUATION = 1  # for saving the evaluated weights, until training goes on
+AFTER_EVALUATION = 1  # for saving the evaluated weights until training goes on, or after Ctrl-C
 
 
 class FileTurns:

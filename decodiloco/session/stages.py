@@ -19,7 +19,9 @@ import torch
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.process.launch import Launch
-from decodiloco.process.signals import WATCHED_SIGNALS, handle_sigterm, watching_signals
+from decodiloco.process.signals import STOP_SIGNALS, WATCHED_SIGNALS, watching_signals
+from decodiloco.session.loader_workers import excuse_workers_after
+from decodiloco.session.stop_signals import StopSignals
 from streams.errors import RunForked, UsageError
 
 
@@ -28,18 +30,27 @@ class ScriptStages:
 
     def __init__(self, member: Member, device: torch.device) -> None:
         self.launch = Launch.read()
-        self.has_sigterm = False  # whether our handler has got SIGTERM; the next step then leaves
         self._member = member
         self._signals: list[int] = []  # those that the script's own handlers have got
         self._has_marked_end = False  # the launcher counts ranks, and a session may leave twice
         self.launch.mark("joined", _identity_of(device))
-        # Otherwise the script has a handler, or is left without one.
-        self.handles_sigterm = not member.view.is_finished and handle_sigterm(self._on_sigterm)
-        self._handler = signal.getsignal(signal.SIGTERM)  # to notice if the script replaces it
+        self.launch.mark_pid()
+        # Under `replay retrain` there is no run to leave, so Ctrl-C need not wait for a step.
+        numbers = (signal.SIGTERM,) if self.launch.member else STOP_SIGNALS
+        self.stop = StopSignals(member, () if member.view.is_finished else numbers)
+        excuse_workers_after(self)
 
     @property
     def was_signalled(self) -> bool:
-        return self.has_sigterm or bool(self._signals)
+        return bool(self.stop.number or self._signals)
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether a stop signal has come, to our handler or to one of the script."""
+        return any(number in STOP_SIGNALS for number in (self.stop.number, *self._signals))
+
+    def stop_exception(self) -> BaseException:
+        return self.stop.exception()
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -47,8 +58,7 @@ class ScriptStages:
 
         Enter it with the loop: a script that stops after a signal does not end the run.
         """
-        is_ours = self.handles_sigterm and signal.getsignal(signal.SIGTERM) is self._handler
-        numbers = [x for x in WATCHED_SIGNALS if x != signal.SIGTERM or not is_ours]
+        numbers = [number for number in WATCHED_SIGNALS if not self.stop.is_handling(number)]
         with watching_signals(numbers) as self._signals:
             yield
 
@@ -72,6 +82,7 @@ class ScriptStages:
 
     def note_leave(self, reason: LeaveReason) -> None:
         """Marks a preemption, and that the learner has left."""
+        self.stop.is_leaving = True
         if reason == "preempted":
             self.launch.mark("preempted")
         if not self._has_marked_end:
@@ -85,12 +96,6 @@ class ScriptStages:
         """
         if isinstance(error, UsageError | BdbQuit):
             self.launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
-
-    def _on_sigterm(self) -> None:
-        """Has the next step leave the run, or exits at once if the session has ended."""
-        if self._member.view.has_ended:
-            raise SystemExit(128 + signal.SIGTERM)
-        self.has_sigterm = True
 
 
 def _identity_of(device: torch.device) -> str:

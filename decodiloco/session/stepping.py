@@ -9,8 +9,6 @@ The *peak* is the highest learning rate that was seen, or that a scheduler state
 
 from __future__ import annotations
 
-from typing import Any, get_args
-
 from decodiloco.config.rate_schedule import SCHEDULE_KEYS
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
@@ -24,9 +22,6 @@ from decodiloco.session.check.trial import Trial
 from decodiloco.session.outside import OutsideWatch
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.validation_results import ValidationResults
-from streams.codec import pack
-from streams.errors import UsageError
-from streams.event_parts import CURSOR_BYTES_MAX
 
 
 class StepReporter:
@@ -84,7 +79,7 @@ class StepReporter:
     def _report_shared(self, policy: SharedLength, report: StepReport) -> None:
         """Reports a step of a script whose length is divided, and moves its clock on."""
         tokens, work = policy.begin_report(report.tokens)
-        leave = "preempted" if policy.stages.has_sigterm else report.leave
+        leave = "preempted" if policy.stages.stop.number else report.leave
         pace = round(policy.report.times.steps_per_second)
         report = report._replace(tokens=tokens, leave=leave, work=work, steps_per_second=pace)
         with policy.stages.following_forks():
@@ -100,7 +95,12 @@ class StepReporter:
         if self._member.view.is_held:
             with watching_signals() as signals:
                 while self._member.view.is_held:
-                    self._member.hold(bool(signals))
+                    self._member.hold(bool(signals) or self._has_stop_signal)
+
+    @property
+    def _has_stop_signal(self) -> bool:
+        """It may have come just before the wait."""
+        return isinstance(self._policy, SharedLength) and bool(self._policy.stages.stop.number)
 
     def _has_new_state(self) -> bool:
         """Whether an evaluation or an epoch has changed a registered number, such as the best."""
@@ -119,24 +119,3 @@ class StepReporter:
                 "the run's learning rate or end was changed, but this loop keeps its own schedule; "
                 "to follow the run, read session.lr or session.settings in every step"
             )
-
-
-def check_reason(reason: str) -> None:
-    """Raises UsageError unless a learner can leave for this reason."""
-    if reason not in get_args(LeaveReason):
-        raise UsageError(f"leave as 'asked', 'preempted' or 'failed', not as {reason!r}")
-
-
-def pack_cursor(call: str, cursor: Any) -> bytes:
-    """The cursor as it is sent. Raises UsageError, which names the session's `call`."""
-    if cursor is None:
-        return b""
-    try:
-        packed = pack(cursor)
-    except (TypeError, ValueError, OverflowError) as error:
-        raise UsageError(f"session.{call}: cursor is not a msgpack value: {error}") from None
-    if len(packed) > CURSOR_BYTES_MAX:
-        raise UsageError(
-            f"session.{call}: cursor must be at most {CURSOR_BYTES_MAX} bytes, got {len(packed)}"
-        )
-    return packed

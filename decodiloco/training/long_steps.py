@@ -21,7 +21,11 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Literal, NoReturn
 
-from decodiloco.config.times import RANK_WATCH_SECONDS, STOP_NOTICE_SECONDS
+from decodiloco.config.times import (
+    RANK_WATCH_SECONDS,
+    REPEATED_SIGNAL_SECONDS,
+    STOP_NOTICE_SECONDS,
+)
 from decodiloco.process.signals import handled_signals
 
 
@@ -30,7 +34,8 @@ class StopNotice:
 
     Until `is_graceful` is set there is nothing to save, and the first signal exits with code 0.
     After that the training loop checks `reason` after each step. The process exits immediately on a
-    second signal, or `STOP_NOTICE_SECONDS` after the first.
+    second signal, or `STOP_NOTICE_SECONDS` after the first. One that closely follows the first is
+    the same stop: a scheduler signals every process, and a launcher passes its signal on.
     """
 
     def __init__(self) -> None:
@@ -75,17 +80,13 @@ class StopNotice:
 
     def _watch(self) -> None:
         select.select([self._read_fd], [], [])
-        numbers = os.read(self._read_fd, 64)
-        self._first_seconds = self._first_seconds or time.monotonic()
-        if len(numbers) < 2:
-            readable, _, _ = select.select([self._read_fd], [], [], STOP_NOTICE_SECONDS)
-            if not readable:
-                _force_exit(
-                    3,
-                    f"still running {STOP_NOTICE_SECONDS:.0f} s after it was asked to stop",
-                )
+        first_seconds = self._first_seconds = self._first_seconds or time.monotonic()
+        os.read(self._read_fd, 1)
+        while select.select([self._read_fd], [], [], max(0.0, self.remaining_seconds))[0]:
             numbers = os.read(self._read_fd, 64)
-        _force_exit(128 + numbers[-1], "asked to stop a second time")
+            if time.monotonic() - first_seconds > REPEATED_SIGNAL_SECONDS:
+                _force_exit(128 + numbers[-1], "asked to stop a second time")
+        _force_exit(3, f"still running {STOP_NOTICE_SECONDS:.0f} s after it was asked to stop")
 
 
 def _force_exit(code: int, why: str) -> None:

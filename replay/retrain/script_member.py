@@ -31,6 +31,8 @@ DONE_EXIT_CODE = 75  # not 0, so that a shell does not go on to what follows a w
 class RetrainedMember:
     """Its constructor loads what the incarnation began with."""
 
+    hang_report = None
+
     def __init__(self, folder: str, trained: UserModel) -> None:
         if has_ranks():
             raise UsageError("retraining runs one rank; start the script without torchrun")

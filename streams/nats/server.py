@@ -16,8 +16,9 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -59,12 +60,19 @@ class NatsServer:
     parent is killed; the next start in the folder stops it first.
     """
 
-    def __init__(self, folder: Path, process: subprocess.Popen[bytes], lock: IO[str]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        process: subprocess.Popen[bytes],
+        lock: IO[str],
+        launch: Callable[[int], subprocess.Popen[bytes]],
+    ) -> None:
         self.folder = folder
         self.pid = process.pid
         self.url = ""
         self._process = process
         self._lock = lock
+        self._launch = launch  # starts the process on a port
 
     @classmethod
     def start(
@@ -89,7 +97,8 @@ class NatsServer:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             stop_orphan(folder)
-            process = _launch(binary, folder, _choose_port(folder, port), extra_config, environment)
+            launch = partial(_launch, binary, folder, extra_config, environment)
+            process = launch(_choose_port(folder, port))
         except BlockingIOError:
             lock.close()
             raise TransientError(
@@ -98,7 +107,7 @@ class NatsServer:
         except BaseException:
             lock.close()
             raise
-        server = cls(folder, process, lock)
+        server = cls(folder, process, lock, launch)
         try:
             server._await_ready()
         except BaseException:
@@ -121,6 +130,14 @@ class NatsServer:
             self._process.kill()
         self._process.wait()
         self._lock.close()
+
+    def restart(self) -> None:
+        """Starts a server that has ended again, on its port. Raises TransientError."""
+        assert not self.is_running()
+        with os_errors_as(TransientError, f"cannot run a NATS server in {self.folder}"):
+            self._process = self._launch(_choose_port(self.folder, None))
+        self.pid = self._process.pid
+        self._await_ready()
 
     def is_running(self) -> bool:
         return self._process.poll() is None
@@ -208,7 +225,7 @@ def _is_free(port: int) -> bool:
 
 
 def _launch(
-    binary: str, folder: Path, port: int, extra_config: str, environment: Mapping[str, str] | None
+    binary: str, folder: Path, extra_config: str, environment: Mapping[str, str] | None, port: int
 ) -> subprocess.Popen[bytes]:
     for stale in folder.glob("nats-server_*.ports"):
         stale.unlink()

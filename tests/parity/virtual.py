@@ -84,7 +84,7 @@ class VirtualRun:
                 patch.setattr(module, "is_alone", lambda _: False)
             patch.setattr("decodiloco.session.run_entry.ensure_run", self._create)
             # These are for a process with one learner.
-            patch.setattr("decodiloco.session.stages.handle_sigterm", lambda _: False)
+            patch.setattr("decodiloco.session.stop_signals.take_signal", lambda *_: False)
             for name in ("stages", "stepping", "ending"):
                 patch.setattr(f"decodiloco.session.{name}.watching_signals", self._watch_signals)
             patch.setattr("decodiloco.session.check.trial.HeapWatch", OutsideWatch)

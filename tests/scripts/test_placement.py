@@ -10,7 +10,7 @@ import sys
 import pytest
 import torch
 
-from decodiloco.config.settings import HereConfig
+from decodiloco.config import HereConfig
 from decodiloco.launch import placement, scripts
 from tests.support.forked import decodiloco
 from tests.tidy.repository import ROOT

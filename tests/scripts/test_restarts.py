@@ -136,6 +136,8 @@ def test_a_failure_while_saving_lets_the_others_save_first():
         (0, "joined", "done"),
         (0, "", "unjoined"),
         (0, "joined preempted", "interrupted"),
+        (3, "joined hung", "interrupted"),
+        (0, "joined hung joined finished", "done"),
         (-9, "", "interrupted"),
         (137, "joined", "interrupted"),
         (2, "joined stepped steady", "interrupted"),

@@ -1,6 +1,7 @@
 """Holding back, and evaluating the merged weights, with a real syncer."""
 
 import asyncio
+import os
 import signal
 from bdb import BdbQuit
 from concurrent.futures import ThreadPoolExecutor
@@ -183,7 +184,8 @@ def test_a_script_is_not_restarted_when_its_user_quits_the_debugger(
     with pytest.raises(error), shared_loop(1):
         raise error("it ends")
 
-    assert (tmp_path / "stages").read_text().split() == ["joined", *marked, "left"]
+    joined = "joining", "joined", f"pid:{os.getpid()}"
+    assert (tmp_path / "stages").read_text().split() == [*joined, *marked, "left"]
 
 
 def count_steps(path):

@@ -132,6 +132,16 @@ FIXED_CONSTRAINTS = (
         "connections and their thread are closed before the process exits",
     ),
     _constraint(
+        _fixed("STOP_STEP_SECONDS", "LEAVE_SECONDS_MAX"),
+        "SIGTERM_SECONDS",
+        "a script that is interrupted in a validation leaves before it is killed",
+    ),
+    _constraint(
+        _fixed("INTERRUPT_SECONDS", "LEAVE_SECONDS_MAX"),
+        "SIGTERM_SECONDS",
+        "a script that ignores Ctrl-C leaves before it is killed",
+    ),
+    _constraint(
         "STOP_NOTICE_SECONDS",
         "SIGTERM_SECONDS",
         "a learner that gets SIGTERM exits before it is killed",

@@ -19,7 +19,7 @@ from decodiloco.health.diagnosis import (
 )
 from decodiloco.health.merged_share import SHARE_KEYS, low_share_problems, merged_shares
 from decodiloco.health.problems import for_guest
-from decodiloco.health.relay import TEXT_BYTES_MAX, seconds_since_evaluation
+from decodiloco.health.relay import TEXT_BYTES_MAX, hang_in, seconds_since_evaluation
 from decodiloco.health.token_rate import seconds_left
 from decodiloco.monitor.status.learner_usage import total, traffic_report
 from decodiloco.monitor.status.rollback import ForkSource, incident_problems, rollback_report
@@ -269,6 +269,8 @@ def _learner_state(learner: Presence, heartbeat: Heartbeat | None, waiting: str)
         return learner.status
     if heartbeat is None:
         return "silent"
+    if hang_in(heartbeat):
+        return "hung"
     return "waiting" if waiting else "training"
 
 

@@ -41,7 +41,7 @@ def retrained(run, recipe, learners=()):
             folder.write_job(job)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(at_exit, "_CALLS", {})
-                patch.setattr("decodiloco.session.stages.handle_sigterm", lambda _: False)
+                patch.setattr("decodiloco.session.stop_signals.take_signal", lambda *_: False)
                 for key, value in script_variables(incarnation, folder).items():
                     patch.setenv(key, value)
                 with suppress(SystemExit):

@@ -11,6 +11,7 @@ BEGIN = """
 import os, select, signal, sys, threading
 from decodiloco.training import long_steps
 long_steps.STOP_NOTICE_SECONDS = {seconds}
+long_steps.REPEATED_SIGNAL_SECONDS = {repeated_seconds}
 stop = long_steps.StopNotice()
 stop.is_graceful = {is_graceful}
 print("ready", flush=True)
@@ -23,8 +24,12 @@ print(stop.reason, 0 < stop.remaining_seconds <= long_steps.STOP_NOTICE_SECONDS,
 HANGS = "hang = threading.Event()\n" + WAITS + "hang.wait()\n"
 
 
-def process(code: str, seconds: float = 20.0, is_graceful: bool = True) -> subprocess.Popen[str]:
-    begin = BEGIN.format(seconds=seconds, is_graceful=is_graceful)
+def process(
+    code: str, seconds: float = 20.0, is_graceful: bool = True, repeated_seconds: float = 0.0
+) -> subprocess.Popen[str]:
+    begin = BEGIN.format(
+        seconds=seconds, is_graceful=is_graceful, repeated_seconds=repeated_seconds
+    )
     child = subprocess.Popen(
         [sys.executable, "-c", begin + code],
         stdout=subprocess.PIPE,
@@ -61,6 +66,15 @@ def test_a_second_signal_ends_a_process_that_hangs_at_once():
     assert output == (
         "decodiloco: asked to stop a second time: ended at once; the same command joins again\n"
     )
+
+
+def test_a_signal_that_a_launcher_passes_on_is_no_second_one():
+    child = process(HANGS, seconds=1.0, repeated_seconds=60.0)
+    child.send_signal(signal.SIGTERM)
+    assert child.stdout is not None and child.stdout.readline() == "preempted True\n"
+    child.send_signal(signal.SIGINT)
+    _, output = child.communicate(timeout=20)
+    assert child.returncode == 3 and "a second time" not in output
 
 
 def test_a_hanging_process_exits_at_the_deadline():

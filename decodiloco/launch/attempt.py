@@ -1,0 +1,167 @@
+"""One start of a user's command: shows its output, watches it for hangs, and sees it end.
+
+The command may be a shell or torchrun. Its *scripts* are those of its processes that have joined.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+
+import psutil
+
+from decodiloco.config.times import INTERRUPT_SECONDS
+from decodiloco.launch.display import Display
+from decodiloco.launch.hang_watch import HangPolicy, ScriptPauses
+from decodiloco.launch.logs import ScriptOutput
+from decodiloco.launch.plan import ProcessSpec
+from decodiloco.launch.supervisor import Supervisor, signal_group
+from decodiloco.process.launch import PID_MARK, STACK_SIGNAL, Launch
+
+RANKS_START_POLL_SECONDS = 1.0  # for new processes of a script that starts; then: another look
+RANKS_POLL_SECONDS = 30.0  # for new processes of a script that trains; then: another look
+EXIT_POLL_SECONDS = 0.05  # for a script that was asked to stop; then: another look
+PAUSED = (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)  # by SIGSTOP, or by gdb
+
+
+class Attempt:
+    """Create it before the command starts. `shows_info` is as in `ScriptOutput`."""
+
+    def __init__(
+        self,
+        spec: ProcessSpec,
+        supervisor: Supervisor,
+        display: Display,
+        hangs: HangPolicy,
+        shows_info: bool,
+    ) -> None:
+        self.stages: Counter[str] = Counter()  # as of the last `look`
+        self._spec = spec
+        self._launch = Launch.read(dict(spec.variables))
+        self._supervisor = supervisor
+        self._display = display
+        self._output = ScriptOutput(supervisor.log_path(spec), shows_info)
+        self._pauses = ScriptPauses(hangs)
+        self._group: int | None = None  # of the command's first process
+        # Ranks outlive a killed torchrun, in sessions of their own, and would keep their GPUs.
+        self._processes: list[psutil.Process] = []
+        self._listed_seconds = 0.0  # when `_processes` was read
+        self._has_seen_all = False  # that was after a step, which takes every rank
+        self._looked_seconds = time.monotonic()
+        self._touched = 0  # the stage file's time of modification, at the last look
+        self._launch.forget_stages()
+
+    def look(self) -> None:
+        """Call it often while the command runs, and once after its end."""
+        now_seconds = time.monotonic()
+        elapsed_seconds = now_seconds - self._looked_seconds
+        self._looked_seconds = now_seconds
+        # A list reads every process of the machine, so it is rare once all ranks are running.
+        list_seconds = RANKS_POLL_SECONDS if self._has_seen_all else RANKS_START_POLL_SECONDS
+        if now_seconds - self._listed_seconds >= list_seconds:
+            self.list_processes()
+        self.stages = self._launch.stages()
+        if self._is_running:
+            self._watch_for_hang(elapsed_seconds)
+
+    def show_output(self, has_ended: bool) -> list[str]:
+        """Prints the new lines of its log, and returns them."""
+        lines = [*self._output.new_lines(time.monotonic(), has_ended)]
+        for line in lines:
+            self._display.print(f"[{self._spec.id}] {line}")
+        return lines
+
+    def show_prompt(self) -> None:
+        if prompt := self._output.take_prompt():
+            self._display.print(f"[{self._spec.id}] {prompt}", is_prompt=True)
+
+    def list_processes(self) -> None:
+        """Call it before a signal: the children of a shell that has died cannot be found."""
+        pid = self._supervisor.pid(self._spec.name)
+        if pid is None:
+            return
+        self._group = pid
+        self._listed_seconds = time.monotonic()
+        self._has_seen_all = bool(self.stages["stepped"])
+        with suppress(psutil.Error):
+            command = psutil.Process(pid)
+            self._processes = [command, *command.children(recursive=True)]
+
+    async def wait_ended(self, seconds_max: float, is_interrupted: bool = False) -> None:
+        """Waits for the command and its scripts after a stop signal, and kills those that stay.
+
+        A shell dies of SIGTERM at once, while its script is still leaving. If the script
+        `is_interrupted` by Ctrl-C, what it prints on its way out is shown.
+        """
+        began_seconds = time.monotonic()
+        may_ignore_signal = is_interrupted
+        while self._is_running or any(map(_is_alive, self._scripts())):
+            waited_seconds = time.monotonic() - began_seconds
+            if waited_seconds > seconds_max:
+                self.kill()
+                break
+            if may_ignore_signal and waited_seconds > INTERRUPT_SECONDS:
+                may_ignore_signal = False
+                if not self._launch.stages()["left"]:
+                    self._signal_group(signal.SIGTERM)
+            if is_interrupted:
+                self.show_output(has_ended=False)
+            await asyncio.sleep(EXIT_POLL_SECONDS)
+        if is_interrupted:
+            self.show_output(has_ended=True)
+            self._signal_group(signal.SIGTERM)  # the background jobs of a shell ignore SIGINT
+
+    def kill(self) -> None:
+        """Kills all processes of the command, also if its first one has ended."""
+        self.list_processes()
+        self._signal_group(signal.SIGKILL)
+        for process in self._processes:
+            with suppress(psutil.Error):
+                process.kill()
+
+    @property
+    def _is_running(self) -> bool:
+        return self._supervisor.pid(self._spec.name) is not None
+
+    def _scripts(self) -> Iterator[psutil.Process]:
+        stages = self._launch.stages()
+        return (process for process in self._processes if stages[f"{PID_MARK}{process.pid}"])
+
+    def _signal_group(self, number: signal.Signals) -> None:
+        if self._group is not None:
+            signal_group(self._group, number)
+
+    def _watch_for_hang(self, elapsed_seconds: float) -> None:
+        touched = self._launch.touched()
+        is_still = touched == self._touched
+        self._touched = touched
+        if is_still and (self._display.is_prompting or any(map(_is_paused, self._processes))):
+            return
+        finding = self._pauses.look(self.stages, touched, elapsed_seconds)
+        if finding is None:
+            return
+        self._display.note(f"WARNING: learner {self._spec.id} {finding.text}")
+        if finding.verdict == "restart":
+            self._launch.mark("hung")
+            self.kill()
+        else:
+            self._supervisor.signal_all(self._spec.name, STACK_SIGNAL)
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    return _status_of(process) not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+
+
+def _is_paused(process: psutil.Process) -> bool:
+    return _status_of(process) in PAUSED
+
+
+def _status_of(process: psutil.Process) -> str:
+    try:
+        return str(process.status())
+    except psutil.Error:
+        return str(psutil.STATUS_DEAD)
