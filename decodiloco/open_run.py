@@ -35,7 +35,6 @@ from decodiloco.fragments.untrained import (
     add_shards,
     untrained_shards,
 )
-from decodiloco.health.budget import StoreBudget
 from decodiloco.health.waits import retry_denied
 from decodiloco.learner.joining import as_config, read_opening, read_run_opened
 from decodiloco.learner.ranks.sharding import open_on_root
@@ -45,6 +44,7 @@ from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.logs import get_logger
 from decodiloco.process.network_thread import run_blocking
 from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.retention.budget import StoreBudget
 from decodiloco.store.backends.open_store import url_to_record
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.codecs import LOSSLESS, tensor_codec

@@ -11,6 +11,8 @@ DIGEST_BYTES = 32
 
 Digest = Annotated[bytes, Field(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
 
+SMALL_CODEC = "msgpack"  # of blobs that are read in one piece; the others hold tensors
+
 
 class Manifest(BaseModel):
     """A durable blob: its size, its digest (blake3, 32 bytes) and its encoding."""
@@ -22,6 +24,6 @@ class Manifest(BaseModel):
     codec: Annotated[str, Field(pattern=r"^[a-z0-9]{1,16}$")]
 
 
-def manifest_of(payload: bytes, codec: str = "msgpack") -> Manifest:
+def manifest_of(payload: bytes, codec: str = SMALL_CODEC) -> Manifest:
     """For a small blob, whose digest is over all its bytes."""
     return Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec=codec)

@@ -30,8 +30,8 @@ import psutil
 
 from benchmarks.figures import Figure
 from decodiloco.gateway.quota import bytes_in
-from decodiloco.health.store_size import MB
 from decodiloco.launch.folder import write_config
+from decodiloco.retention.store_size import MB
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.run.stored_opening import find_opening
 from replay import open_tape

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -159,31 +159,36 @@ def retain(
     """Show which states a run keeps, pin one, or change how much is kept.
 
     Pins take effect at once. --budget-mb and --keep-merges show what would be deleted; --apply
-    sets them. --shrink deletes at once; afterwards no merge can be recomputed.
+    sets them. --shrink reads back what it keeps, and deletes the rest at once; afterwards no merge
+    can be recomputed.
     """
     import asyncio
 
     from decodiloco.connect.run_connection import resolve_run
+    from decodiloco.operate.retain import pin_finished_folder, retain_stopped
     from decodiloco.operate.retain import retain as retain_run
-    from decodiloco.operate.retain import retain_stopped
 
     is_unchanged = keep_merges is None and budget_mb is None
+    if shrink and not is_unchanged:
+        raise UsageError("--shrink decides what is kept; omit --budget-mb and --keep-merges")
+    if apply and is_unchanged and not (pin or unpin or shrink):
+        raise UsageError("--apply needs --keep-merges or --budget-mb")
+    folder = Path(run).parent if run.endswith(".toml") else Path(run)
+    pinned = pin_finished_folder(folder, pin or (), unpin or (), from_replay.Replay())
     if shrink:
         from decodiloco.operate.shrink import shrink_folder
 
-        if not is_unchanged or pin or unpin:
-            raise UsageError("--shrink decides what is kept; omit the other options")
-        folder = Path(run).parent if run.endswith(".toml") else Path(run)
         shrunk = shrink_folder(folder, from_replay.Replay())
         typer.echo(to_json(shrunk._asdict()) if as_json else str(shrunk))
         return
-    if apply and is_unchanged and not (pin or unpin):
-        raise UsageError("--apply needs --keep-merges or --budget-mb")
+    if pinned:  # they are recorded, and must not be changed a second time
+        pin = unpin = None
     request = keep_merges, apply, pin or (), unpin or (), budget_mb
     if stopped := from_replay.read_stopped_run(run, store_endpoint, partial(typer.echo, err=True)):
         plan = retain_stopped(stopped, *request)
     else:
         plan = asyncio.run(retain_run(resolve_run(run, store_endpoint), *request))
+    plan = replace(plan, pinned=pinned or plan.pinned)
     lines = plan.summary() if is_unchanged else plan.lines()
     typer.echo(to_json(asdict(plan)) if as_json else "\n".join(lines))
 

@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from decodiloco.health.budget import free_bytes
 from decodiloco.health.problems import format_size
 from decodiloco.process.logs import get_logger
+from decodiloco.retention.budget import free_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.opening import Opening

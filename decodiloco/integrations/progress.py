@@ -121,7 +121,7 @@ class TrainerProgress:
 
     A cursor is `{"steps", "data", "trainer"}`; released versions wrote no "trainer". In that entry
     a state of None was not kept. `not_resumed` names what may start over. A fork that skips data
-    replaces "data" (`decodiloco.protocol.fork_point`).
+    replaces "data" (`decodiloco.operate.fork_point`).
     """
 
     def __init__(

@@ -18,7 +18,6 @@ from decodiloco.connect.backends import Backends, open_backends
 from decodiloco.connect.run_connection import read_events
 from decodiloco.connect.tape_check import last_position
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.budget import ThinningNotice
 from decodiloco.health.relay import needs_syncer
 from decodiloco.launch.display import Display
 from decodiloco.launch.dozing import DozingSelector
@@ -34,6 +33,7 @@ from decodiloco.launch.servers import recording_leaves, running_gateway, running
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.monitor.status.snapshot import StatusSnapshot
+from decodiloco.retention.budget import ThinningNotice
 from decodiloco.store.run.stored_opening import read_opening
 from streams.access.invitation import SUFFIX
 from streams.envelope import Envelope

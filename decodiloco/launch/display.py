@@ -17,12 +17,12 @@ from rich.table import Table
 from rich.text import Text
 
 from decodiloco.config.times import SCRIPT_BAR_SECONDS
-from decodiloco.health.budget import StoreBudget
 from decodiloco.health.problems import format_time_left
 from decodiloco.launch.narration import event_text, status_line
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.process.logs import get_logger
+from decodiloco.retention.budget import StoreBudget
 from streams.events import EvaluationReported, Event, LearnerJoined
 
 PROGRESS_LOG_SECONDS = 4.0  # for the next progress line without a terminal; then: a line

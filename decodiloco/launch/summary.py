@@ -20,6 +20,7 @@ from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_bes
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.rollback import ForkSource, rollback_report
 from decodiloco.protocol.state import RunState
+from decodiloco.retention.states import find_best
 from streams.json_text import to_json
 
 SHOWN_PROBLEMS = ("low_merged_share", "clipping", "scripts_differ")
@@ -34,7 +35,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     learners = report["learners"]
     outages = [outage for outage in progress.outages if outage.seconds is not None]
     matches = progress.view.finished_digests().values()
-    best = min(progress.view.comparable_evaluations(), key=lambda each: each.loss, default=None)
+    best, best_kept = find_best(progress.view.comparable_evaluations(), progress.kept.has)
     kills = [each for each in progress.injected_faults if each.hardship == "kill"]
     source = ForkSource(quote(folder), progress.kept.ranges())
     return {
@@ -53,6 +54,8 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "loss_last": report["loss_last"],
         "loss_best": best.loss if best else None,
         "loss_best_step": best.step if best else None,
+        "best_kept": {"step": best_kept.step, "loss": best_kept.loss} if best_kept else None,
+        "states": source.kept,
         **({"evaluates_reward": True} if state.config.evaluates_reward else {}),
         "longest_merge_gap_seconds": round(progress.merge_gap_seconds, 3),
         "learner_steps": {learner["learner"]: learner["step"] for learner in learners},
@@ -145,7 +148,8 @@ def next_commands(
     """Commands that inspect the run; `programs` is their folder, if that is not on the PATH."""
     folder, decodiloco, replay = quote(summary["dir"]), f"{programs}decodiloco", f"{programs}replay"
     middle = max(1, summary["merges"] // 2)
-    if "parent" in summary:  # earlier merges are the parent's; the last one is always kept
+    # A fork's earlier merges are its parent's. The last one is always kept.
+    if "parent" in summary or not _is_kept(summary, middle):
         middle = summary["merges"]
     commands = {
         f"{decodiloco} watch {folder}": "see the run in a browser",
@@ -264,8 +268,25 @@ def _loss_lines(summary: Mapping[str, Any]) -> list[str]:
         f"validation loss of the merged model ROSE: {first:.3f} at the start, best {best:.3f} at "
         f"merge {step}, {last:.3f} at the end",
         *([] if has_cause else [guess]),
-        f"  the best model: decodiloco export {quote(summary['dir'])} --best -o best",
+        _best_model_line(summary),
     ]
+
+
+def _best_model_line(summary: Mapping[str, Any]) -> str:
+    export = f"decodiloco export {quote(summary['dir'])}"
+    if _is_kept(summary, summary["loss_best_step"]):
+        return f"  the best model: {export} --best -o best"
+    gone = "  that model was deleted to stay within the store's budget (retention.budget_mb)"
+    kept = summary.get("best_kept")  # not in older summaries
+    if kept is None:
+        return gone
+    command = f"{export} --merge {kept['step']} -o best"
+    return f"{gone}; the lowest loss of a kept one is {kept['loss']:.3f}: {command}"
+
+
+def _is_kept(summary: Mapping[str, Any], step: int) -> bool:
+    """An older summary does not tell which states are kept."""
+    return any(first <= step <= last for first, last in summary.get("states", [(step, step)]))
 
 
 def _is_clear_rise(best: float, last: float) -> bool:
@@ -282,7 +303,8 @@ def _incident_lines(summary: Mapping[str, Any]) -> list[str]:
     for incident in summary.get("incidents", ()):  # not in older summaries
         if incident["learners"]:
             lines.append(f"WARNING: {incident['text']}")
-            lines.append(f"  to undo it: {incident['command']}")
+            if _is_kept(summary, incident["fork_step"]):  # `retain --shrink` may have deleted it
+                lines.append(f"  to undo it: {incident['command']}")
     return lines
 
 

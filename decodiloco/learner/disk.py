@@ -28,15 +28,15 @@ from typing import Any, TypeVar
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
-from decodiloco.health.budget import is_on_disk_of_store
 from decodiloco.process.host import REAL_HOST, Host
+from decodiloco.retention.budget import is_on_disk_of_store
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.blobs import BlobStore, JoinedParts, LazyPart, LazyParts, Part, sizes_of
 from decodiloco.store.formats.header import CHUNK_BYTES, render_header
 from decodiloco.store.formats.tensors import RangeReader, open_tensors
 from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.sweep import StagingStore
+from decodiloco.store.run.uploads import StagingStore
 from streams.errors import Failure, TransientError
 from streams.manifest import Manifest
 

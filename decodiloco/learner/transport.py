@@ -23,7 +23,7 @@ from decodiloco.learner.machine.state import LearnerState
 from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.change_notifier import ChangeNotifier
-from decodiloco.store.run.sweep import UploadCleaner
+from decodiloco.store.run.uploads import UploadCleaner
 from streams.errors import PermissionDenied, TransientError
 from streams.event_parts import Moments
 from streams.events import LearnerLeft, LearnerMessage, RoundOpened, learner_of

@@ -23,6 +23,7 @@ from decodiloco.store.keys import (
     VersionManifests,
     global_key,
     manifests_of,
+    report_key,
     state_blobs,
     stored_names,
     version_blobs,
@@ -64,6 +65,13 @@ class VersionName:
         """Key and manifest of the weights, and of momentum and residual if it has them."""
         manifests = self.parameters, self.momentum, self.residual
         return state_blobs(self.run, self.fragment, self.version, manifests)
+
+    @property
+    def whole_blobs(self) -> tuple[tuple[str, Manifest], ...]:
+        """All that the next merge reads of this version: its report, and then `state_blobs`."""
+        if self.report is None:
+            return self.state_blobs
+        return (report_key(self.run, self.round, self.report), self.report), *self.state_blobs
 
     def after(self, round_number: int, made: VersionManifests) -> VersionName:
         """The next version, which the merge of this round made."""

@@ -10,7 +10,7 @@ created with.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
 from decodiloco.errors import BlobCorrupt, BlobMissing
@@ -30,9 +30,10 @@ from decodiloco.merge.version_cache import HeldBlobs, HeldVersion
 from decodiloco.merge.versions import VersionReader, read_through
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.local import LocalStore, StagedFile
-from decodiloco.store.blobs import BlobReader, BlobStore, LazyParts, put_all
+from decodiloco.store.blobs import BlobReader, BlobStore, LazyParts, Part, put_all, read_small
 from decodiloco.store.byte_buffer import ByteBuffer, allocate_buffer
 from decodiloco.store.keys import prefixes_of
+from streams.manifest import SMALL_CODEC, Manifest
 from streams.times import doubling_pauses
 
 # If the store is a folder, a larger blob is built right there, which saves memory and a copy.
@@ -111,14 +112,33 @@ def store_version(version: VersionName, versions: VersionReader) -> None:
             versions.store.put(key, held[key])
 
 
-def repair_version(version: VersionName, versions: VersionReader) -> None:
-    """Reads a stored version back, and stores again each blob that is missing or damaged."""
+def repair_version(version: VersionName, versions: VersionReader) -> list[str]:
+    """Reads a version back, and stores each blob that is missing or damaged. Returns their keys.
+
+    The weights come first: patches may still give them when the rest is lost.
+    """
     store = versions.store
-    for key, manifest in version.state_blobs:
-        try:
+    weights_key, _ = version.weights_blob
+    damaged = [key for key, manifest in version.whole_blobs if not is_intact(store, key, manifest)]
+    rebuilt: dict[str, Sequence[Part]] = {}
+    if weights_key in damaged and rules_of(version.rules).rebuilds_versions:
+        rebuilt |= versions.weights(version).parts
+    for key in sorted(damaged, key=lambda key: key != weights_key):
+        if key not in rebuilt:
+            rebuilt |= versions.recomputed(version).parts
+        if store.size(key) is not None:  # a put does not replace a blob
+            store.delete(key)
+        store.put(key, rebuilt[key])
+    return damaged
+
+
+def is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
+    """Whether all bytes of a report or of tensors are stored, with their digests."""
+    try:
+        if manifest.codec == SMALL_CODEC:
+            read_small(store, key, manifest)
+        else:
             read_through(store, [(key, manifest)])
-        except (BlobMissing, BlobCorrupt):
-            parts = versions.whole(version).parts.get(key)
-            if parts is not None:  # or else the second read has found it intact
-                store.delete(key)  # a put does not replace a blob
-                store.put(key, parts)
+    except (BlobMissing, BlobCorrupt):
+        return False
+    return True

@@ -92,6 +92,18 @@ class VersionReader:
         with self._lock_of(version.fragment):
             return self._recompute(version)
 
+    def recomputed(self, version: VersionName) -> HeldBlobs:
+        """Like `whole`, but it trusts nothing that the store has of this version itself."""
+        with self._lock_of(version.fragment):
+            order = self.recipe(version).order
+            blobs = self._merge_again(order, self._recompute(order.base), version, version)
+            self._keep_unless_older(HeldVersion(version, blobs))
+            return blobs
+
+    def recipe(self, version: VersionName) -> Recipe:
+        """What made this version from the previous one."""
+        return self._recipe_of(version, version)
+
     def warm(self, version: VersionName) -> None:
         """Rebuilds the version for a later merge, unless merges have passed it meanwhile."""
         with self._lock_of(version.fragment):

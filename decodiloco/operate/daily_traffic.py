@@ -6,7 +6,7 @@ import math
 
 from decodiloco.config.times import ARCHIVE_AGE_SECONDS
 from decodiloco.health.growth import DAY
-from decodiloco.health.store_size import (
+from decodiloco.retention.store_size import (
     DELTA_BYTES_PER_CHECKPOINT_BYTE,
     StoreSize,
     checkpoint_bytes,

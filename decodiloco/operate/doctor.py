@@ -23,7 +23,6 @@ from decodiloco.connect.backends import disk_folder
 from decodiloco.errors import StoreDenied
 from decodiloco.fragments.layout import Dtype
 from decodiloco.gateway.quota import bytes_in
-from decodiloco.health.budget import StoreBudget, folder_of, free_bytes
 from decodiloco.health.problems import explained, format_size
 from decodiloco.learner.tensors.share import encoding_threads
 from decodiloco.merge.outer_steps.registry import check_outer
@@ -42,6 +41,7 @@ from decodiloco.operate.run_outline import RunOutline, estimate_outline, read_ou
 from decodiloco.operate.sizing import Hosts, measure_costs, sizing_lines, sizing_of
 from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.bandwidth import NetworkLoad, TrafficSettings, fit_connection, versions_min
+from decodiloco.retention.budget import StoreBudget, folder_of, free_bytes
 from streams.errors import Failure
 from streams.json_text import to_json
 

@@ -30,9 +30,7 @@ from decodiloco.config.resolving import flatten, with_values
 from decodiloco.connect.backends import disk_folder
 from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.health.budget import StoreBudget, unchangeable
 from decodiloco.health.problems import format_size, format_some
-from decodiloco.health.store_size import MB
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.launch.folder import (
     COMMAND_FILE,
@@ -48,6 +46,7 @@ from decodiloco.launch.folder import (
 from decodiloco.learner.disk import checked_parts, disk_name
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
 from decodiloco.merge.versions import VersionReader, rebuilding_threads
+from decodiloco.operate.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.operate.set_settings import (
     ChangedValues,
     asked_values,
@@ -55,7 +54,6 @@ from decodiloco.operate.set_settings import (
     changed_values,
     with_budget_values,
 )
-from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RULES_VERSION, RunState
 from decodiloco.protocol.steering import (
     BUDGET,
@@ -69,12 +67,15 @@ from decodiloco.protocol.steering import (
     with_implied_values,
 )
 from decodiloco.protocol.tape_recipes import TapeRecipes
+from decodiloco.retention.budget import StoreBudget, unchangeable
+from decodiloco.retention.lost_states import describe_lost_states
+from decodiloco.retention.states import KeptStates
+from decodiloco.retention.store_size import MB
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobReader, BlobStore, LazyParts
 from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.keys import checkpoint_key, opening_key, prefixes_of
-from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.named_blobs import initial_blobs
 from decodiloco.store.run.opening import (
@@ -84,7 +85,6 @@ from decodiloco.store.run.opening import (
     ParentLearner,
     encode_opening,
 )
-from decodiloco.store.run.retention import KeptStates
 from decodiloco.training.text.corpus import check_data_exists
 from streams.envelope import Envelope
 from streams.errors import UsageError

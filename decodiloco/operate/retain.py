@@ -1,42 +1,53 @@
 """`decodiloco retain`: shows what a run keeps, pins states, and changes how many merges are kept.
 
 This command deletes nothing itself. It sends a message to an inbox; the leading syncer then raises
-the horizon and deletes the blobs.
+the horizon and deletes the blobs. A finished run has no syncer, so its pins go right to the tape.
 """
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import accumulate
+from pathlib import Path
 from typing import TypedDict
 
+from decodiloco.config.changes import as_text
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
-from decodiloco.health.budget import StoreBudget
-from decodiloco.health.store_size import MB
+from decodiloco.launch.replay_tools import ReplayTools
+from decodiloco.operate.last_writer import LastWriter, finished_config, last_writer
 from decodiloco.operate.set_settings import change_settings, with_budget_values
-from decodiloco.protocol.horizon import HISTORY_MB, horizon_position
+from decodiloco.protocol.horizon import FILE_BYTES, HISTORY_MB, horizon_position
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
-from decodiloco.protocol.steering import BUDGET, KEEP_MERGES, STATES_MB, with_implied_values
-from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.inventory import FILE_BYTES, Inventory, StoredBlob
-from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.retention import (
-    KeptStates,
-    OlderStates,
-    PositionedBlobEvent,
-    RetainedVersions,
-    describe_ranges,
-    has_deletable_blobs,
-    positions_kept,
+from decodiloco.protocol.steering import (
+    BUDGET,
+    KEEP_MERGES,
+    PINS,
+    STATES_MB,
+    check_final_change,
+    with_implied_values,
 )
-from decodiloco.syncer.retention_jobs import with_older_states
+from decodiloco.retention.budget import StoreBudget
+from decodiloco.retention.inventory import Inventory, StoredBlob
+from decodiloco.retention.jobs import RetentionJobs
+from decodiloco.retention.plan import (
+    older_states_bytes_max,
+    plan_horizon,
+    wanted_retention,
+    whole_state_bytes,
+)
+from decodiloco.retention.states import describe_ranges
+from decodiloco.retention.store_size import MB
+from decodiloco.rules_versions import rules_of
+from decodiloco.store.run.opening import Opening
 from streams.envelope import Envelope
 from streams.errors import TransientError, UsageError
-from streams.events import HorizonRaised, RetentionAsked
+from streams.event_parts import ChangedSetting
+from streams.events import RetentionAsked, SettingsChanged
 
 
 class BestMerge(TypedDict):
@@ -104,8 +115,8 @@ class RetentionPlan:
                 f"{_format_size(self.bytes_max)}"
             )
         if self.finished:
-            yield "the run is finished: it deletes nothing more, so these states need no pin"
-        elif self.pinned:
+            yield "the run is finished; only --shrink deletes more, and it keeps the pinned states"
+        if self.pinned:
             yield self.pinned
 
     def lines(self) -> Iterator[str]:
@@ -137,34 +148,24 @@ class RetentionPlan:
 
 @dataclass(slots=True)
 class StoredRun:
-    """The current state of a run, the events whose blobs are retained, and its whole states."""
+    """The current state of a run, and what its store has."""
 
     state: RunState
-    events: list[PositionedBlobEvent]
-    kept: KeptStates
     inventory: Inventory
 
     @staticmethod
     def of(opening: Opening, envelopes: Iterable[Envelope] = ()) -> StoredRun:
-        inventory = Inventory(opening.run.name, opening.run.retention.checkpoints_kept)
-        run = StoredRun(initial_state(opening), [], KeptStates(opening.step), inventory)
+        checkpoints_kept = opening.run.retention.checkpoints_kept
+        inventory = Inventory(opening.run.name, checkpoints_kept, opening.step)
+        run = StoredRun(initial_state(opening), inventory)
         for envelope in envelopes:
             run.add(envelope)
         return run
 
     def add(self, envelope: Envelope) -> None:
         """Takes the next record of the tape."""
-        event = envelope.event
         self.state = fold(self.state, envelope)
-        self.kept.add(envelope)
         self.inventory.add(envelope)
-        if has_deletable_blobs(event):
-            self.events.append(PositionedBlobEvent(envelope.position, event))
-        elif isinstance(event, HorizonRaised):
-            kept = frozenset(event.kept)
-            self.events = [
-                x for x in self.events if x.position > event.position or x.position in kept
-            ]
 
 
 async def retain(
@@ -214,7 +215,7 @@ def retain_stopped(
     budget_mb: int | None = None,
 ) -> RetentionPlan:
     """Like `retain`, for the recorded tape of a run without a server. It changes nothing."""
-    pins_after(run, pin, unpin)
+    _refuse_pins_while_ending(run, pins_after(run, pin, unpin))
     plan, _ = propose(run, keep_merges, budget_mb, apply)
     if run.state.closing is None and (apply or pin or unpin):
         raise TransientError(
@@ -222,6 +223,41 @@ def retain_stopped(
             "it with `decodiloco up`, then repeat this command"
         )
     return plan
+
+
+def pin_finished_folder(
+    folder: Path, pin: Collection[int], unpin: Collection[int], replay: ReplayTools
+) -> str:
+    """Records a change of pins, and confirms it. Empty unless `up` has finished this run."""
+    config = finished_config(folder) if pin or unpin else None
+    if config is None:
+        return ""
+
+    async def record() -> str:
+        async with last_writer(folder, config, replay) as writer:
+            return await pin_finished(writer, pin, unpin)
+
+    return asyncio.run(record())
+
+
+async def pin_finished(writer: LastWriter, pin: Collection[int], unpin: Collection[int]) -> str:
+    """Like `pin_finished_folder`, for a run whose tape is open."""
+    state = writer.state
+    inventory = await RetentionJobs(writer.backends).inventory_at(state)
+    pins = pins_after(StoredRun(state, inventory), pin, unpin)
+    if set(pins) == set(state.config.retention.pins):
+        return "already pinned"
+    change = SettingsChanged(
+        speaker=SENDER,
+        round=state.next_round,
+        values=(ChangedSetting(key=PINS, value=as_text(pins)),),
+        reason="decodiloco retain",
+        life=random_incarnation(),
+        said=1,
+    )
+    check_final_change(state, change)
+    await writer.append(change)
+    return f"pins recorded on the tape at position {writer.state.position}"
 
 
 def propose(
@@ -249,33 +285,32 @@ def propose(
 
 def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
     """Count what is retained, and what `keep_merges` would delete; None proposes no change."""
-    state, best = run.state, run.state.retention.best
-    at = state.position
-    older = OlderStates(run.events, at, state.opening.versions, run.inventory.bytes_to_keep)
-    deletable = _deletable(run, older, keep_merges) if keep_merges else []
+    state = run.state
+    deletable = _deletable(run, keep_merges) if keep_merges else []
     retained = run.inventory.blobs_outside(())
     keep = state.keep_merges if keep_merges is None else keep_merges
     retention = state.config.retention.model_copy(update={"keep_merges": keep})
     budget = StoreBudget.of(state.config, state.layout, len(state.learners), state.rules)
     if budget.rebuilds:
-        older.state_bytes = round(budget.older_state_bytes(retention))
-    keeps_states = rules_of(state.rules).can_be_steered
+        state_bytes = round(budget.older_state_bytes(retention))
+    else:
+        state_bytes = whole_state_bytes(run.inventory)
     return RetentionPlan(
         run=state.run,
         keep_merges_before=state.keep_merges,
         keep_merges=keep,
         horizon=horizon_position(state),
-        position=at,
+        position=state.position,
         step=state.step,
         blobs=len(retained),
         bytes=sum(each.bytes for each in retained),
         going_blobs=len(deletable),
         going_bytes=sum(each.bytes for each in deletable),
-        states=run.kept.ranges(),
+        states=run.inventory.states.ranges(),
         pins=sorted(state.config.retention.pins),
-        best=BestMerge(step=best[0], loss=best[1], kept=run.kept.has(best[0])) if best else None,
-        state_bytes=older.state_bytes,
-        states_bytes_max=older.room_bytes(state.config.retention) if keeps_states else 0,
+        best=_best_merge(run.inventory),
+        state_bytes=state_bytes,
+        states_bytes_max=older_states_bytes_max(wanted_retention(state), state_bytes),
         finished=state.closing is not None,
         bytes_max=round(budget.peak_bytes(retention)) if keep else None,
         history_bytes_max_before=MB * retention.history_mb,
@@ -283,12 +318,20 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
     )
 
 
-def _deletable(run: StoredRun, older: OlderStates, keep_merges: int) -> list[StoredBlob]:
+def _best_merge(inventory: Inventory) -> BestMerge | None:
+    best = inventory.best()
+    if best.overall is None:
+        return None
+    return BestMerge(step=best.overall.step, loss=best.overall.loss, kept=best.kept == best.overall)
+
+
+def _deletable(run: StoredRun, keep_merges: int) -> list[StoredBlob]:
     """The blobs that a horizon at the end would release; under a budget, the oldest beyond it."""
     state = run.state
-    needs = RetainedVersions(frozenset(state.offers), state.versions, state.versions)
-    needed = positions_kept(run.events, state.position, needs)
-    kept = with_older_states(needed, state, older, state.step + keep_merges)
+    retention = wanted_retention(state)
+    fragments = len(state.fragments)
+    step = state.step + keep_merges  # when that horizon would be raised
+    kept = plan_horizon(run.inventory, state.position, state.offers, retention, fragments, step)
     blobs = run.inventory.blobs_outside(kept)
     if not state.config.retention.history_mb:
         return blobs
@@ -305,12 +348,10 @@ def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> 
     if unknown := set(unpin) - before:
         raise UsageError(f"merge {min(unknown)} is not pinned; pins: {_format_pins(before)}")
     for step in pin:
-        if not run.kept.has(step) and (step <= state.step or state.closed is not None):
+        if not run.inventory.states.has(step) and (step <= state.step or state.closed is not None):
             raise _not_kept(run, step)
     after = sorted(before.union(pin).difference(unpin))
-    if state.closing is not None or not pin:
-        return after
-    if not rules_of(state.rules).can_be_steered:
+    if pin and not rules_of(state.rules).can_be_steered:
         raise UsageError(
             f"run {state.run} was created by an older release and has no pins. Export the merge, "
             "fork the run, or stop deleting with --keep-merges 0 --apply"
@@ -327,24 +368,35 @@ async def _change_pins(
 ) -> tuple[StoredRun, str]:
     """The run after the change, and a confirmation."""
     pins = pins_after(run, pin, unpin)
-    if run.state.closing is not None:
-        return run, "the pins were not changed"
+    _refuse_pins_while_ending(run, pins)
     if set(pins) == set(run.state.config.retention.pins):
         return run, "already pinned"
-    report = await change_settings(address, [f"retention.pins={pins}"], "decodiloco retain")
+    report = await change_settings(address, [f"{PINS}={pins}"], "decodiloco retain")
     run = await _read_run(connection)
     # A horizon may have been recorded between the check and the pin.
-    if gone := [step for step in pin if step <= run.state.step and not run.kept.has(step)]:
+    states = run.inventory.states
+    if gone := [step for step in pin if step <= run.state.step and not states.has(step)]:
         pins = [step for step in run.state.config.retention.pins if step not in gone]
-        await change_settings(address, [f"retention.pins={pins}"], "the pinned state is deleted")
+        await change_settings(address, [f"{PINS}={pins}"], "the pinned state is deleted")
         raise _not_kept(run, gone[0])
     return run, f"pins recorded on the tape at position {report.position}"
+
+
+def _refuse_pins_while_ending(run: StoredRun, pins: Collection[int]) -> None:
+    """No syncer records a change once the run closes; only the folder of a finished one can."""
+    state = run.state
+    if state.closing is not None and set(pins) != set(state.config.retention.pins):
+        raise UsageError(
+            f"run {state.run} is {'closed' if state.closed else 'closing'}, and gives up no "
+            "further state by itself. To pin one before --shrink, give the run's folder once `up` "
+            "has finished it"
+        )
 
 
 def _not_kept(run: StoredRun, step: int) -> UsageError:
     return UsageError(
         f"run {run.state.run} does not have the state at merge {step}, so it cannot be pinned. "
-        f"Kept states: {run.kept.describe()}"
+        f"Kept states: {run.inventory.states.describe()}"
     )
 
 

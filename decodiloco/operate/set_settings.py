@@ -21,7 +21,6 @@ from decodiloco.config.resolving import OUTER_KEYS, flatten, with_values
 from decodiloco.config.table import setting_name
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, connect_run, read_events
-from decodiloco.health.budget import StoreBudget, unchangeable
 from decodiloco.merge.outer_steps.registry import with_chosen_outer
 from decodiloco.protocol.horizon import HISTORY_MB
 from decodiloco.protocol.machine import fold, initial_state
@@ -38,6 +37,7 @@ from decodiloco.protocol.steering import (
     check_forkable,
     with_implied_values,
 )
+from decodiloco.retention.budget import StoreBudget, unchangeable
 from decodiloco.rules_versions import rules_of
 from streams.errors import UsageError
 from streams.event_parts import ChangedSetting

@@ -1,77 +1,62 @@
-"""`decodiloco retain --shrink`: deletes what a finished run needs for neither `export` nor `fork`.
+"""`decodiloco retain --shrink`: keeps only the final, best and pinned states of a finished run.
 
-No syncer serves a finished run, so this takes over as the tape's last writer and does what a leader
-does: it stores a snapshot, raises the horizon to it, and sweeps. So every reader of the tape knows
-what is gone. If it is interrupted, the same command continues.
+It does what a leader does, by the same jobs: it stores a snapshot, raises the horizon to it, and
+sweeps. If it is interrupted, the same command continues.
 """
 
 from __future__ import annotations
 
 import asyncio
-import time
-from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from decodiloco.config import Config
-from decodiloco.connect.backends import Backends, open_backends
-from decodiloco.connect.tape_check import check_tape
+from decodiloco.config import Config, RetentionConfig
+from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.health.problems import format_size
 from decodiloco.launch.config import folder_store
-from decodiloco.launch.folder import existing_config, folder_bytes, lock_folder
-from decodiloco.launch.logs import append_entry
+from decodiloco.launch.folder import existing_summary, folder_bytes, write_summary
 from decodiloco.launch.replay_tools import ReplayTools
-from decodiloco.launch.servers import running_nats
-from decodiloco.launch.tape_copies import TapeCopies
-from decodiloco.merge.self_test import self_test
 from decodiloco.merge.storing import store_version
 from decodiloco.merge.versions import VersionReader
-from decodiloco.process.logs import diverted_logging, get_logger
-from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
-from decodiloco.protocol.machine import fold
-from decodiloco.protocol.rounds import version_made_by
+from decodiloco.operate.last_writer import WRITER, LastWriter, finished_config, last_writer
+from decodiloco.process.logs import get_logger
 from decodiloco.protocol.snapshot import encode_state
-from decodiloco.protocol.state import Horizon, RunState
 from decodiloco.protocol.stored_versions import version_stored
+from decodiloco.retention.inventory import Inventory, Release
+from decodiloco.retention.jobs import RetentionJobs
+from decodiloco.retention.plan import merges_of_state, plan_horizon
+from decodiloco.retention.states import describe_ranges
 from decodiloco.store.blobs import put_small
-from decodiloco.store.keys import manifests_of, snapshot_key
-from decodiloco.store.run.retention import OlderStates, RetainedVersions, positions_kept
-from decodiloco.store.run.sweep import read_blob_events
-from decodiloco.syncer.follower import catch_up
-from decodiloco.syncer.retention_jobs import RetentionJobs
-from decodiloco.syncer.service import fingerprint
-from decodiloco.syncer.stored_states import read_snapshot
+from decodiloco.store.keys import snapshot_key
 from streams.address import strip_credentials
-from streams.errors import Failure, TransientError, UsageError
-from streams.events import (
-    Event,
-    FragmentMerged,
-    HorizonRaised,
-    SnapshotStored,
-    StoreSwept,
-    SyncerTookOver,
-)
-from streams.tape import Appended, append_confirmed
-
-WRITER = "shrink"
+from streams.errors import Failure, UsageError
+from streams.events import SnapshotStored, StoreSwept
 
 
 class Shrunk(NamedTuple):
-    """The fields are `--json` keys."""
+    """The fields are `--json` keys. `repaired` are the blobs that were missing or damaged."""
 
     dir: str
     folder_bytes_before: int
     folder_bytes: int
+    states: list[tuple[int, int]]
+    repaired: list[str]
 
     def __str__(self) -> str:
-        before, after = map(format_size, (self.folder_bytes_before, self.folder_bytes))
-        return f"{self.dir} took {before} and now takes {after}; export and fork still work"
+        before = format_size(self.folder_bytes_before)
+        lines = [f"stored {key} anew, since a blob was missing or damaged" for key in self.repaired]
+        lines.append(f"{self.dir} took {before} and now takes {format_size(self.folder_bytes)}")
+        lines.append(f"states to fork or export, by merge: {describe_ranges(self.states)}")
+        return "\n".join(lines)
 
 
 def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
-    """Raises UsageError unless it is the folder of a finished run that may delete."""
-    config = existing_config(folder) if (folder / "summary.json").is_file() else None
+    """Raises UsageError unless it is the folder of a finished run that may delete.
+
+    Raises BlobMissing, and deletes nothing, if a state that would stay cannot be rebuilt.
+    """
+    config = finished_config(folder)
     if config is None:
         raise UsageError(
             f"{folder} is not the folder of a run that `up` has finished; a live run keeps less "
@@ -82,103 +67,119 @@ def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
             f"the run in {folder} has its store at {strip_credentials(config.here.store)}, and "
             "only a store in the run's own folder is shrunk"
         )
-    with lock_folder(folder), diverted_logging(partial(append_entry, folder / "logs/up.log")):
-        before = folder_bytes(folder)
-        asyncio.run(_shrink(folder, config, replay))
-        return Shrunk(str(folder), before, folder_bytes(folder))
+    return asyncio.run(_shrink_folder(folder, config, replay))
 
 
-async def _shrink(folder: Path, config: Config, replay: ReplayTools) -> None:
-    note = get_logger(WRITER).info
-    async with AsyncExitStack() as stack:
-        served, _ = await stack.enter_async_context(running_nats(folder, config, None, note))
-        backends = await stack.enter_async_context(await open_backends(served, WRITER))
-        await check_tape(backends, may_read_archive=True)
-        writer = _LastWriter(backends, await catch_up(backends))
-        if not writer.state.keep_merges:
-            raise UsageError(f"run {served.run.name} keeps everything, by keep_merges = 0")
+async def _shrink_folder(folder: Path, config: Config, replay: ReplayTools) -> Shrunk:
+    summary = existing_summary(folder) or {}
+    bytes_before = folder_bytes(folder)
+    async with last_writer(folder, config, replay) as writer:
+        shrinking = Shrinking(writer)
         try:
-            await writer.raise_horizon_to_end()
-        finally:
-            await TapeCopies(backends, folder, replay, note).finish(must_be_whole=True)
+            await shrinking.run()
+        finally:  # `up` prints the summary again, with commands for the states in it
+            states = (await shrinking.inventory()).states.ranges()
+            write_summary(folder, summary | {"states": states})
+    return Shrunk(str(folder), bytes_before, folder_bytes(folder), states, shrinking.repaired)
 
 
-class _LastWriter:
-    def __init__(self, backends: Backends, state: RunState) -> None:
-        assert state.closed is not None, "a run with a summary is closed"
-        self.state = state
-        self._backends = backends
-        self._jobs = RetentionJobs(backends)
-        self._writer = TapeWriter(WRITER, state.fence + 1)
+class Shrinking:
+    """Raises the horizon of a closed run to the end of its tape."""
 
-    async def raise_horizon_to_end(self) -> None:
-        await self._append(
-            SyncerTookOver(
-                syncer=WRITER,
-                fence=self._writer.fence,
-                rules=self.state.rules,
-                self_test=self_test(),
-                fingerprint=fingerprint(),
-            )
-        )
-        await self._store_kept_versions()
-        await self._finish_pending()  # the state has room for only so many next horizons
-        state = self.state
-        key = partial(snapshot_key, state.run, state.position)
-        manifest = put_small(self._backends.store, key, encode_state(state))
-        await self._append(SnapshotStored(position=state.position, manifest=manifest))
-        await self._finish_pending()
+    def __init__(self, writer: LastWriter) -> None:
+        self._writer = writer
+        self._store = writer.backends.store
+        self._jobs = RetentionJobs(writer.backends)
+        self.repaired = self._jobs.deleter.read_back.repaired
 
-    async def _finish_pending(self) -> None:
-        """Sweeps the last horizon if that was interrupted, then raises and sweeps the next one."""
-        if (horizon := self.state.retention.horizon) and not horizon.swept:
-            await self._sweep(horizon)
-        if snapshot := self.state.retention.next:
-            store, opening = self._backends.store, self.state.opening
-            then = read_snapshot(store, opening, snapshot.position, snapshot.manifest)
-            kept = await self._kept_below(then)
-            await self._append(
-                HorizonRaised(position=snapshot.position, snapshot=snapshot.manifest, kept=kept)
-            )
-            await self._finish_pending()
+    async def run(self) -> None:
+        if not self._writer.state.keep_merges:
+            raise UsageError(f"run {self._writer.state.run} keeps everything, by keep_merges = 0")
+        promised = await self._promised_steps()
+        retention = self._writer.state.config.retention
+        retention = retention.model_copy(update={"states_mb": 0, "pins": tuple(promised)})
+        kept = await self._kept_at_end(retention)
+        await self._read_back(promised, kept)
+        await self._store_kept_versions(kept)
+        await self._pass_snapshots(retention)  # the state has room for only so many
+        await self._store_snapshot()
+        await self._pass_snapshots(retention)
 
-    async def _store_kept_versions(self) -> None:
+    async def inventory(self) -> Inventory:
+        return await self._jobs.inventory_at(self._writer.state)
+
+    async def _promised_steps(self) -> list[int]:
+        """The final, the best and the pinned merges, as far as their states are still kept."""
+        state = self._writer.state
+        inventory = await self.inventory()
+        best = inventory.best().kept
+        steps = [state.step, *([best.step] if best else []), *state.config.retention.pins]
+        return [step for step in dict.fromkeys(steps) if inventory.states.has(step)]
+
+    async def _kept_at_end(self, retention: RetentionConfig) -> tuple[int, ...]:
+        state = self._writer.state
+        inventory = await self.inventory()
+        fragments = len(state.fragments)
+        return plan_horizon(inventory, state.position, (), retention, fragments, state.step)
+
+    async def _read_back(self, steps: list[int], kept: tuple[int, ...]) -> None:
+        """Checks these states in full before the tape gives up any other."""
+        state = self._writer.state
+        inventory = await self.inventory()
+        # An interrupted sweep may have left some of what it released.
+        keys = [*inventory.released().keys, *inventory.release_by(state.position, kept).keys]
+        for step in steps:
+            release = Release(keys, merges_of_state(inventory, step))
+            deletion = await self._jobs.deletion_of(state, release)
+            try:
+                await self._jobs.deleter.secure(state, deletion, may_lose_older=False)
+            except (BlobMissing, BlobCorrupt) as error:
+                is_pinned = step in state.config.retention.pins
+                other_way = f"--unpin {step}" if is_pinned else "export the models that you need"
+                raise BlobMissing(
+                    f"nothing was deleted, since the state at merge {step} is damaged: {error}. "
+                    f"Copy the blob back, or {other_way}"
+                ) from None
+
+    async def _store_kept_versions(self, kept: tuple[int, ...]) -> None:
         """Stores a kept version whole where the blobs that would rebuild it take more."""
-        kept = await self._kept_below(self.state)
-        versions = VersionReader(self._backends.store)
+        versions = VersionReader(self._store)
         earlier: list[int] = []
-        for position, event in await read_blob_events(self._backends.tape, kept, 0, 0):
-            if not isinstance(event, FragmentMerged) or event.stored == "whole":
+        for position in kept:
+            inventory = await self.inventory()
+            merge = inventory.merges.get(position)
+            if merge is None:
                 continue
-            bytes_to_keep = (await self._jobs.inventory_at(self.state)).bytes_to_keep
-            added_bytes = bytes_to_keep([*earlier, position]) - bytes_to_keep(earlier)
+            bytes_before = inventory.bytes_to_keep(earlier)
             earlier.append(position)
-            version = version_made_by(event)
-            if added_bytes > sum(each.bytes for each in manifests_of(event) if each):
-                name = self.state.version_name(event.fragment, version)
-                try:
-                    await asyncio.to_thread(store_version, name, versions)
-                except Failure as error:  # as on a full disk; it only saves further space
-                    get_logger(WRITER).warning(f"keeping the deltas of {name}", error=str(error))
-                    continue
-                await self._append(version_stored(self.state, event.fragment, version))
+            added_bytes = inventory.bytes_to_keep(earlier) - bytes_before
+            if merge.stored_at or added_bytes <= merge.version_bytes:
+                continue
+            version = await self._jobs.version_at(position)
+            name = self._writer.state.version_name(merge.fragment, version)
+            try:
+                await asyncio.to_thread(store_version, name, versions)
+            except Failure as error:  # as on a full disk; it only saves further space
+                get_logger(WRITER).warning(f"keeping the deltas of {name}", error=str(error))
+                continue
+            await self._writer.append(version_stored(self._writer.state, merge.fragment, version))
 
-    async def _kept_below(self, then: RunState) -> tuple[int, ...]:
-        """What any horizon needs, and of the older states only the pinned ones and the best."""
-        state, at, retention = self.state, then.position, self.state.config.retention
-        events = await self._jobs.events_up_to(state, at)
-        retained = RetainedVersions(frozenset(then.offers), then.versions, state.versions)
-        best = state.retention.best[:1] if state.retention.best else ()
-        least = retention.model_copy(update={"states_mb": 0, "pins": (*retention.pins, *best)})
-        older = OlderStates(events, at, state.opening.versions)
-        return older.added_to(positions_kept(events, at, retained), least, None, state.step)
+    async def _store_snapshot(self) -> None:
+        state = self._writer.state
+        key_of = partial(snapshot_key, state.run, state.position)
+        manifest = put_small(self._store, key_of, encode_state(state))
+        await self._writer.append(SnapshotStored(position=state.position, manifest=manifest))
 
-    async def _sweep(self, horizon: Horizon) -> None:
-        blobs, size = await self._jobs.sweep(self.state)
-        await self._append(StoreSwept(position=horizon.position, blobs=blobs, bytes=size))
-
-    async def _append(self, event: Event) -> None:
-        batch = compose_batch(self.state, [EventDraft(lambda _: event)], self._writer, time.time())
-        if not isinstance(await append_confirmed(self._backends.tape, batch), Appended):
-            raise TransientError(f"run {self.state.run}: a syncer is still running; stop it first")
-        self.state = fold(self.state, batch[0])
+    async def _pass_snapshots(self, retention: RetentionConfig) -> None:
+        """Raises the horizon to each waiting snapshot in turn, and sweeps below it."""
+        while True:
+            state = self._writer.state
+            horizon = state.retention.horizon
+            if horizon is not None and not horizon.swept:
+                blobs, size_bytes = await self._jobs.sweep(state)
+                swept = StoreSwept(position=horizon.position, blobs=blobs, bytes=size_bytes)
+                await self._writer.append(swept)
+            elif state.retention.next is not None:
+                await self._writer.append(await self._jobs.raise_horizon(state, retention))
+            else:
+                return

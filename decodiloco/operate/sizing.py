@@ -24,9 +24,7 @@ from threadpoolctl import threadpool_limits
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import StoreUnreachable
 from decodiloco.fragments.layout import Layout, LayoutTensor
-from decodiloco.health.budget import StoreBudget
 from decodiloco.health.problems import explained, format_size
-from decodiloco.health.store_size import MB, learner_bytes
 from decodiloco.learner.device_link import DeviceLink, HostTensors
 from decodiloco.learner.disk import Disk
 from decodiloco.learner.tensors.anchors import Arrays, HostCopy, add_progress
@@ -45,6 +43,8 @@ from decodiloco.process.resources import usable_cores
 from decodiloco.protocol.merge_input import merge_settings
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.retention.budget import StoreBudget
+from decodiloco.retention.store_size import MB, learner_bytes
 from decodiloco.store.backends.local import DiskStore, LocalStore
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats import codec_loading

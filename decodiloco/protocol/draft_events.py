@@ -191,9 +191,9 @@ def from_snapshot(position: int, manifest: Manifest) -> EventDraft:
     return EventDraft(lambda state: event if state.closed is None else None)
 
 
-def from_horizon(command: RaiseHorizon, snapshot: Manifest, kept: tuple[int, ...]) -> EventDraft:
-    """The event for a new horizon, with the positions of the events below it that are kept."""
-    event = HorizonRaised(position=command.position, snapshot=snapshot, kept=kept)
+def from_horizon(command: RaiseHorizon, event: HorizonRaised) -> EventDraft:
+    """The event for a new horizon, unless the command has changed since it was planned."""
+    assert event.position == command.position
     return while_pending(command, EventDraft(lambda _: event))
 
 

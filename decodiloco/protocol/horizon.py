@@ -1,10 +1,10 @@
 """Event handlers for snapshots and the retention horizon.
 
 The *horizon* is the position of a snapshot below which blobs may be deleted; a *sweep* deletes
-them. The state knows positions only. The leader decides which events below the horizon are kept,
-and names them in HorizonRaised. From rules 6 on the state also counts the bytes of the *history*,
-the blobs from which old states are rebuilt. It then queues several snapshots, and the horizon rises
-in small steps, only while the history exceeds `retention.history_mb`.
+them. The state knows positions only. `decodiloco.retention` decides which events below the horizon
+are kept, and HorizonRaised names them. From rules 6 on the state also counts the bytes of the
+*history*, the blobs from which old states are rebuilt. It then queues several snapshots, and the
+horizon rises in small steps, only while the history exceeds `retention.history_mb`.
 
 A run's *rules* are the version of the protocol that it was created with.
 """
@@ -13,20 +13,34 @@ from __future__ import annotations
 
 from decodiloco.protocol.state import Horizon, RunState, SnapshotReference
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.inventory import FILE_BYTES, HistoryEvent, history_bytes_of
+from decodiloco.store.keys import manifests_of
 from streams.events import (
+    BuffersStored,
     CheckpointStored,
+    DeltaOffered,
     EvaluationReported,
+    FragmentMerged,
     HorizonRaised,
     RetentionAsked,
     SnapshotStored,
     StoreSwept,
+    VersionStored,
 )
 from streams.value import replace
 
 HISTORY_MB = "retention.history_mb"
 HISTORY_BYTES_MAX = 2**62  # a sum of false sizes must still fit into a snapshot
 LATER_HORIZONS_MAX = 16  # so one horizon deletes about a sixteenth of the history
+FILE_BYTES = 4096  # what a blob takes besides its content, so that tiny ones count too
+
+HistoryEvent = (
+    DeltaOffered
+    | FragmentMerged
+    | VersionStored
+    | CheckpointStored
+    | SnapshotStored
+    | BuffersStored
+)
 
 
 def on_snapshot_stored(state: RunState, event: SnapshotStored) -> RunState:
@@ -58,6 +72,21 @@ def count_blobs(state: RunState, event: HistoryEvent) -> RunState:
     if type(event) is CheckpointStored and state.config.retention.checkpoints_kept:
         return state
     return with_history_bytes(state, history_bytes_of(event))
+
+
+def history_bytes_of(event: HistoryEvent) -> int:
+    """The space that the deletable blobs of an event take."""
+    if type(event) is FragmentMerged:
+        is_whole = event.stored == "whole"
+        manifests = [*manifests_of(event)] if is_whole else [event.patch or event.parameters]
+    elif type(event) is VersionStored:
+        manifests = [event.parameters, event.momentum, event.residual]
+    elif type(event) is CheckpointStored:
+        manifests = [event.manifest, *event.parts]
+    else:
+        assert isinstance(event, DeltaOffered | SnapshotStored | BuffersStored)
+        manifests = [event.manifest]
+    return sum(FILE_BYTES + manifest.bytes for manifest in manifests if manifest)
 
 
 def with_history_bytes(state: RunState, added_bytes: int) -> RunState:
@@ -118,7 +147,7 @@ def with_keep_merges(state: RunState, keep_merges: int) -> RunState:
 
 
 def on_evaluation_reported(state: RunState, event: EvaluationReported) -> RunState:
-    """Notes the merge with the lowest validation loss, whose state is kept."""
+    """Notes the merge with the lowest validation loss, on whichever data."""
     if not rules_of(state.rules).can_be_steered:
         return state
     best = state.retention.best

@@ -27,10 +27,10 @@ from decodiloco.protocol import (
     steering,
     stored_versions,
 )
+from decodiloco.protocol.horizon import HistoryEvent
 from decodiloco.protocol.state import FragmentVersion, Learner, RunState
 from decodiloco.protocol.token_accounts import FragmentAccount
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.inventory import HistoryEvent
 from decodiloco.store.run.opening import Opening
 from streams.chain import check_follows
 from streams.envelope import Envelope, Source, genesis_digest

@@ -258,7 +258,8 @@ class RetentionState(Value):
     """Retention of blobs. `asked` is the operator's number of merges to keep; None: as configured.
 
     `next` is the snapshot that becomes the horizon when enough merges follow it. `best` is merge
-    and loss of the lowest validation loss so far.
+    and loss of the lowest validation loss so far, on whichever data. The best state, which is kept
+    and exported, is defined in `decodiloco.retention.states`.
     """
 
     asked: int | None = None

@@ -34,13 +34,14 @@ from streams.value import replace
 KEEP_MERGES = "retention.keep_merges"
 BUDGET = "retention.budget_mb"
 STATES_MB = "retention.states_mb"
+PINS = "retention.pins"
 CODEC_KEYS = ("codecs.delta", "codecs.fragment")
 CHANGEABLE_KEYS = (
     *SCHEDULE_KEYS,
     *("training.lr", "outer.lr", "outer.momentum", "inner_steps", "quorum", *CODEC_KEYS),
     *("adapt.codecs", "adapt.inner_steps_max", "merge.norm_clip"),
     *("gates.direction", "gates.norm_extreme", "gates.strikes"),
-    *(BUDGET, KEEP_MERGES, HISTORY_MB, STATES_MB, "retention.pins"),
+    *(BUDGET, KEEP_MERGES, HISTORY_MB, STATES_MB, PINS),
 )
 # These define the stored tensors or what the outer state means, so even a fork keeps them.
 MODEL_KEYS = (
@@ -81,6 +82,14 @@ def admitted_change(state: RunState, message: SettingsChanged) -> SettingsChange
         _check_values(state, before, values)
     changed = tuple(ChangedSetting(key=key, value=values[key]) for key in sorted(values))
     return message.model_copy(update={"round": state.next_round, "values": changed})
+
+
+def check_final_change(state: RunState, change: SettingsChanged) -> None:
+    """Raises UsageError unless a closed run can take this change: it may only set the pins."""
+    values = {setting.key: setting.value for setting in change.values}
+    if values.keys() != {PINS} or not change.said or not rules_of(state.rules).can_be_steered:
+        raise UsageError("only an operator can change a closed run, and only its pins")
+    check_pins(state.config, with_checked_values(state.config, values))
 
 
 def check_changeable(keys: Collection[str]) -> None:

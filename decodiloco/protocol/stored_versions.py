@@ -15,10 +15,9 @@ the protocol that it was created with.
 
 from __future__ import annotations
 
-from decodiloco.protocol.horizon import horizon_position, with_history_bytes
+from decodiloco.protocol.horizon import history_bytes_of, horizon_position, with_history_bytes
 from decodiloco.protocol.state import FragmentVersion, RunState, StoredVersions
 from decodiloco.rules_versions import rules_of
-from decodiloco.store.run.inventory import history_bytes_of
 from streams.events import FragmentMerged, VersionStored
 from streams.value import replace
 

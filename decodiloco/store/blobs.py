@@ -31,6 +31,8 @@ LazyPart = tuple[int, Callable[[], Part]]
 """A part's size in bytes and a function that loads it."""
 
 SMALL_BYTES_MAX = 64 * 1024 * 1024
+DELETE_BATCH_KEYS = 1000  # the most that S3 takes
+DELETIONS_AT_ONCE = 16  # of single blobs in a distant store
 
 
 class BlobReader(Protocol):
@@ -100,6 +102,14 @@ class DeletionProbe(NamedTuple):
     storage_class: str = ""
 
 
+@runtime_checkable
+class BatchDeletingStore(Protocol):
+    """A store that can delete many blobs with one request."""
+
+    def delete_batch(self, keys: Sequence[str]) -> Sequence[str]:
+        """Deletes up to DELETE_BATCH_KEYS blobs. Returns the keys that still need `delete`."""
+
+
 class CallProgress:
     """When each call of a store that is under way last moved bytes. Thread-safe."""
 
@@ -145,6 +155,29 @@ def put_all(store: BlobStore, blobs: Sequence[tuple[str, Sequence[Part]]]) -> No
     else:
         for key, parts in blobs:
             store.put(key, parts)
+
+
+def delete_all(store: BlobStore, keys: Sequence[str], check: Callable[[], None]) -> None:
+    """Deletes these blobs in few round trips. `check` is called before each request, and may raise.
+
+    Raises StoreUnreachable or StoreDenied; what was deleted by then stays deleted.
+    """
+
+    def delete(key: str) -> None:
+        check()
+        store.delete(key)
+
+    for start in range(0, len(keys), DELETE_BATCH_KEYS):
+        batch = keys[start : start + DELETE_BATCH_KEYS]
+        if isinstance(store, BatchDeletingStore):
+            check()
+            batch = store.delete_batch(batch)
+        if isinstance(store, DistantStore):
+            with ThreadPoolExecutor(DELETIONS_AT_ONCE, "delete") as pool:
+                list(pool.map(delete, batch))  # a failure cancels those that have not begun
+        else:
+            for key in batch:
+                delete(key)
 
 
 def checked_key(key: str) -> str:

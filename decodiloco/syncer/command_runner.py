@@ -1,8 +1,8 @@
 """Runs the leader's long commands as jobs, beside the loop that writes the tape.
 
 Merges, snapshots and the final digest are computed by `compute_commands` in a thread, or by a
-merger; deletions are in `retention_jobs`. Each job gives a draft of its event once its blobs are
-durable. Transient store errors are retried, and a job whose command is no longer pending is
+merger; deletions are in `decodiloco.retention`. Each job gives a draft of its event once its blobs
+are durable. Transient store errors are retried, and a job whose command is no longer pending is
 cancelled. A merge that waits for a blob blocks no other.
 
 A *draft* is an event that is decided when its turn to be appended comes. A *merger* is a process
@@ -41,9 +41,9 @@ from decodiloco.protocol.commands import (
 from decodiloco.protocol.draft_events import EventDraft
 from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.state import RunState
+from decodiloco.retention.jobs import RetentionJobs
 from decodiloco.syncer.compute_commands import ComputeCommand, execute
 from decodiloco.syncer.merger_client import MergerClient
-from decodiloco.syncer.retention_jobs import RetentionJobs
 from streams.errors import Failure, ServerUnreachable
 from streams.times import doubling_pauses
 
@@ -163,7 +163,9 @@ class CommandRunner:
         """Carries out a command once. Cases that do not return are computed in a thread."""
         match command:
             case RaiseHorizon():
-                return await self._retention.raise_horizon(state, command)
+                return draft_events.from_horizon(
+                    command, await self._retention.raise_horizon(state)
+                )
             case SweepStore():
                 return draft_events.from_sweep(command, *await self._retention.sweep(state))
             case StoreVersion():

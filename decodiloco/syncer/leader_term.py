@@ -33,8 +33,8 @@ from decodiloco.protocol.draft_events import EventDraft, TapeWriter, plan_batch
 from decodiloco.protocol.invalid_messages import InvalidMessageCounter
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.stored_versions import is_newest_stored, stored_of
-from decodiloco.store.run.sweep import UploadCleaner
-from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
+from decodiloco.retention.checkpoints import CheckpointPruner
+from decodiloco.store.run.uploads import UploadCleaner
 from decodiloco.syncer.command_runner import CommandRunner
 from decodiloco.syncer.follower import TapeFollower
 from decodiloco.syncer.merger_client import MergerClient

@@ -20,7 +20,6 @@ from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.backends import Backends, disk_folder, role_backends
 from decodiloco.connect.tape_check import TapeWatch, check_tape
-from decodiloco.health.budget import ThinningNotice
 from decodiloco.health.liveness import Liveness, TakeoverBackoff, send_heartbeats
 from decodiloco.health.relay import FINAL_EVALUATION, needs_syncer
 from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
@@ -32,6 +31,7 @@ from decodiloco.merge.version_cache import VersionCache
 from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.state import RunState
+from decodiloco.retention.budget import ThinningNotice
 from decodiloco.syncer.follower import TapeFollower, catch_up
 from decodiloco.syncer.leader_diagnosis import LeaderDiagnosis
 from decodiloco.syncer.leader_term import LeaderTerm, append_and_report

@@ -163,8 +163,8 @@ def fork(
     """
     from decodiloco.config import load_config
     from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
+    from decodiloco.operate.fork_point import NEWEST
     from decodiloco.process.progress import progress
-    from decodiloco.protocol.fork_point import NEWEST
     from decodiloco.store.run.stored_opening import read_opening
     from replay.tape.source import find_source
     from streams.events import RunOpened

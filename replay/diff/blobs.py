@@ -17,9 +17,9 @@ from decodiloco.store.formats.codecs import decode
 from decodiloco.store.formats.header import LENGTH_BYTES, TensorEntry, parse_header
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors
 from replay.diff.merges import MergePair
-from replay.state.blob_checks import READ_BYTES, SMALL_CODEC, first_difference, read_whole
+from replay.state.blob_checks import READ_BYTES, first_difference, read_whole
 from streams.events import FragmentMerged
-from streams.manifest import Manifest
+from streams.manifest import SMALL_CODEC, Manifest
 
 HEADER_BYTES_MAX = 64 * 1024 * 1024
 DIFFERENCES_MAX = 5

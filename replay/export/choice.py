@@ -18,7 +18,7 @@ import numpy as np
 
 from decodiloco.config import ModelConfig
 from decodiloco.process.progress import Notify
-from decodiloco.store.run.retention import KeptStates
+from decodiloco.retention.states import KeptStates, find_best
 from decodiloco.training.export.model import (
     GENERATION_CONFIG,
     TOKENIZER_CONFIG,
@@ -169,7 +169,7 @@ def _tokenizer() -> dict[str, object]:
 
 
 def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
-    """The first evaluation with the lowest loss on the validation text that was used last.
+    """The best evaluation, as `find_best` defines it.
 
     Raises NotReached if there is none, and BeyondHorizon if retention deleted its state.
     """
@@ -179,22 +179,19 @@ def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
             kept.add(envelope)
             if type(envelope.event) is EvaluationReported:
                 evaluations.append(envelope.event)
-    if not evaluations:
+    best, best_kept = find_best(evaluations, kept.has)
+    if best is None:
         raise NotReached(
             f"run {run} has no evaluation on its tape, so no merge is the best. Export the newest "
             f"without --best, or a kept state with --merge ({kept.describe()})"
         )
-    text = evaluations[-1].dataset_digest
-    comparable = [each for each in evaluations if each.dataset_digest == text]
-    if len(comparable) < len(evaluations):
+    if any(each.dataset_digest != best.dataset_digest for each in evaluations):
         note("the run was evaluated on several data sets; only losses on the last one are compared")
-    best, *others = sorted(comparable, key=lambda each: each.loss)
-    if kept.has(best.step):
+    if best == best_kept:
         return best
-    second = next((each for each in others if kept.has(each.step)), None)
     advice = (
-        f"The best kept one is --merge {second.step}, with loss {second.loss:.4f}"
-        if second
+        f"The best kept one is --merge {best_kept.step}, with loss {best_kept.loss:.4f}"
+        if best_kept
         else f"No evaluated state is kept; choose one with --merge ({kept.describe()})"
     )
     raise BeyondHorizon(

@@ -9,10 +9,10 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.keys import origin_of_delta
 from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.retention import KeptStates
 from replay.invariants.invariant import Invariant
 from replay.invariants.ledger import Ledger
 from replay.tape.horizon import BlobHorizon, horizon_of

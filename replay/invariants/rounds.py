@@ -165,6 +165,11 @@ class SettingsWithinLimits(Invariant):
         run, expected = ledger.config, ledger.rounds_opened + 1
         fault = f"settings change from round {event.round} on; expected {expected}"
         self.require(event.round == expected and ledger.rules >= 3, fault, position)
+        # An operator may pin a state of a closed run before shrinking it.
+        keys = [each.key for each in event.values]
+        is_last_pin = keys == ["retention.pins"] and envelope.writer == "shrink"
+        if is_last_pin and ledger.closed is not None:
+            return
         self.require(not ledger.closing_at, "settings change in a closing run", position)
         for each in () if event.said else event.values:
             if each.key == "inner_steps" and each.value.isdecimal():

@@ -123,9 +123,12 @@ class PromisedStatesCanBeRebuilt(Invariant):
     def check_store(
         self, size: Callable[[str], int | None], is_excused: Callable[[str], bool]
     ) -> None:
-        """Checks a store that is as new as the last record. Only a patch can be excused."""
+        """Checks a store that is as new as the last record.
+
+        Only a patch or a stored outer state can be excused, since the deltas replace it.
+        """
         for key, (size_bytes, user) in self._needed().items():
-            if "-patch-" in key and is_excused(key):
+            if ("-patch-" in key or "/outer/" in key) and is_excused(key):
                 continue
             fault = f"{key} is missing or incomplete, but {user} needs it"
             self.require(size(key) == size_bytes, fault, self.position)

@@ -17,8 +17,8 @@ from decodiloco.monitor.status.describe import describe
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.protocol.state import RunState
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.retention import KeptStates
 from replay.page.columns import EvaluationCurve, MergeColumns, fragments_per_row
 from replay.page.moments import Plain, plain_model, rounded
 from replay.state.checked_fold import next_state

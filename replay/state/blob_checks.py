@@ -13,12 +13,11 @@ from decodiloco.merge.outer_steps.interface import STATE_PREFIX
 from decodiloco.store.blobs import BlobStore, Part, read_small
 from decodiloco.store.formats.tensors import RAW, TensorBlob, open_tensors
 from replay.errors import BlobGone, Differs
-from streams.manifest import Manifest
+from streams.manifest import SMALL_CODEC, Manifest
 
 READ_BYTES = 8 * 1024 * 1024
 COMPARE_BYTES = 1 << 18  # fits the processor's cache
 CHUNK_ELEMENTS = 1 << 20
-SMALL_CODEC = "msgpack"
 
 
 @contextmanager

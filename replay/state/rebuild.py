@@ -28,6 +28,8 @@ from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.tape_recipes import TapeRecipes
+from decodiloco.retention.lost_states import describe_lost_states
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.blobs import BlobReader, BlobStore
 from decodiloco.store.formats.tensors import TensorBlob, open_tensors, read_tensors
 from decodiloco.store.keys import (
@@ -39,10 +41,8 @@ from decodiloco.store.keys import (
     residual_key,
     snapshot_key,
 )
-from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.opening import Opening, decode_named_opening
-from decodiloco.store.run.retention import KeptStates
 from decodiloco.syncer.stored_states import SNAPSHOTS_TRIED_MAX, UNUSABLE, read_event_snapshot
 from decodiloco.training.export.model import LazyTensor
 from replay.errors import Differs, NotReached

@@ -15,17 +15,16 @@ from decodiloco.merge.versions import VersionReader
 from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from decodiloco.protocol.state import RunState
+from decodiloco.retention.inventory import Inventory
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.formats.tensors import read_tensors
 from decodiloco.store.keys import key_of_buffers, key_of_offer, snapshot_key
-from decodiloco.store.run.inventory import Inventory
 from decodiloco.store.run.model_files import ModelFiles
 from decodiloco.store.run.named_blobs import blobs_named_by, initial_blobs
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs
 from replay.state.blob_checks import (
-    SMALL_CODEC,
     blob_errors_as_differs,
     check_tensor_header,
     check_tensors,
@@ -54,6 +53,7 @@ from streams.events import (
     SnapshotStored,
     VersionStored,
 )
+from streams.manifest import SMALL_CODEC
 
 UNREADABLE_REASONS = (MISSING, CORRUPT)
 """Deltas left out for these reasons are not read: the tape already says that they are broken."""

@@ -23,12 +23,14 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.draft_events import MeasuredWaits, TimedCommand, from_timed_command
 from decodiloco.protocol.state import RunState
+from decodiloco.protocol.steering import check_final_change
 from decodiloco.protocol.stored_versions import stored_of, version_stored
 from decodiloco.rules_versions import rules_of
 from replay.errors import Differs
 from replay.invariants import rules
 from streams.codec import encode_event
 from streams.envelope import Envelope
+from streams.errors import UsageError
 from streams.events import (
     EvaluationReported,
     Event,
@@ -211,6 +213,11 @@ def check_decision(before: RunState, envelope: Envelope) -> None:
     """Raises Differs when the syncer would not have written this event in this state."""
     event = envelope.event
     match event:
+        case SettingsChanged() if before.closed is not None:  # `retain --pin` has written it itself
+            try:
+                check_final_change(before, event)
+            except UsageError as error:
+                raise Differs(f"{event.kind} is refused: {error}", envelope.position) from None
         case (
             RoundOpened()
             | WindowClosed()

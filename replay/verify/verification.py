@@ -20,16 +20,16 @@ from shlex import quote
 from decodiloco.merge.self_test import self_test
 from decodiloco.merge.versions import VersionReader
 from decodiloco.monitor.status.describe import format_bytes
+from decodiloco.operate.fork_point import ForkPoint
 from decodiloco.process.progress import ReportProgress
-from decodiloco.protocol.fork_point import ForkPoint
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.protocol.tape_recipes import TapeRecipes
+from decodiloco.retention.lost_states import describe_lost_states
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run import stored_opening
-from decodiloco.store.run.lost_states import describe_lost_states
 from decodiloco.store.run.named_blobs import blobs_named_by
 from decodiloco.store.run.opening import Opening
 from replay.errors import BlobGone, Differs

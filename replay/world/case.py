@@ -21,7 +21,7 @@ from decodiloco.config import (
 )
 from decodiloco.config.settings import RetentionConfig
 from decodiloco.config.training import TrainingConfig
-from decodiloco.protocol.fork_point import NEWEST
+from decodiloco.operate.fork_point import NEWEST
 from decodiloco.protocol.pace import quantile
 from replay.world.bad_data import CORRUPTIONS
 from replay.world.branches import RULES_6_POINTS, points_of

@@ -9,9 +9,11 @@ only bytes, so no invariant of the tape can see it.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from greenlet import getcurrent, greenlet
 
@@ -44,6 +46,7 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     RoundOpened,
+    StoreSwept,
     SyncerTookOver,
     VersionStored,
 )
@@ -79,6 +82,7 @@ class WorldChecks:
     ) -> None:
         self.blobs = blobs
         self.damaged_keys: set[str] = set()
+        self.lost_versions: dict[str, int] = {}  # the positions of their merges, by key
         self.records: list[Envelope] = []
         self.tape = InvariantChecker(opening, blobs, self.damaged_keys.__contains__, reference)
         self.traffic = TrafficChecks(self.tape, self.records, blobs, branches, self.damaged_keys)
@@ -133,6 +137,8 @@ class WorldChecks:
         self.tape.check(envelope)
         if isinstance(event, HorizonRaised | VersionStored):  # a version may need older blobs now
             self.tape.promises.check_store(self.blobs.size, self.damaged_keys.__contains__)
+        if isinstance(event, StoreSwept):
+            self.tape.promises.check_store(self.blobs.size, partial(self._is_repairable, event))
         self.forks.on_record(self.tape.ledger)
         self.traffic.on_record(envelope)
         self._settings.on_record(envelope)
@@ -144,6 +150,10 @@ class WorldChecks:
             self.require_fault(f"learner {event.learner} is declared lost")
         if self._different_merge:
             self.tape.same_bytes.require(False, self._different_merge, self.position)
+
+    def _is_repairable(self, sweep: StoreSwept, key: str) -> bool:
+        """Whether a fault has damaged this blob, and the deltas that replace it are still kept."""
+        return key in self.damaged_keys and self.lost_versions.get(key, math.inf) > sweep.position
 
     def on_leaving(self, incarnation: int) -> None:
         self._offers.leaving.add(incarnation)

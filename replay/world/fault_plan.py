@@ -88,6 +88,7 @@ FAULT_KINDS = {
     "disk-damaged": FaultKind("files on a learner's disk are truncated or changed", 4, 1, 8),
     "disk-full": FaultKind("a learner's disk is full", 3, 3, 40),
     "patch-damaged": FaultKind("the newest patch is changed, truncated or lost in the store", 4),
+    "version-lost": FaultKind("the outer momentum of a stored version is lost in the store", 4),
     "set": FaultKind("an operator changes settings", 8),
     "set-at-takeover": FaultKind("settings change as the leader is killed", 2, 2, 10),
     "set-at-closing": FaultKind("settings change around the start of the closing pass", 1),
@@ -104,6 +105,6 @@ NEED_RULES_3 = (
     "set-at-closing",
 )
 
-NEED_RULES_6 = ("patch-damaged",)
+NEED_RULES_6 = ("patch-damaged", "version-lost")
 
 AT_THE_START = ("early-blow-up", "late-open")

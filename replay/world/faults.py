@@ -13,10 +13,11 @@ from typing import TypeVar
 import numpy as np
 
 from decodiloco.merge.versions import VersionReader
+from decodiloco.protocol.horizon import horizon_position
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RunState
 from decodiloco.store.formats.tensors import Floats, read_tensors
-from decodiloco.store.keys import patch_key
+from decodiloco.store.keys import outer_key, patch_key
 from replay.tape.file import TapeFileHeader, read_tape_file
 from replay.tape.file_writer import open_writer
 from replay.world import bad_data
@@ -152,6 +153,7 @@ class ActiveFault:
             ),
             "disk-full": lambda: self._set(choice(disks), "is_full", True, False),
             "patch-damaged": self._damage_next_patch,
+            "version-lost": self._lose_next_version,
             "set": self._change_settings,
             "set-at-takeover": self._change_at_takeover,
             "set-at-closing": self._change_at_closing,
@@ -318,6 +320,27 @@ class ActiveFault:
                 cluster.store.damage(key, self._draws["damage"])
 
         cluster.traps.append(damage)
+
+    def _lose_next_version(self) -> None:
+        """While its deltas are above every horizon that is under way, and can still repair it."""
+        cluster = self._cluster
+
+        def lose(process: Process, point: str) -> None:
+            if point != "fragment_merged folded":
+                return
+            state = cluster.checks.tape.state
+            next_horizon = state.retention.next.position if state.retention.next else 0
+            for stored in state.stored_versions:
+                version = stored.newest
+                if version and stored.newest_merged_at > max(next_horizon, horizon_position(state)):
+                    cluster.traps.remove(lose)
+                    key = outer_key(state.run, version.fragment, version.version, version.momentum)
+                    cluster.write_log("world", f"{key} is lost")
+                    cluster.checks.lost_versions[key] = stored.newest_merged_at
+                    cluster.store.lose(key)
+                    return
+
+        cluster.traps.append(lose)
 
     def _tear_recording(self) -> None:
         checks = self._cluster.checks

@@ -68,8 +68,9 @@ class WorldStore:
     def put(self, draws: Draws, key: str, blob: bytes) -> None:
         if self.is_full:
             raise StoreUnreachable(f"store {self.blobs.url}: no space left on device")
-        if key in self._damaged:
+        if key in self._damaged and blob_kind(key) != "outer":
             return
+        self._damaged.discard(key)  # only a lost version can be stored again
         random = draws["damage"]
         may_damage = self.damages and "/delta/" in key and self.blobs.size(key) is None
         if may_damage and draws["is damaged"].random() < FAULT_SHARE:
@@ -77,6 +78,11 @@ class WorldStore:
             blob = damaged_copy(blob, random.choice(self.damages), random)
         if blob:
             self.blobs.put(key, [blob])
+
+    def lose(self, key: str) -> None:
+        """Loses a blob of a stored version, until it is stored again."""
+        self._damaged.add(key)
+        self.blobs.delete(key)
 
     def damage(self, key: str, random: Random) -> None:
         """Changes, truncates or loses a blob that is stored, for good."""

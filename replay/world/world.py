@@ -31,15 +31,15 @@ from decodiloco.learner.disk import disk_name, inherited_keys
 from decodiloco.merge import kernel_loading
 from decodiloco.open_run import store_opening
 from decodiloco.operate.fork import ForkStores, fork_settings, store_fork
+from decodiloco.operate.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.process.progress import ignore_progress
-from decodiloco.protocol.fork_point import NEWEST, ForkPoint, find_fork_point
 from decodiloco.protocol.state import RULES_VERSION
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.backends.local import DiskStore
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats import codec_loading
 from decodiloco.store.keys import prefixes_of
 from decodiloco.store.run.opening import Opening, run_opened_event
-from decodiloco.store.run.retention import KeptStates
 from decodiloco.store.run.stored_opening import find_opening
 from replay.errors import InvariantBroken
 from replay.invariants.state import ReferenceFold

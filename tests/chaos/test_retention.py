@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.run.named_blobs import blobs_named_by
-from decodiloco.store.run.retention import KeptStates
 from replay.state.rebuild import read_opening
 from replay.tape.horizon import horizon_of
 from replay.tape.source import find_source

@@ -18,7 +18,7 @@ import pytest
 from decodiloco.config import load_config
 from decodiloco.errors import BlobCorrupt, BlobMissing, ConfigInvalid, StoreDenied, StoreUnreachable
 from decodiloco.store.backends.open_store import open_store
-from decodiloco.store.blobs import BackgroundParts, LazyParts
+from decodiloco.store.blobs import BackgroundParts, LazyParts, delete_all
 from streams.errors import BadName
 from tests.support.hosted_run import RUN, hosted_run
 from tests.support.s3_server import S3Server
@@ -283,6 +283,16 @@ def test_a_deleted_blob_is_gone_and_can_be_put_again(store):
         store.read("run/delta/a/f0-1", 0, 5)
     store.put("run/delta/a/f0-1", [b"bytes"])
     assert bytes(store.read("run/delta/a/f0-1", 0, 5)) == b"bytes"
+
+
+def test_many_blobs_are_deleted_at_once(store):
+    keys = [f"run/delta/a/f0-{number}" for number in range(5)]
+    for key in keys[1:]:
+        store.put(key, [b"bytes"])
+
+    delete_all(store, keys[:-1], lambda: None)
+
+    assert store.keys("run/") == keys[-1:]
 
 
 def test_concurrent_deletes_and_puts_succeed(store):

@@ -15,7 +15,7 @@ from decodiloco.process.logs import configure_logging
 from decodiloco.store.backends import s3
 from decodiloco.store.backends.s3 import S3Store
 from decodiloco.store.backends.s3_client import Credentials
-from decodiloco.store.blobs import put_small, read_small
+from decodiloco.store.blobs import delete_all, put_small, read_small
 from streams.manifest import Manifest
 from tests.contract.proxy import ReplyFault, error_reply
 from tests.contract.test_s3_policies import client_of
@@ -282,6 +282,35 @@ def test_deleting_frees_the_space_in_a_versioned_bucket(versioned):
     store.delete("run/never")
 
     assert versions() == ["run/ab"] == store.keys("run/")
+
+
+def test_a_batch_frees_the_space_in_a_versioned_bucket(versioned):
+    store, versions = versioned
+
+    delete_all(store, ["run/a", "run/never"], lambda: None)
+
+    assert versions() == ["run/ab"] == store.keys("run/")
+
+
+@pytest.mark.parametrize(("status", "requests"), [(None, 2), (501, 1 + 12), (403, 1 + 12)])
+def test_deletions_go_in_batches_where_the_server_takes_them(
+    s3_url, s3_proxy, monkeypatch, status, requests
+):
+    monkeypatch.setattr("decodiloco.store.blobs.DELETE_BATCH_KEYS", 10)
+    keys, heads = [f"run/{number}" for number in range(12)], []
+
+    def refuse(head):
+        heads.append(head)
+        return error_reply(head, status, "No") if status and head.startswith(b"POST") else None
+
+    with closing(S3Store(s3_url, s3_proxy.endpoint)) as store:
+        for key in keys:
+            store.put(key, [b"bytes"])
+        s3_proxy.refusal = refuse
+
+        delete_all(store, keys, lambda: None)
+
+        assert len(heads) == requests and store.keys("run/") == []
 
 
 def test_a_key_that_may_not_delete_versions_is_told_once(versioned, s3_proxy):

@@ -8,9 +8,10 @@ from random import Random
 import pytest
 
 from decodiloco.protocol import horizon, stored_versions
+from decodiloco.protocol.horizon import FILE_BYTES, HistoryEvent
 from decodiloco.protocol.machine import TRANSITIONS, initial_state
 from decodiloco.protocol.rounds import version_made_by
-from decodiloco.store.run.inventory import FILE_BYTES, HistoryEvent, Inventory
+from decodiloco.retention.inventory import Inventory
 from decodiloco.store.run.named_blobs import blobs_named_by
 from replay.invariants.versions import PromisedStatesCanBeRebuilt
 from streams.events import DeltaOffered, FragmentMerged, StoreSwept
@@ -75,7 +76,7 @@ class History:
     def raise_or_sweep(self):
         retention = self.state.retention
         if retention.horizon and not retention.horizon.swept:
-            self.delete(self.inventory.released_keys())
+            self.delete(self.inventory.released().keys)
             blobs, size = self.inventory.released_size()
             self.record(StoreSwept(position=retention.horizon.position, blobs=blobs, bytes=size))
         elif horizon.can_raise_horizon(self.state):
@@ -141,6 +142,6 @@ def test_every_promised_version_keeps_what_rebuilds_it(history):
 
 def test_each_stored_blob_is_either_named_or_released(history):
     list(history.play())
-    released = history.inventory.released_keys()
+    released = history.inventory.released().keys
     for key in history.store:
         assert "/report/" in key or history.inventory.names(key) != (key in released)

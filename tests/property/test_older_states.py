@@ -8,66 +8,81 @@ from random import Random
 import pytest
 
 from decodiloco.config.settings import RetentionConfig
-from decodiloco.store.run.inventory import Inventory
-from decodiloco.store.run.retention import (
-    KeptStates,
-    OlderStates,
-    PositionedBlobEvent,
+from decodiloco.retention.inventory import Inventory
+from decodiloco.retention.plan import (
+    older_states_bytes_max,
+    plan_horizon,
+    positions_in_use,
     thinned,
+    whole_state_bytes,
 )
 from streams.event_parts import KEPT_MAX
-from tests.support.builders import buffers_stored, horizon_raised, manifest, merged, sealed
+from tests.support.builders import (
+    buffers_stored,
+    evaluated,
+    horizon_raised,
+    manifest,
+    merged,
+    sealed,
+)
+from tests.support.inventories import inventory_of
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_horizons_keep_pins_and_the_best_and_no_more_than_the_room_holds(seed):
     random = Random(seed)
     first = [random.randrange(3) for _ in range(random.choice((1, 2, 5)))]  # as in a fork
-    start, versions, events = sum(first), list(first), []
+    start, versions = sum(first), list(first)
     pins, best = random.sample(range(start, 150), 3), random.randrange(start, 150)
     retention = RetentionConfig(states_mb=random.choice((None, 0, 2, 20)), pins=pins)
-    tape, newest, made_of = KeptStates(start), {}, {start: set()}
+    inventory, newest, made_of = Inventory("r", first_step=start), {}, {start: set()}
+    inventory.add(sealed(evaluated(step=best)))
+    tape = inventory.states
 
     for step in range(start + 1, 200):
         fragment, position = random.randrange(len(first)), step + 1
         versions[fragment] += 1
         event = merged(step - 1, fragment, versions[fragment], parameters=manifest("p", 300_000))
-        events.append(PositionedBlobEvent(position, event))
-        tape.add(sealed(event, position))
+        inventory.add(sealed(event, position))
         newest[fragment] = position
         made_of[step] = set(newest.values())
         if random.random() < 0.9:
             continue
-        older = OlderStates(events, position, first)
-        kept = set(older.added_to(made_of[step], retention, best, step + 10))
-        events = [each for each in events if each.position in kept]
-        tape.add(sealed(horizon_raised(position, *sorted(kept)), position + 1))
+        in_use = positions_in_use(inventory, position, ())
+        room_bytes = older_states_bytes_max(retention, whole_state_bytes(inventory))
+        kept = set(plan_horizon(inventory, position, (), retention, len(first), step + 10))
+        inventory.add(sealed(horizon_raised(position, *sorted(kept)), position + 1))
 
         assert [each for each in made_of if tape.has(each)] == [
             each for each in made_of if made_of[each] <= kept
         ]
         assert all(tape.has(pin) for pin in pins if pin <= step)
         assert tape.has(best) or best > step or retention.states_mb == 0
-        optional = kept.difference(made_of[step], *(made_of.get(pin, ()) for pin in pins))
-        assert len(optional) * 308_192 <= older.room_bytes(retention)
+        optional = kept.difference(in_use, *(made_of.get(pin, ()) for pin in pins))
+        assert len(optional) * 308_192 <= room_bytes
 
 
-def test_running_statistics_go_with_their_states():
-    events, tape = [], KeptStates()
+@pytest.mark.parametrize(
+    ("stored_steps", "kept_steps"),
+    [
+        (range(10), [0, 3, 4, 9]),  # the initial; for the pin, a fork's and an export's; the newest
+        ((0, 1, 2, 5, 7, 9), [0, 2, 5, 9]),  # an export of the pin takes the nearest, a later one
+    ],
+)
+def test_running_statistics_go_with_their_states(stored_steps, kept_steps):
+    events = []
     for step in range(10):
-        events += [buffers_stored(step), merged(step, 0, step + 1)]
-    events = [PositionedBlobEvent(position, each) for position, each in enumerate(events, 2)]
-    horizon, retention = events[-1].position, RetentionConfig(states_mb=0, pins=(4,))
+        events += [buffers_stored(step)] if step in stored_steps else []
+        events.append(merged(step, 0, step + 1))
+    inventory = inventory_of("r", enumerate(events, 2))
+    horizon, retention = inventory.position, RetentionConfig(states_mb=0, pins=(4,))
 
-    kept = OlderStates(events, horizon, [0]).added_to([horizon], retention, None, 10)
+    kept = plan_horizon(inventory, horizon, (), retention, 1, 10)
 
-    inventory = Inventory("r")
-    for position, event in (*events, (horizon + 1, horizon_raised(horizon, *kept))):
-        inventory.add(sealed(event, position))
-        tape.add(sealed(event, position))
-    # The opening's; for the pin, those of a fork and of an export; the newest.
-    assert [each.step for each in tape.statistics.values()] == [0, 3, 4, 9]
-    assert sum("/buffers/" in key for key in inventory.released_keys()) == 6
+    inventory.add(sealed(horizon_raised(horizon, *kept), horizon + 1))
+    assert [each.step for each in inventory.states.statistics.values()] == kept_steps
+    deleted = [key for key in inventory.released().keys if "/buffers/" in key]
+    assert len(deleted) == len(stored_steps) - len(kept_steps)
 
 
 def test_the_ages_of_a_long_run_stay_roughly_geometric():
@@ -80,15 +95,13 @@ def test_the_ages_of_a_long_run_stay_roughly_geometric():
     assert max(old / young for old, young in pairwise(ages)) <= (ages[0] / ages[-1]) ** (2 / 8)
 
 
-@pytest.mark.parametrize(("fragments", "states"), [(1024, 1), (500, 3)])
+@pytest.mark.parametrize(("fragments", "states"), [(800, 2), (500, 3)])
 def test_optional_states_never_overfill_a_horizon(fragments, states):
-    events = [
-        PositionedBlobEvent(each + 2, merged(each, each % fragments, each // fragments + 1))
-        for each in range(5 * fragments)
-    ]
-    needed = [each.position for each in events[-fragments:]]
-    older = OlderStates(events, needed[-1], [0] * fragments)
+    """The newest two versions of each fragment are in use."""
+    merges = [merged(x, x % fragments, x // fragments + 1) for x in range(5 * fragments)]
+    inventory = inventory_of("r", enumerate([evaluated(step=fragments), *merges], 2))
 
-    kept = older.added_to(needed, RetentionConfig(), fragments, 6 * fragments)
+    horizon = inventory.position
+    kept = plan_horizon(inventory, horizon, (), RetentionConfig(), fragments, 6 * fragments)
 
     assert len(kept) == states * fragments <= KEPT_MAX

@@ -5,13 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decodiloco.store.run.inventory import Inventory
+from decodiloco.config import RetentionConfig
+from decodiloco.retention.inventory import Inventory
+from decodiloco.retention.plan import plan_horizon, positions_in_use
 from decodiloco.store.run.named_blobs import blobs_named_by
-from decodiloco.store.run.retention import (
-    PositionedBlobEvent,
-    RetainedVersions,
-    positions_kept,
-)
 from tests.support.builders import (
     RUN,
     checkpointed,
@@ -23,6 +20,7 @@ from tests.support.builders import (
     swept,
     tape_of,
 )
+from tests.support.inventories import inventory_of
 
 FRAGMENTS = 2
 LEARNERS = st.sampled_from("ab")
@@ -51,7 +49,7 @@ def positioned(events):
     for event in events:
         if event.kind != "fragment_merged" or event not in once:
             once.append(event)
-    return [PositionedBlobEvent(at, event) for at, event in enumerate(once, 2)]
+    return list(enumerate(once, 2))
 
 
 HISTORIES = st.lists(EVENTS, max_size=25).map(positioned)
@@ -60,14 +58,14 @@ POSITIONS = st.integers(1, 30)
 
 def released_by(events, *horizons):
     """The keys that the sweeps delete; a horizon is its position and those that it keeps."""
-    history = [opened(), *(each.event for each in events)]
+    history = [opened(), *(event for _, event in events)]
     for position, kept in horizons:
         history += [horizon_raised(position, *sorted(at for at in kept if at <= position)), swept()]
     inventory = Inventory(RUN)
     released = set()
     for envelope in tape_of(history):
         inventory.add(envelope)
-        released.update(inventory.released_keys())
+        released.update(inventory.released().keys)
     return released
 
 
@@ -82,17 +80,17 @@ def test_a_horizon_releases_the_blobs_that_no_retained_event_names(events, horiz
 def test_two_sweeps_delete_the_same_as_one_to_the_later_horizon(events, horizon, other, offers):
     """The second sweep must also consider what the first one kept."""
     first, second = sorted((horizon, other))
-    needs = RetainedVersions(offers, (1, 2), (3, 4))
-    kept_before = positions_kept(events, first, needs)
-    left = [each for each in events if each.position > first or each.position in kept_before]
-    kept = positions_kept(left, second, needs)
+    kept_before = positions_in_use(inventory_of(RUN, events), first, offers)
+    left = [(at, event) for at, event in events if at > first or at in kept_before]
+    kept = positions_in_use(inventory_of(RUN, left), second, offers)
     deleted = released_by(events, (first, kept_before), (second, kept))
     assert deleted == released_by(events, (second, kept))
 
 
 @given(HISTORIES, POSITIONS, st.frozensets(POSITIONS))
 def test_kept_positions_are_sorted_unique_and_below_the_horizon(events, horizon, offers):
-    kept = positions_kept(events, horizon, RetainedVersions(offers, (1, 2), (3, 4)))
+    plan = inventory_of(RUN, events), horizon, offers, RetentionConfig(), FRAGMENTS, 100
+    kept = plan_horizon(*plan)
     assert kept == tuple(sorted(set(kept)))
     assert all(position <= horizon for position in kept)
-    assert positions_kept(events, horizon, RetainedVersions(offers, (1, 2), (3, 4))) == kept
+    assert plan_horizon(*plan) == kept

@@ -123,6 +123,7 @@ def test_a_killed_loop_is_restarted_and_the_printed_commands_train_on():
 
 
 @pytest.mark.advice("decodiloco retain --shrink", "decodiloco verify", "decodiloco export -o")
+@pytest.mark.advice("decodiloco export --merge -o")
 def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
     output = succeeded(up("loop", "broken", learners=3))
 
@@ -132,16 +133,22 @@ def test_a_run_finishes_without_a_learner_that_never_starts_and_can_be_shrunk():
     assert "verified" in succeeded(decodiloco("verify", "runs/script"))
     succeeded(decodiloco("export", "runs/script", "--best", "-o", "best"))
 
+    assert "pins recorded" in succeeded(decodiloco("retain", "runs/script", "--pin", "1"))
     shrunk = json_output(decodiloco("retain", "runs/script", "--shrink", "--json"))
 
+    assert shrunk["states"][0][1] >= 1
+    assert json.loads(Path("runs/script/summary.json").read_text())["states"] == shrunk["states"]
     assert shrunk["folder_bytes"] < shrunk["folder_bytes_before"]
     fragments, store = len(events_of(RunClosed)[0].versions), Path("runs/script/store/script")
     tensors = [x for kind in ("delta", "global", "outer") for x in (store / kind).rglob("[!0]*-*")]
     last = {each.fragment: manifests_of(each) for each in events_of(FragmentMerged)}
     state_bytes = sum(blob.bytes for index in range(fragments) for blob in last[index])
-    assert sum(x.stat().st_size for x in tensors) <= 3 * state_bytes  # the best, and the last two
+    pinned_bytes = sum(blob.bytes for blob in manifests_of(events_of(FragmentMerged)[0]))
+    # The best, and the last two.
+    assert sum(x.stat().st_size for x in tensors) <= 3 * state_bytes + pinned_bytes
     assert "verified" in succeeded(decodiloco("verify", "runs/script", "--invariants"))
     succeeded(decodiloco("export", "runs/script", "-o", "final"))
+    succeeded(decodiloco("export", "runs/script", "--merge", 1, "-o", "pinned"))
     succeeded(decodiloco("export", "runs/script", "--best", "-o", "best-again"))
     for folder, file in (("final", "a.safetensors"), ("best-again", "best/model.safetensors")):
         exported = load_file(f"{folder}/model.safetensors")

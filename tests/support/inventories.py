@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from decodiloco.store.run.inventory import Inventory
+from decodiloco.retention.inventory import Inventory
 from streams.envelope import Envelope
 
 

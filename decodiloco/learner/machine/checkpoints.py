@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from decodiloco.health.store_size import DELTA_BYTES_PER_CHECKPOINT_BYTE, checkpoint_cycles
 from decodiloco.learner.machine import local_events as local
 from decodiloco.learner.machine import traffic
 from decodiloco.learner.machine.state import (
@@ -26,6 +25,7 @@ from decodiloco.learner.machine.state import (
     PruneDisk,
     UploadCheckpoint,
 )
+from decodiloco.retention.store_size import DELTA_BYTES_PER_CHECKPOINT_BYTE, checkpoint_cycles
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import ParentCheckpoint
 from streams.events import CheckpointStored, CheckpointWritten

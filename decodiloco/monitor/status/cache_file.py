@@ -20,7 +20,7 @@ from blake3 import blake3
 from pydantic import BaseModel
 
 from decodiloco.process.progress import Notify
-from decodiloco.store.run.retention import KeptStates
+from decodiloco.retention.states import KeptStates
 from streams.atomic_file import write_atomically
 from streams.errors import Unreadable
 from streams.events import BuffersStored

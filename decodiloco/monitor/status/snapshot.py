@@ -21,8 +21,8 @@ from decodiloco.monitor.status.run_totals import RunTotals
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.view_codec import decode_view, encode_view
 from decodiloco.process.progress import Notify
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.run.opening import Opening
-from decodiloco.store.run.retention import KeptStates
 from streams.envelope import Envelope
 from streams.tape import Tape
 

@@ -71,6 +71,7 @@ class S3Store:
         self._endpoint = endpoint or "AWS"
         self._has_conditional_puts = True
         self._may_delete_versions = True
+        self._can_delete_batches = True
         self._uploads = TransferPool(self._client.parts_max)
         self._downloads = TransferPool(self._client.parts_max)
 
@@ -149,6 +150,22 @@ class S3Store:
                         f"the bucket keeps versions, so deleting frees no space; {VERSIONS_REMEDY}",
                         error=str(error),
                     )
+
+    def delete_batch(self, keys: Sequence[str]) -> Sequence[str]:
+        """See `BatchDeletingStore`. `delete` raises a key's error, and removes its versions."""
+        if not self._can_delete_batches or len(keys) < 2:
+            return keys
+        objects = [{"Key": self._object_key(key)} for key in keys]
+        try:
+            response = self._call(keys[0], "delete_objects", Delete={"Objects": objects})
+        except (StoreDenied, RequestRefused):  # some servers lack the request, or its checksum
+            self._can_delete_batches = False
+            return keys
+        deleted = response.get("Deleted", ())
+        if self._may_delete_versions:
+            deleted = [entry for entry in deleted if not entry.get("DeleteMarker")]
+        paths = {entry["Key"] for entry in deleted}
+        return [key for key in keys if self._object_key(key) not in paths]
 
     def probe_deletion(self, key: str) -> DeletionProbe:
         """See `BilledStore`. Versions cost nothing if `delete` may remove them."""

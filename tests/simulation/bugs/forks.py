@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
+from decodiloco.operate.fork_point import ForkPoint
 from decodiloco.protocol import admission
-from decodiloco.protocol.fork_point import ForkPoint
 from tests.simulation.bugs.registry import after, around, bug, updated
 
 

@@ -4,8 +4,9 @@ from functools import partial
 
 from decodiloco.connect.archiver import ArchiveGuard
 from decodiloco.protocol import commands, stored_versions
-from decodiloco.store.run import inventory
-from decodiloco.store.run.inventory import Inventory
+from decodiloco.retention import inventory
+from decodiloco.retention.inventory import Inventory
+from decodiloco.retention.read_back import ReadBack
 from decodiloco.syncer import command_runner
 from tests.simulation.bugs.registry import after, bug, constant
 
@@ -18,6 +19,7 @@ rules_6_bug = partial(bug, rules_min=6, faults=())
 def deltas_of_a_kept_version_go():
     """A horizon keeps the stored version and the patches that lead to a kept one, but no delta."""
     yield after(Inventory, "_chain", lambda chain: [each._replace(deltas=()) for each in chain])
+    yield constant(ReadBack, "find_break", None)  # or it would store the version instead
 
 
 @rules_6_bug(REBUILT)

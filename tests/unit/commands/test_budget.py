@@ -12,17 +12,17 @@ from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.config.resolving import first_difference, with_values
 from decodiloco.errors import ConfigInvalid
 from decodiloco.fragments.trained_tensors import trained_tensors
-from decodiloco.health.budget import StoreBudget
-from decodiloco.health.store_size import MB, learner_bytes
 from decodiloco.open_run import store_opening
 from decodiloco.operate.fork import ForkRequest, ParentRun, fork_run
 from decodiloco.operate.set_settings import checked_message
+from decodiloco.protocol.horizon import FILE_BYTES
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.protocol.steering import admitted_change
+from decodiloco.retention.budget import StoreBudget
+from decodiloco.retention.store_size import MB, learner_bytes
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.run.inventory import FILE_BYTES
 from decodiloco.store.run.opening import run_opened_event
 from decodiloco.store.run.stored_opening import find_opening
 from replay.world.case import draw_scenario

@@ -18,8 +18,8 @@ from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.joining import checkpoint_candidates
 from decodiloco.learner.machine.fold import begin
 from decodiloco.operate.fork import fork_settings
+from decodiloco.operate.fork_point import NEWEST, find_fork_point
 from decodiloco.operate.set_settings import checked_message
-from decodiloco.protocol.fork_point import NEWEST, find_fork_point
 from decodiloco.protocol.machine import initial_state
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, admitted_change
 from decodiloco.store.backends.memory import MemoryStore

@@ -270,9 +270,22 @@ def test_a_loss_that_rose_again_is_not_called_lower():
     _, progress = run_of_two()
     for step, loss in enumerate((5.5, 2.5, 3.8)):
         progress.view.evaluations.append(evaluated(step=step, loss=loss))
-    text = "\n".join(summary_lines(summarize(progress, "runs/demo")))
+    text = "\n".join(summary_lines(summarize(progress, "runs/demo") | {"states": [(0, 2)]}))
     assert "ROSE: 5.500 at the start, best 2.500 at merge 1, 3.800 at the end" in text
     assert "% lower" not in text and "decodiloco export runs/demo --best" in text
+
+
+def test_the_summary_offers_no_state_that_is_gone():
+    _, progress = run_of_two()
+    for step, loss in enumerate((5.5, 2.5, 3.8)):  # the tape has no merge yet
+        progress.view.evaluations.append(evaluated(step=step, loss=loss))
+    incident = {"learners": ["a"], "text": "a spike", "fork_step": 1, "command": "fork"}
+    summary = summarize(progress, "runs/demo") | {"merges": 2, "incidents": [incident]}
+
+    text = "\n".join([*summary_lines(summary), *next_commands(summary)])
+
+    assert "--best" not in text and "--merge 1" not in text and "to undo it" not in text
+    assert "a kept one is 5.500: decodiloco export runs/demo --merge 0 -o best" in text
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from decodiloco.config.resolving import with_values
 from decodiloco.connect.backends import Backends
 from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.commands import SweepStore, pending_commands
-from decodiloco.protocol.draft_events import from_sweep
+from decodiloco.protocol.draft_events import from_horizon, from_sweep
+from decodiloco.retention.jobs import RetentionJobs
 from decodiloco.syncer.command_runner import RetentionCommand
-from decodiloco.syncer.retention_jobs import RetentionJobs
 from replay.errors import BeyondHorizon
 from replay.invariants.recorded_run import check_recorded_run
 from replay.state.rebuild import state_at
@@ -65,7 +65,7 @@ class SweptRun(SampleRun):
         jobs = RetentionJobs(Backends(tape, {}, MemoryHeartbeats(self.name), self.store))
         if isinstance(command, SweepStore):
             return from_sweep(command, *await jobs.sweep(self.state))
-        return await jobs.raise_horizon(self.state, command)
+        return from_horizon(command, await jobs.raise_horizon(self.state))
 
 
 @pytest.fixture(scope="module")

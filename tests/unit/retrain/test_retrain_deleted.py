@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from decodiloco.store.run.retention import checkpoint_keys
+from decodiloco.retention.checkpoints import checkpoint_keys
 from replay.errors import BeyondHorizon
 from replay.retrain.retraining import retrain_tape
 from streams.events import CheckpointStored

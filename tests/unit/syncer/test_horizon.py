@@ -136,7 +136,7 @@ def test_a_run_that_closes_raises_no_horizon_any_more():
     driver = run_after(1)
     at = snapshot(driver)
     merge(driver, 2)
-    draft = from_horizon(RaiseHorizon(at), snapshot_stored(at).manifest, ())
+    draft = from_horizon(RaiseHorizon(at), horizon_raised(at))
     assert draft.decide(driver.state) == horizon_raised(at)
 
     driver.send(closing())

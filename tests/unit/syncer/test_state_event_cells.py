@@ -30,7 +30,7 @@ from decodiloco.protocol.commands import (
 )
 from decodiloco.protocol.snapshot import decode_state, encode_state, state_digest
 from decodiloco.protocol.state import RunState
-from streams.events import LEARNER_MESSAGES, DeltaRefused, LearnerMessage
+from streams.events import LEARNER_MESSAGES, DeltaRefused, HorizonRaised, LearnerMessage
 from tests.support.builders import (
     buffers_stored,
     checkpointed,
@@ -206,7 +206,9 @@ def draft_of(state: RunState, command: Command):
         case StoreSnapshot():
             return draft_events.from_snapshot(state.position, manifest("snapshot", codec="msgpack"))
         case RaiseHorizon():
-            return draft_events.from_horizon(command, state.retention.next.manifest, ())
+            snapshot = state.retention.next.manifest
+            raised = HorizonRaised(position=command.position, snapshot=snapshot, kept=())
+            return draft_events.from_horizon(command, raised)
         case StoreVersion():
             return draft_events.from_stored_version(command)
         case SweepStore():

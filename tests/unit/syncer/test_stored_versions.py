@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from decodiloco.connect.archive import read_archive
-from decodiloco.health.budget import ThinningNotice
 from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.resume_point import find_resume_point
 from decodiloco.operate.retain import StoredRun, retain_stopped
 from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.commands import OpenRound, StoreVersion
-from decodiloco.store.run.inventory import FILE_BYTES
+from decodiloco.protocol.horizon import FILE_BYTES
+from decodiloco.retention.budget import ThinningNotice
 from decodiloco.syncer.warm_versions import next_to_warm
 from replay import state_at
 from replay.errors import BeyondHorizon

@@ -16,10 +16,10 @@ from urllib.parse import unquote
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.errors import ConfigInvalid, warn
 from decodiloco.health.problems import format_size
-from decodiloco.health.store_size import MB, StoreSize, learner_bytes
 from decodiloco.protocol.horizon import can_raise_horizon
 from decodiloco.protocol.state import RunState
-from decodiloco.store.run.retention import STATES_BY_DEFAULT
+from decodiloco.retention.plan import STATES_BY_DEFAULT
+from decodiloco.retention.store_size import MB, StoreSize, learner_bytes
 
 AMPLE_BYTES, AMPLE_FACTOR = 20 * 10**9, 2  # the default budget: so much, or so many times the least
 FREE_SHARE = 0.5  # the rest is for learners that join later, tokens, logs and other programs

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from decodiloco.protocol.machine import fold, initial_state
 from decodiloco.protocol.snapshot import state_digest
 from decodiloco.protocol.state import Learner, RunState
+from decodiloco.retention.states import KeptStates
 from decodiloco.store.run.opening import (
     LOSSES_MAX,
     Opening,
@@ -23,7 +24,6 @@ from decodiloco.store.run.opening import (
     ParentFragment,
     ParentLearner,
 )
-from decodiloco.store.run.retention import KeptStates
 from streams.codec import pack, unpack
 from streams.envelope import Envelope
 from streams.errors import Unreadable, UsageError

@@ -1,67 +1,23 @@
-"""Deletes from a run's store what is no longer needed.
+"""Removes what killed writers leave behind: parts of S3 uploads, temporary files in a folder.
 
-`read_blob_events` and `delete_blobs` are the I/O of retention: they read events and delete blobs.
-`retention` decides which ones. A sweep can be interrupted and repeated: the tape decides what goes,
-and deleting is idempotent.
-
-`UploadCleaner` removes what killed writers leave behind: parts of S3 uploads, temporary files in a
-folder. No key names them, so retention does not see them. A writer whose upload is removed while it
-runs gets StoreUnreachable and uploads the blob again.
+No key names them, so retention does not see them. A writer whose upload is removed while it runs
+gets StoreUnreachable and uploads the blob again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
 from typing import Protocol, runtime_checkable
 
 from decodiloco.process.host import Host
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import prefixes_of
-from decodiloco.store.run.retention import PositionedBlobEvent, has_deletable_blobs
-from streams.envelope import Envelope
 from streams.errors import Failure
-from streams.tape import BATCH_MAX, Tape, read_existing
 
 # For unfinished uploads to be aborted; then: the process continues without waiting.
 UPLOADS_ABORT_SECONDS_MAX = 5.0
 LEARNER_KINDS = ("delta", "checkpoint")
 LARGE_KINDS = (*LEARNER_KINDS, "global", "outer", "snapshot")
-
-
-async def read_blob_events(
-    tape: Tape, kept: Iterable[int], after: int, last: int
-) -> list[PositionedBlobEvent]:
-    """The events with deletable blobs at the `kept` positions and in the range (after, last].
-
-    Raises ChainBroken if one is missing, since skipping a kept event could delete its blobs.
-    """
-    found: list[PositionedBlobEvent] = []
-    for position in kept:
-        found += _with_deletable_blobs(await read_existing(tape, position - 1, 1))
-    while after < last:
-        records = await read_existing(tape, after, min(BATCH_MAX, last - after))
-        found += _with_deletable_blobs(records)
-        after = records[-1].position
-    return found
-
-
-def delete_blobs(store: BlobStore, keys: Iterable[str], check: Callable[[], None]) -> None:
-    """Deletes these blobs. `check` is called before each, and may raise.
-
-    Raises StoreUnreachable or StoreDenied; what was deleted by then stays deleted.
-    """
-    for key in keys:
-        check()
-        store.delete(key)
-
-
-def _with_deletable_blobs(records: Iterable[Envelope]) -> list[PositionedBlobEvent]:
-    return [
-        PositionedBlobEvent(record.position, record.event)
-        for record in records
-        if has_deletable_blobs(record.event)
-    ]
 
 
 @runtime_checkable

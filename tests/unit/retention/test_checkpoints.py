@@ -8,11 +8,11 @@ import pytest
 
 from decodiloco.errors import StoreDenied
 from decodiloco.protocol.state import RetentionState
+from decodiloco.retention.checkpoints import CheckpointPruner, checkpoint_keys, oldest_kept_step
+from decodiloco.retention.deletion import Deleter
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.formats.tensors import encode_raw
 from decodiloco.store.run.named_blobs import blobs_named_by
-from decodiloco.store.run.retention import checkpoint_keys, split_superseded
-from decodiloco.syncer.checkpoint_pruner import CheckpointPruner
 from replay.tape.source import find_source
 from replay.verify.live_verifier import ShadowSyncer
 from replay.verify.verification import report_lines, verify_run
@@ -21,7 +21,7 @@ from tests.support.builders import checkpointed
 from tests.support.inventories import inventory_of
 from tests.support.sample_run import SampleRun
 from tests.support.scripted_run import memory_backends
-from tests.unit.syncer.test_retention_jobs import NoDeleteStore
+from tests.unit.retention.test_jobs import NoDeleteStore
 
 
 class CheckpointedRun(SampleRun):
@@ -74,7 +74,7 @@ def prune(run, store=None):
         backends = replace(memory_backends(run.name), store=store or run.store)
         for record in run.tape:
             await backends.tape.append([record])
-        await CheckpointPruner(backends, lambda: run.state).prune()
+        await CheckpointPruner(backends, lambda: run.state).prune(Deleter(backends))
 
     asyncio.run(lead())
 
@@ -125,8 +125,18 @@ def test_nothing_is_deleted_after_the_operator_stops_retention(run):
     [((4, 8, 12, 16), 16, [4, 8]), ((4, 8, 12, 16), 8, [4]), ((4, 8, 12, 8, 12), 12, [4])],
 )
 def test_a_step_that_a_restarted_learner_may_repeat_is_kept(steps, next_step_min, deleted):
-    superseded, _ = split_superseded([checkpointed("a", step) for step in steps], 2, next_step_min)
-    assert [each.learner_step for each in superseded] == deleted
+    step_min = oldest_kept_step([checkpointed("a", step) for step in steps], 2, next_step_min)
+    assert [step for step in steps if step < step_min] == deleted
+
+
+def test_a_new_leader_searches_only_as_far_back_as_it_must(run, monkeypatch):
+    monkeypatch.setattr("decodiloco.retention.checkpoints.SEARCH_EVENTS", 12)
+    records = checkpoints_of(run)
+
+    prune(run)
+
+    assert len(records) > 3
+    assert run.store.keys("real/checkpoint/") == keys_of(run, [*records[:-3], *records[-2:]])
 
 
 def test_checkpoints_are_counted_per_learner():

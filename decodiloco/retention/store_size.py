@@ -9,14 +9,13 @@ from typing import Self
 
 from decodiloco.config import RetentionConfig, RunConfig
 from decodiloco.fragments.layout import Layout
-from decodiloco.protocol.horizon import LATER_HORIZONS_MAX
+from decodiloco.protocol.horizon import FILE_BYTES, LATER_HORIZONS_MAX
 from decodiloco.protocol.pace import model_bytes
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.protocol.stored_versions import LASTING_EVERY
+from decodiloco.retention.plan import STATES_BY_DEFAULT
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.formats.codecs import LOSSLESS
-from decodiloco.store.run.inventory import FILE_BYTES
-from decodiloco.store.run.retention import STATES_BY_DEFAULT
 from streams.event_parts import KEPT_MAX
 
 MB = 10**6

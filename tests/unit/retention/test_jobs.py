@@ -6,16 +6,19 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from structlog.testing import capture_logs
 
 from decodiloco.connect.backends import Backends
-from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied
+from decodiloco.errors import BlobMissing, StoreDenied
+from decodiloco.process.logs import configure_logging
 from decodiloco.protocol.commands import RaiseHorizon
+from decodiloco.protocol.draft_events import from_horizon
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.state import Horizon, RetentionState, RunState, SnapshotReference
+from decodiloco.retention.jobs import RetentionJobs
 from decodiloco.store.backends.memory import MemoryStore
-from decodiloco.store.blobs import put_small
+from decodiloco.store.blobs import put_small, read_small
 from decodiloco.store.keys import global_key, key_of_offer, snapshot_key
-from decodiloco.syncer.retention_jobs import RetentionJobs
 from streams.chain import Chain
 from streams.codec import make_envelope
 from streams.events import HorizonRaised
@@ -43,21 +46,24 @@ async def run_with_snapshot(name: str) -> tuple[Backends, RunState]:
 
 
 def raise_horizon(backends, state, command):
-    return asyncio.run(RetentionJobs(backends).raise_horizon(state, command))
+    return from_horizon(command, asyncio.run(RetentionJobs(backends).raise_horizon(state)))
 
 
-async def sweep(store, state, below, above=()):
+async def sweep(store, state, below, above=(), meanwhile=(), sweeps=1):
     """On a tape with these events on either side of its horizon."""
     at = 1 + len(below)
     raised = HorizonRaised(position=at, snapshot=manifest("snapshot"), kept=())
     tape, chain = MemoryTape(state.run), Chain(state.run)
-    for event in (opened(), *below, raised, *above):
+    for event in (opened(), *below, raised, *above, *meanwhile):
         record = make_envelope(chain.position + 1, chain.tip, 0, "s", None, 0.0, event)
         await tape.append([record])
         chain = chain.extend(record)
     retention = RetentionState(horizon=Horizon(at, at + 1, ()))
     jobs = RetentionJobs(Backends(tape, {}, MemoryHeartbeats(state.run), store))
-    return await jobs.sweep(replace(state, position=chain.position, retention=retention))
+    state = replace(state, position=chain.position - len(meanwhile), retention=retention)
+    for _ in range(sweeps):
+        counted = await jobs.sweep(state)
+    return counted
 
 
 def test_a_horizon_names_the_snapshot_that_was_read():
@@ -75,7 +81,7 @@ def test_a_horizon_names_the_snapshot_that_was_read():
     assert draft.decide(state) is None, "too few merges follow the snapshot"
 
 
-def test_the_horizon_is_not_raised_if_a_blob_is_missing_or_corrupt():
+def test_the_horizon_is_not_raised_if_an_initial_version_is_missing():
     backends, state = asyncio.run(run_with_snapshot("absent"))
     command = RaiseHorizon(state.position)
     key = global_key(state.run, 0, 0, state.parameters[0])
@@ -83,13 +89,32 @@ def test_the_horizon_is_not_raised_if_a_blob_is_missing_or_corrupt():
     with pytest.raises(BlobMissing, match=key):
         raise_horizon(backends, state, command)
 
+
+def test_a_damaged_snapshot_is_stored_again_from_the_tape():
+    backends, state = asyncio.run(run_with_snapshot("damaged"))
     snapshot = state.retention.next
-    assert snapshot is not None
     key = snapshot_key(state.run, snapshot.position, snapshot.manifest)
     backends.store.delete(key)
     backends.store.put(key, [bytes(snapshot.manifest.bytes)])
-    with pytest.raises(BlobCorrupt, match="does not match its digest"):
-        raise_horizon(backends, state, command)
+
+    raise_horizon(backends, state, RaiseHorizon(state.position))
+
+    assert read_small(backends.store, key, snapshot.manifest)
+
+
+def test_sweeps_that_fall_behind_are_reported_once(monkeypatch):
+    """Each covers two events, while the run records five."""
+    monkeypatch.setattr("decodiloco.retention.jobs.LAG_EVENTS_MIN", 6)
+    state, events = SyncerDriver().state, [offered(learner_step=step) for step in range(1, 6)]
+
+    def warnings(sweeps, meanwhile):
+        with capture_logs() as logs:
+            asyncio.run(sweep(MemoryStore("slow"), state, events[:1], (), meanwhile, sweeps))
+        return [log["event"].partition(",")[0] for log in logs if log["log_level"] == "warning"]
+
+    configure_logging()
+    assert warnings(1, events) == warnings(9, events[:2]) == []
+    assert warnings(9, events) == ["deleting old merges is slower than writing new ones"]
 
 
 def test_a_sweep_deletes_blobs_below_the_horizon_and_counts_them():

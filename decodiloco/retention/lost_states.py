@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from decodiloco.merge.storing import is_intact
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.keys import blobs_made_by
 from streams.envelope import Envelope
@@ -22,7 +23,7 @@ def describe_lost_states(
             continue
         if merge.fragment == fragment and merge.version >= version:
             made = blobs_made_by(run, merge).items()
-            missing = {name for name, (key, each) in made if store.size(key) != each.bytes}
+            missing = {name for name, (key, each) in made if not is_intact(store, key, each)}
             if missing <= {"patch"}:
                 break
             has_weights &= ("patch" if merge.patch else "parameters") not in missing

@@ -1,0 +1,77 @@
+"""Makes sure that a version can be rebuilt without the blobs that are about to be deleted.
+
+It follows the version's recipes back to a stored version, as `decodiloco.merge.versions` will, and
+reads every byte on the way. Where the way is broken, the blobs that are going can still repair it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
+from decodiloco.merge.order import VersionName
+from decodiloco.merge.storing import is_intact, repair_version
+from decodiloco.merge.versions import FindRecipe, VersionReader
+from decodiloco.process.host import Host
+from decodiloco.store.blobs import BlobStore
+from streams.manifest import Manifest
+
+
+class ReadBack:
+    """Its methods block. Each blob is read once, until `forget` is called."""
+
+    def __init__(self, store: BlobStore, host: Host) -> None:
+        self.repaired: list[str] = []  # the keys of all blobs that it has stored
+        self._store = store
+        self._host = host
+        self._log = host.logger("store")
+        self._reader = VersionReader(store, host=host)
+        self._intact: set[str] = set()
+
+    def forget(self) -> None:
+        """A blob may be damaged at any time, so a read counts for one deletion only."""
+        self._intact = set()
+
+    def find_break(self, version: VersionName, going: Collection[str]) -> VersionName | None:
+        """The newest version on the way to this one that can neither be read nor be recomputed."""
+        while not self._stay_intact(version.whole_blobs, going):
+            try:
+                order = self._reader.recipe(version).order
+            except VersionLost:
+                return version
+            deltas = [(delta.key, delta.manifest) for delta in order.contributions]
+            if not self._stay_intact(deltas, going):
+                return version
+            version = order.base
+        return None
+
+    def repair(self, version: VersionName, broken: VersionName, recipes: FindRecipe | None) -> None:
+        """Stores the `broken` version whole, or else `version` itself.
+
+        Raises BlobMissing or BlobCorrupt if neither can be rebuilt, even with all that is stored.
+        """
+        reader = VersionReader(self._store, recipes=recipes, host=self._host)
+        try:
+            self._store_whole(broken, reader)
+        except (BlobMissing, BlobCorrupt) as error:
+            if broken == version:
+                raise
+            # One of its deltas is damaged, but a later version may still be stored.
+            self._store_whole(version, reader)
+            self._log.warning(f"{version} stays stored, since it cannot be rebuilt", why=str(error))
+
+    def _store_whole(self, version: VersionName, reader: VersionReader) -> None:
+        if keys := repair_version(version, reader):
+            self.repaired += keys
+            message = f"a blob was missing or damaged, so {version} was rebuilt and stored"
+            self._log.warning(message, keys=", ".join(keys))
+
+    def _stay_intact(self, blobs: Sequence[tuple[str, Manifest]], going: Collection[str]) -> bool:
+        if any(key in going for key, _ in blobs):
+            return False
+        # Backwards: a merge without patches stores its weights, but not the rest of its version.
+        for key, manifest in reversed(blobs):
+            if key not in self._intact and not is_intact(self._store, key, manifest):
+                return False
+            self._intact.add(key)
+        return True
