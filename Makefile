@@ -150,7 +150,7 @@ slurm-test: setup
 geo-test: setup
 	$(BIN)/python -m pytest tests/geo --long -s --full-size
 
-# As in CI: a short cut, only the proxy, and no tight bounds on durations.
+# As in CI: a short cut, and only the proxy.
 geo-short: setup
 	$(BIN)/python -m pytest tests/geo --long -s
 

@@ -1,4 +1,4 @@
-"""Spot learners as real processes: the time that they save, and how they leave."""
+"""Spot learners as real processes: the work that they take, and how they leave."""
 
 from __future__ import annotations
 
@@ -13,36 +13,25 @@ from tests.chaos.cluster import (
     up,
     watch,
 )
-from tests.chaos.scavenging.__main__ import WITHIN
 from tests.chaos.scavenging.trial import TrialOptions, scavenge
 from tests.support.forked import SupervisedFork
 from tests.support.process_cluster import until
 
 LIMIT_SECONDS = 240.0
-NOTICE_SECONDS = 30.0
-FULL_TRIAL = TrialOptions(base=2, budget_seconds=400.0, nights=2, pace_seconds=1.0)
-SHORT_TRIAL = TrialOptions(base=2, budget_seconds=70.0, nights=2, pace_seconds=0.5)
-STEPPING_MIN = 0.97  # below this, the machine was too busy for a measurement
+TRIAL = TrialOptions(base=2, budget_seconds=70.0, nights=2, pace_seconds=0.5)
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-async def test_spot_learners_shorten_a_run_and_leave_within_their_notice(
-    tmp_path, full_size, monkeypatch
-):
+async def test_spot_learners_take_a_part_of_the_work_and_leave_as_preempted(tmp_path, monkeypatch):
+    """`python -m tests.chaos.scavenging` measures the time that this saves."""
     monkeypatch.setattr(asyncio, "create_subprocess_exec", SupervisedFork.start)
-    trial = FULL_TRIAL if full_size else SHORT_TRIAL
-    alone, more = await asyncio.gather(
-        scavenge(tmp_path / "alone", trial, 0), scavenge(tmp_path / "more", trial, 2, verify=True)
-    )
 
-    assert more.ideal == 0.75  # twice the learners for half of the work
-    assert more.seconds < alone.seconds
-    if full_size:  # the exact ratio needs a long run on a quiet machine
-        assert min(alone.stepping_share, more.stepping_share) > STEPPING_MIN
-        assert more.seconds / alone.seconds == pytest.approx(0.75, rel=WITHIN)
-    assert 2 <= more.preempted <= len(more.left_seconds)
-    assert max(more.left_seconds) < NOTICE_SECONDS
+    result = await scavenge(tmp_path / "run", TRIAL, 2, verify=True)
+
+    assert result.ideal == 0.75  # twice the learners for half of the work
+    assert 0 < result.base_tokens < TRIAL.budget_tokens
+    assert 2 <= result.preempted <= len(result.left_seconds)
 
 
 async def test_up_starts_and_preempts_learners_according_to_a_trace(tmp_path):

@@ -18,7 +18,7 @@ from tests.containers.cluster import append, cluster_of, give_to_user, roles
 from tests.containers.engine import run_command
 from tests.containers.faults import inject, killed
 from tests.containers.images import EXAMPLES, copy_deploy
-from tests.support.example_scripts import SAVED, assert_as_good_as_alone
+from tests.support.example_scripts import SAVED, assert_trained
 from tests.tidy.compose import VARIABLE, compose, services
 
 # Only against a run without end: the waits follow progress.
@@ -57,6 +57,7 @@ def test_a_fresh_clone_trains_the_example_through_kills(engine, clone, full_size
         else:
             cluster.make(COMMAND="python train.py --images 12000")
             train_through_kills(cluster)
+        status = cluster.status()
         cluster.tool("replay", "state", "--merge", "1", "-o", "/project/early.safetensors")
         cluster.project.compose("exec", "-T", "learner-a", "touch", "/var/lib/decodiloco/file")
 
@@ -64,15 +65,15 @@ def test_a_fresh_clone_trains_the_example_through_kills(engine, clone, full_size
         assert (folder / name).stat().st_uid == user
     assert (clone / "deploy/store.env").stat().st_mode & 0o777 == 0o600
     if full_size:
-        assert_as_good_as_alone("train.py", folder)
+        assert_trained("train.py", folder, status)
 
 
 @pytest.mark.long
 @pytest.mark.exhaustive
 def test_a_trainer_script_trains_through_kills(engine, clone, project):
     script = "train_transformers.py"
-    # The script trains on the files beside argparse.py. The comparison needs those of this Python,
-    # and the image may have another release.
+    # The script trains on the files beside argparse.py. Its validation here needs those of this
+    # Python, and the image may have another release.
     library = sorted(Path(argparse.__file__).parent.glob("*.py"))
     shutil.copy(argparse.__file__, project)
     (project / "0.py").write_bytes(b"".join(map(Path.read_bytes, library)))
@@ -83,9 +84,10 @@ def test_a_trainer_script_trains_through_kills(engine, clone, project):
         second = subprocess.run(cluster.make_command(), capture_output=True, text=True)
         assert second.returncode and "learner-a is still training" in second.stderr
         train_through_kills(cluster, "learner-b")
+        status = cluster.status()
 
     assert (project / SAVED[script]).stat().st_uid == project.stat().st_uid
-    assert_as_good_as_alone(script, project)
+    assert_trained(script, project, status)
 
 
 @pytest.mark.long

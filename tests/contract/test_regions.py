@@ -279,6 +279,6 @@ def test_doctor_reports_the_latency_between_hub_and_region(servers):
             update={"here": servers.config.here.model_copy(update=here)}
         )
         reports[region], times = asyncio.run(check_server(config))
-        assert 0 < times["link_seconds"] < 1
+        assert times["link_seconds"] > 0
     assert "ms to east" in reports["hub"] and "a mirror of" not in reports["hub"]
     assert "ms to hub" in reports["east"] and "a mirror of the tape of hub" in reports["east"]

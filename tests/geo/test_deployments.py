@@ -17,7 +17,7 @@ from streams.events import DeltaOffered, FragmentMerged
 from tests.geo.sites import three_sites
 from tests.geo.test_two_machines import programs
 from tests.geo.two_machines import NAME, REPOSITORY
-from tests.support.example_scripts import SAVED, assert_as_good_as_alone
+from tests.support.example_scripts import SAVED, assert_trained
 from tests.support.progress import Progress
 
 __all__ = ["programs"]
@@ -57,10 +57,12 @@ def join(sites, name, command):
 
 
 def assert_all_finish(sites, processes, run):
+    """Returns the run's status."""
     assert [each.wait(1800) for each in processes] == [0] * len(processes), sites.logs()
     report = json.loads(sites.hub.run("decodiloco", "verify", run, "--json").splitlines()[-1])
     print(f"verified {report['merges_checked']} of {report['merges']} merges")
     assert report["ok"] and report["merges_checked"] == report["merges"]
+    return json.loads(sites.hub.run("decodiloco", "status", run, "--json").splitlines()[-1])
 
 
 def assert_same_file(sites, name):
@@ -70,20 +72,20 @@ def assert_same_file(sites, name):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("script", SAVED)
-def test_a_script_reaches_its_own_loss_under_up(sites, script):
+def test_a_script_trains_through_a_kill_under_up(sites, script):
     hub = sites.hub
 
     up = hub.start("up.log", "decodiloco", "up", "--learners", 2, "--", "python", script)
     kill_script(sites, hub, "b", up)
 
-    assert_all_finish(sites, [up], *hub.folder.glob("runs/*"))
+    status = assert_all_finish(sites, [up], *hub.folder.glob("runs/*"))
     assert "learner b was ended by SIGKILL" in hub.log("up.log")
-    assert_as_good_as_alone(script, hub.folder)
+    assert_trained(script, hub.folder, status)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("script", SAVED)
-def test_a_script_reaches_its_own_loss_on_servers_run_by_hand(sites, script):
+def test_a_script_trains_through_a_kill_on_servers_run_by_hand(sites, script):
     hub, east, command = sites.hub, sites.east, ("--", "python", script)
     for site in (hub, east):
         (site.folder / "run.toml").write_text(CONFIG.format(2) + f'nats = "nats://{NAME}:4222"\n')
@@ -101,14 +103,14 @@ def test_a_script_reaches_its_own_loss_on_servers_run_by_hand(sites, script):
     ]
     kill_script(sites, east, "b", *roles)
 
-    assert_all_finish(sites, roles, "run.toml")
+    status = assert_all_finish(sites, roles, "run.toml")
     assert "learner b was ended by SIGKILL" in east.log("b.log")
-    assert_as_good_as_alone(script, east.folder)
+    assert_trained(script, east.folder, status)
 
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("script", SAVED)
-def test_a_script_reaches_its_own_loss_in_three_regions(sites, script):
+def test_a_script_trains_through_a_kill_in_three_regions(sites, script):
     hub, command = sites.hub, ("python", script)
     (hub.folder / "run.toml").write_text(CONFIG.format(3))
 
@@ -117,11 +119,11 @@ def test_a_script_reaches_its_own_loss_in_three_regions(sites, script):
     joins = [join(sites, name, command) for name in REGIONS]
     kill_script(sites, sites.east, "east", up, *joins)
 
-    assert_all_finish(sites, [up, *joins], "runs/first")
+    status = assert_all_finish(sites, [up, *joins], "runs/first")
     assert "learner east was ended by SIGKILL" in sites.east.log("join.log")
     assert not (hub.folder / "runs/first/store").exists()
     assert_same_file(sites, SAVED[script])
-    assert_as_good_as_alone(script, sites.east.folder)
+    assert_trained(script, sites.east.folder, status)
 
 
 def merged_since(sites, learner, since_seconds):

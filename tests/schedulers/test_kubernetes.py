@@ -26,7 +26,7 @@ from tests.schedulers.namespaces import (
     require,
     until,
 )
-from tests.support.example_scripts import assert_as_good_as_alone
+from tests.support.example_scripts import assert_trained
 from tests.tidy.compose import RUN_TOML, variables
 from tests.tidy.repository import ROOT, text_of
 
@@ -196,7 +196,7 @@ def test_one_node_starts_without_an_error_and_survives_evictions(node):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_the_example_script_is_as_good_as_alone_after_a_kill_and_an_eviction(node):
+def test_the_example_script_trains_through_a_kill_and_an_eviction(node):
     copy_clone(node.folder)
     *start, wait, fetch = guide_commands("kubernetes.md", "kubectl cp")
     node.run("sh", "-ec", "\n".join(start))
@@ -210,7 +210,7 @@ def test_the_example_script_is_as_good_as_alone_after_a_kill_and_an_eviction(nod
 
     node.run("kubectl", "wait", "--for=condition=Complete", "jobs", "--all", "--timeout=280s")
     assert verified_merges(node) > 30
-    assert_as_good_as_alone("train.py", node.folder)
+    assert_trained("train.py", node.folder, inside(node, "decodiloco", "status"))
 
 
 def copy_clone(folder: Path) -> None:

@@ -19,7 +19,7 @@ from tests.schedulers.namespaces import (
     require,
     until,
 )
-from tests.support.example_scripts import assert_as_good_as_alone
+from tests.support.example_scripts import assert_trained
 from tests.tidy.repository import ROOT, text_of
 
 PROGRAMS = ("munged", "mungekey", "slurmctld", "slurmd", "sbatch")
@@ -100,8 +100,12 @@ def joins(node: Node, index: int) -> list[int]:
     return [int(step) for step in re.findall(r"joined.*learner_step\W+(\d+)", log)]
 
 
+def status(node: Node) -> dict:
+    return json.loads(node.run("decodiloco", "status", "--json").splitlines()[-1])
+
+
 def merges(node: Node) -> int:
-    return json.loads(node.run("decodiloco", "status", "--json").splitlines()[-1])["step"]
+    return status(node)["step"]
 
 
 @pytest.mark.long
@@ -134,7 +138,7 @@ def test_tasks_come_back_after_their_time_limit_and_after_a_kill(node):
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_the_example_script_is_as_good_as_alone_after_a_kill_and_a_time_limit(node):
+def test_the_example_script_trains_through_a_kill_and_a_time_limit(node):
     tasks = submit_as_the_guide_says(node)
     until("forty merges are made", lambda: merges(node), lambda count: count >= 40)
 
@@ -145,7 +149,7 @@ def test_the_example_script_is_as_good_as_alone_after_a_kill_and_a_time_limit(no
 
     assert wait_for_ends(node, tasks) == [("COMPLETED", "1"), ("COMPLETED", "0")]
     assert verified_merges(node) > 40
-    assert_as_good_as_alone("train.py", node.folder)
+    assert_trained("train.py", node.folder, status(node))
 
 
 @pytest.mark.long

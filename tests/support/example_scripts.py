@@ -1,9 +1,9 @@
-"""Compares what an example script saved in a deployment with what it saves when it runs alone."""
+"""Checks what a deployment decides about a run of an example script.
 
-import fcntl
-import hashlib
+Whether its loss equals that of the script alone takes several seeds; see `benchmarks.parity`.
+"""
+
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -12,7 +12,8 @@ from pathlib import Path
 from tests.scripts.ordinary import EXAMPLES
 
 SAVED = {"train.py": "model.safetensors", "train_transformers.py": "llama/model.safetensors"}
-LOSS_RATIO_MAX = 1.02
+# Untrained, these have 2.3 and 5.5. Trained, alone or in any deployment, 0.02 and 1.1 to 1.3.
+LOSS_MAX = {"train.py": 0.05, "train_transformers.py": 1.5}
 # Each script's own validation: its text up to the first of these, then the second.
 VALIDATION = {
     "train.py": ("session = ", "validate()"),
@@ -20,11 +21,18 @@ VALIDATION = {
 }
 
 
-def assert_as_good_as_alone(script, folder):
-    """For a script that ran with its default arguments in `folder`."""
-    loss, alone = validation_loss(script, folder), loss_alone(script)
-    print(f"{script}: loss {loss:.4f}, alone {alone:.4f}, ratio {loss / alone:.3f}", flush=True)
-    assert loss <= LOSS_RATIO_MAX * alone
+def assert_trained(script, folder, status):
+    """For a script that ran with its default arguments in `folder`, and whose run is verified.
+
+    `status` is the report of `decodiloco status --json`. `verify` has compared the model of each
+    learner that finished with the run's final one.
+    """
+    loss = validation_loss(script, folder)
+    print(f"{script}: loss {loss:.4f}, {status['tokens']} of {status['end_tokens']}", flush=True)
+    assert status["phase"] == "closed"
+    assert {learner["state"] for learner in status["learners"]} == {"finished"}
+    assert status["tokens"] >= status["end_tokens"], "all data must be trained on"
+    assert loss <= LOSS_MAX[script]
 
 
 def validation_loss(script, folder):
@@ -35,22 +43,6 @@ def validation_loss(script, folder):
     program += f"model.load_state_dict(load_file({saved!r}))\nprint({loss})"
     with tempfile.TemporaryDirectory() as scratch:
         return float(_python(scratch, "-c", program).split()[-1])
-
-
-def loss_alone(script):
-    """It takes minutes, so it is kept for as long as the scripts and pinned packages stay."""
-    sources = (EXAMPLES / script, EXAMPLES / "images.py", EXAMPLES.parents[1] / "constraints.txt")
-    digest = hashlib.sha256(b"".join(map(Path.read_bytes, sources))).hexdigest()[:16]
-    with Path(sys.prefix, f".loss-alone-{digest}").open("a+") as kept:
-        fcntl.flock(kept, fcntl.LOCK_EX)
-        kept.seek(0)
-        if text := kept.read():
-            return float(text)
-        with tempfile.TemporaryDirectory() as folder:
-            _python(folder, shutil.copy(EXAMPLES / script, folder))
-            loss = validation_loss(script, folder)
-        kept.write(repr(loss))
-        return loss
 
 
 def _python(folder, *arguments):

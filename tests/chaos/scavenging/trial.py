@@ -67,6 +67,7 @@ class TrialResult:
     start_seconds: list[float] = field(default_factory=list)
     left_seconds: list[float] = field(default_factory=list)
     preempted: int = 0
+    base_tokens: int = 0
     stepping_share: float = 0.0
 
     @property
@@ -107,6 +108,11 @@ async def scavenge(
                 assert await cluster.ended(name, END_SECONDS_MAX) == 0, cluster.log(name)
             result.preempted = sum(
                 left.reason == "preempted" for left in follower.events_of(LearnerLeft)
+            )
+            result.base_tokens = sum(
+                left.tokens_trained
+                for left in follower.events_of(LearnerLeft)
+                if left.learner in base
             )
         if verify:
             assert (await asyncio.to_thread(cluster.verified))["ok"]
