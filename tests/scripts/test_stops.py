@@ -1,7 +1,9 @@
 """A stop is clean, whoever sends the signal and to whichever processes."""
 
 import os
+import re
 import signal
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -134,3 +136,32 @@ def test_a_validation_that_outlasts_the_notice_is_interrupted():
     up = Up((*SCRIPT, "--endless-validation", "--batches", 8, "--epochs", 4), learners=1)
 
     stop_and_continue(up, [ctrl_c], note="validates")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("style", ["transformers", "lightning"])
+def test_a_trainer_leaves_with_a_checkpoint_after_ctrl_c(style):
+    up, steps = Up((sys.executable, "-m", "tests.scripts.tiny", style), learners=1), Path("a.jsonl")
+    with up.running():
+        up.wait_for(lambda: steps.exists() and steps.read_text().count("\n") > 3)
+        ctrl_c(up)
+
+        assert up.process.wait(120) == 130, up.output
+    [left] = events_of(LearnerLeft)
+    assert left.reason == "preempted"
+    assert events_of(CheckpointWritten)[-1].learner_step == left.learner_step
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("repetition", range(5))
+def test_a_first_run_that_ends_while_kernels_compile_has_no_abort(monkeypatch, repetition):
+    monkeypatch.setenv("NUMBA_CACHE_DIR", str(Path("numba").resolve()))
+    script = sys.executable, "-m", "tests.scripts.brief", "--steps", 500
+    up = Up(script, learners=1, is_forked=False)
+
+    up.finish()
+
+    logs = "".join(path.read_text() for path in Path("run/logs").glob("*.log"))
+    assert (
+        re.findall("SIGABRT|SIGSEGV|LLVM|llvm|Assertion|terminate called", up.output + logs) == []
+    )
