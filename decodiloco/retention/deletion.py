@@ -83,10 +83,12 @@ class Deleter:
         Raises BlobMissing or BlobCorrupt for one that is lost already, since older ones may then be
         all that is left. With `may_lose_older`, it only warns if a newer version is stored.
         """
+        if not deletion.exposed:
+            return set()
         going = {*deletion.keys, *deletion.superseded}
+        breaks = await self._in_thread(partial(self.read_back.find_breaks, deletion.exposed, going))
         spared: set[str] = set()
-        for version in deletion.exposed:
-            broken = await self._in_thread(partial(self.read_back.find_break, version, going))
+        for version, broken in zip(deletion.exposed, breaks, strict=True):
             if broken is None:
                 continue
             spared.update(key for key, _ in (*broken.whole_blobs, *version.whole_blobs))

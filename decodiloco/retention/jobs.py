@@ -51,7 +51,8 @@ class RetentionJobs:
         self._host = backends.host
         self._in_thread = in_thread
         self._inventory: Inventory | None = None  # see `inventory_at`
-        self._backlog_events = 0  # how much more was recorded during sweeps than they covered
+        self._raise_began_at = 0  # the tape's end when the work on the newest horizon began
+        self._backlog_events = 0  # how much more was recorded during that work than it covered
         self._is_lagging = False
 
     async def raise_horizon(
@@ -63,6 +64,7 @@ class RetentionJobs:
         """
         snapshot = state.retention.next
         assert snapshot is not None
+        self._raise_began_at = state.position
         inventory = await self.inventory_at(state)
         at_horizon = await self._read_snapshot(state, snapshot)
         plan = partial(plan_horizon, inventory, snapshot.position, at_horizon.offers)
@@ -93,7 +95,8 @@ class RetentionJobs:
         deletion = await self.deletion_of(state, inventory.released())
         abandoned = await self._abandoned_deltas(state, horizon, inventory)
         await self.deleter.delete(state, deletion._replace(keys=[*deletion.keys, *abandoned]))
-        self._note_backlog(await self._tape.last() - state.position, horizon)
+        began_at = self._raise_began_at or state.position  # another leader may have raised it
+        self._note_backlog(await self._tape.last() - began_at, horizon)
         # Readers subtract these from the sizes in events, and no event has the abandoned deltas.
         return inventory.released_size()
 

@@ -7,14 +7,17 @@ reads every byte on the way. Where the way is broken, the blobs that are going c
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 
 from decodiloco.errors import BlobCorrupt, BlobMissing, VersionLost
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.storing import is_intact, repair_version
 from decodiloco.merge.versions import FindRecipe, VersionReader
 from decodiloco.process.host import Host
-from decodiloco.store.blobs import BlobStore
+from decodiloco.store.blobs import BlobStore, map_requests
 from streams.manifest import Manifest
+
+AT_ONCE = 4  # versions, and blobs of each; every read holds a chunk of 8 MiB
 
 
 class ReadBack:
@@ -32,9 +35,15 @@ class ReadBack:
         """A blob may be damaged at any time, so a read counts for one deletion only."""
         self._intact = set()
 
+    def find_breaks(
+        self, versions: Sequence[VersionName], going: Collection[str]
+    ) -> list[VersionName | None]:
+        """`find_break` for each of these versions."""
+        return map_requests(self._store, partial(self.find_break, going=going), versions, AT_ONCE)
+
     def find_break(self, version: VersionName, going: Collection[str]) -> VersionName | None:
         """The newest version on the way to this one that can neither be read nor be recomputed."""
-        while not self._stay_intact(version.whole_blobs, going):
+        while not self._is_stored(version, going):
             try:
                 order = self._reader.recipe(version).order
             except VersionLost:
@@ -66,12 +75,19 @@ class ReadBack:
             message = f"a blob was missing or damaged, so {version} was rebuilt and stored"
             self._log.warning(message, keys=", ".join(keys))
 
+    def _is_stored(self, version: VersionName, going: Collection[str]) -> bool:
+        # Most versions are not, which their last blob shows: no merge stores its outer state.
+        blobs = version.whole_blobs
+        return self._stay_intact(blobs[-1:], going) and self._stay_intact(blobs, going)
+
     def _stay_intact(self, blobs: Sequence[tuple[str, Manifest]], going: Collection[str]) -> bool:
         if any(key in going for key, _ in blobs):
             return False
-        # Backwards: a merge without patches stores its weights, but not the rest of its version.
-        for key, manifest in reversed(blobs):
-            if key not in self._intact and not is_intact(self._store, key, manifest):
-                return False
-            self._intact.add(key)
+        unread = [(key, manifest) for key, manifest in blobs if key not in self._intact]
+        if not all(map_requests(self._store, self._is_intact, unread, AT_ONCE)):
+            return False
+        self._intact.update(key for key, _ in unread)
         return True
+
+    def _is_intact(self, blob: tuple[str, Manifest]) -> bool:
+        return is_intact(self._store, *blob)

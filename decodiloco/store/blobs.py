@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import accumulate
-from typing import NamedTuple, Protocol, overload, runtime_checkable
+from typing import NamedTuple, Protocol, TypeVar, overload, runtime_checkable
 
 from blake3 import blake3
 
@@ -29,6 +29,9 @@ _KEY = re.compile(rf"{_SEGMENT}(/{_SEGMENT})*")
 Part = bytes | memoryview
 LazyPart = tuple[int, Callable[[], Part]]
 """A part's size in bytes and a function that loads it."""
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 SMALL_BYTES_MAX = 64 * 1024 * 1024
 DELETE_BATCH_KEYS = 1000  # the most that S3 takes
@@ -172,12 +175,17 @@ def delete_all(store: BlobStore, keys: Sequence[str], check: Callable[[], None])
         if isinstance(store, BatchDeletingStore):
             check()
             batch = store.delete_batch(batch)
-        if isinstance(store, DistantStore):
-            with ThreadPoolExecutor(DELETIONS_AT_ONCE, "delete") as pool:
-                list(pool.map(delete, batch))  # a failure cancels those that have not begun
-        else:
-            for key in batch:
-                delete(key)
+        map_requests(store, delete, batch, DELETIONS_AT_ONCE)
+
+
+def map_requests(
+    store: BlobStore, request: Callable[[Item], Result], items: Sequence[Item], at_once: int
+) -> list[Result]:
+    """The result for each item. In a distant store, so many requests share their round trip."""
+    if not isinstance(store, DistantStore):
+        return [request(item) for item in items]
+    with ThreadPoolExecutor(at_once, "request") as pool:
+        return list(pool.map(request, items))  # a failure cancels those that have not begun
 
 
 def checked_key(key: str) -> str:
