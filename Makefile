@@ -8,8 +8,9 @@ MINUTES ?= 30
 SEED ?=
 STAND_INS ?=
 COVERAGE ?=
-# For two cores: many tests wait for a timer.
+# For two cores: many tests wait for a timer, and most of the long ones for a learner.
 WORKERS ?= 3
+LONG_WORKERS ?= 5
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -19,7 +20,7 @@ SITE := $(VENV)/site
 LOWEST := $(VENV)/lowest
 LOWEST_PIP := $(LOWEST)/bin/python -m pip --disable-pip-version-check
 PYTEST_PARALLEL := $(BIN)/python -m pytest tests --ignore tests/containers --ignore tests/geo \
-  --ignore tests/schedulers --ignore tests/lowest -n $(WORKERS) --dist loadfile \
+  --ignore tests/schedulers --ignore tests/lowest --dist loadfile \
   --no-loadscope-reorder --durations=10
 # STAND_INS=1 pulls no image: podman builds stand-ins from Debian and Python packages.
 PYTEST_CONTAINERS := $(BIN)/python -m pytest --long -s $(if $(STAND_INS),--stand-ins)
@@ -88,12 +89,12 @@ check-tidy: setup
 # The tests that are not marked long; `check` runs tests/tidy. COVERAGE=1, as in CI, also checks
 # the coverage of the pure files, which about doubles the time of the tests that it traces.
 test: setup
-	$(PYTEST_PARALLEL) --ignore tests/tidy \
+	$(PYTEST_PARALLEL) -n $(WORKERS) --ignore tests/tidy \
 	  $(if $(COVERAGE),--cov --cov-config=tests/pure.coverage.ini --cov-report=term:skip-covered)
 
 # The tests marked long, except those in tests/containers, geo, schedulers and lowest.
 test-long: setup
-	$(PYTEST_PARALLEL) --long -m long
+	$(PYTEST_PARALLEL) -n $(LONG_WORKERS) --long -m long
 
 # What CI leaves out to save time: the tests marked exhaustive. Those in tests/geo need root.
 test-full: setup

@@ -27,11 +27,23 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.advised_commands import must_run
 from tests.support.connections import no_leaked_loops
+from tests.support.pace import VARIABLE as STEP_SECONDS
 from tests.support.watchdog import start_watchdog
 
 SERVER_FOLDERS = ("chaos", "contract", "containers", "geo")
 # Tracing would slow these most.
-NO_COVERAGE_FOLDERS = ("simulation", "fuzz", "parity", "ranks", "trainers", *SERVER_FOLDERS, "tidy")
+NO_COVERAGE = (
+    *("simulation", "fuzz", "parity", "ranks", "trainers", *SERVER_FOLDERS, "tidy", "algorithm"),
+    *("property", "scripts", "unit/training", "unit/tools", "unit/retention/test_damaged"),
+    *(
+        "unit/commands/test_budget",
+        "unit/commands/test_long_history",
+        "unit/goodput/test_synthetic",
+    ),
+    *("unit/learner/test_faint", "unit/learner/test_carry", "unit/replay/test_any_state"),
+)
+# Their learners train until the test has seen enough.
+PACED_FOLDERS, PACED_STEP_SECONDS = ("chaos", "ranks"), 0.015
 LONG_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.long\b", re.MULTILINE)
 SLOWEST_FILES = 20
 MEMORY_FOLDER, MEMORY_BYTES_MIN = "/dev/shm", 10 * 2**30
@@ -116,6 +128,14 @@ def links_are_closed() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def learners_are_paced(request: pytest.FixtureRequest) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if folder_of(request.node) in PACED_FOLDERS:
+            patch.setenv(STEP_SECONDS, str(PACED_STEP_SECONDS))
+        yield
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     shapes = [shape for mark in item.iter_markers("advice") for shape in mark.args]
@@ -148,7 +168,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.line(f"{total:6.1f}s {path}")
 
 
-def folder_of(item: pytest.Item) -> str:
+def folder_of(item: pytest.Item | pytest.Module) -> str:
     return item.path.relative_to(item.config.rootpath / "tests").parts[0]
 
 
@@ -162,7 +182,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker(marker)])
             items[:] = [item for item in items if not item.get_closest_marker(marker)]
     for item in items:
-        if folder_of(item) in NO_COVERAGE_FOLDERS:
+        if item.path.relative_to(config.rootpath / "tests").as_posix().startswith(NO_COVERAGE):
             item.add_marker(pytest.mark.no_cover)
     if not hasattr(config, "workerinput"):  # the quick tests answer first
         items.sort(key=lambda item: folder_of(item) in SERVER_FOLDERS)

@@ -14,6 +14,7 @@ from decodiloco.connect.backends import open_backends
 from decodiloco.launch.config import to_toml
 from decodiloco.store.run.stored_opening import read_opening
 from streams.nats.server import NatsServer
+from tests.support import pace
 from tests.support.builders import closing
 from tests.support.forked import ForkedProcess, decodiloco, json_output, replay
 from tests.support.hostile_learner import following
@@ -21,6 +22,7 @@ from tests.support.process_cluster import TEXTS, ProcessCluster, tiny, until
 
 STDLIB_TEXTS = TEXTS.parent.parent / "*.py"  # too much for the model to memorize
 DEMO_SECONDS_MAX = 280
+SMALL_MODEL = ("--set", "model.width=32")
 
 
 class ForkedCluster(ProcessCluster):
@@ -137,11 +139,14 @@ def demo_arguments(folder):
         folder,
         "--data",
         STDLIB_TEXTS,
+        *SMALL_MODEL,
     )
 
 
 def demo(folder, *options):
-    return decodiloco(*demo_arguments(folder), *options, timeout=DEMO_SECONDS_MAX)
+    """With a small model, at the pace of the usual one. The test of signals trains that."""
+    environment = os.environ | {pace.VARIABLE: "0.12"}
+    return decodiloco(*demo_arguments(folder), *options, timeout=DEMO_SECONDS_MAX, env=environment)
 
 
 def run_python(*arguments, env=None):

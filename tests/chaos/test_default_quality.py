@@ -29,6 +29,7 @@ def test_a_loop_without_a_schedule_gains_from_the_cooldown(monkeypatch):
     assert cooled < 0.98 * loss_of(case)
 
 
+@pytest.mark.exhaustive
 def test_on_real_servers_they_end_below_one_machine_although_one_is_killed(tmp_path):
     outcome = run_live(tmp_path, CASE, SEEDS[0], step_seconds=0.06)
 

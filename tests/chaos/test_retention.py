@@ -237,7 +237,9 @@ def test_the_pinned_state_is_exported(swept, tmp_path):
     pinned = replay("export", swept, "--merge", 5, "-o", tmp_path / "pinned", "--json")
 
     assert json_output(pinned)["step"] == 5
-    assert "deletes nothing more" in decodiloco("retain", swept, "--pin", 5).stdout
+    assert "only --shrink deletes more" in decodiloco("retain", swept, "--pin", 5).stdout
+    refused = decodiloco("retain", swept, "--unpin", 5)  # not a folder of `up`
+    assert (refused.returncode, "is closed" in refused.stderr) == (2, True)
 
 
 def test_the_best_state_is_exported_unless_it_was_deleted(swept, tape, tmp_path):

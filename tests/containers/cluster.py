@@ -52,7 +52,7 @@ evaluate_tokens = 4096
 [run.retention]
 keep_merges = 0
 """
-STATUS_POLL_SECONDS = 2.0  # each poll starts a process, which competes with the cluster
+STATUS_POLL_SECONDS = 5.0  # each poll starts a process, which competes with the cluster
 
 
 class ComposeCluster:

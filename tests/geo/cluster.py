@@ -18,6 +18,7 @@ from decodiloco.launch.folder import write_config
 from tests.geo.net import ROUND_TRIP_MS, RegionNetwork
 from tests.geo.servers import GEO, GeoServer, free_ports, stop_process
 from tests.geo.store_cache import StoreCache
+from tests.support import pace
 from tests.support.s3_server import S3Server
 
 REGIONS = ("east", "west")
@@ -29,8 +30,11 @@ LEARNERS = {"east": ("e1", "e2"), "west": ("w1", "w2")}
 class GeoCluster:
     """All processes and links. A context manager that stops them in reverse order."""
 
-    def __init__(self, folder: Path, is_large: bool = False, codec: str | None = None) -> None:
+    def __init__(
+        self, folder: Path, is_large: bool = False, codec: str | None = None, is_short: bool = False
+    ) -> None:
         self.folder = folder
+        self._step_seconds = 0.2 if is_short else 0.0  # a long run measures its steps' own time
         self._settings: dict[str, Any] = {"codecs": {"delta": codec}} if codec else {}
         if is_large:  # 4.2 M parameters, with steps that two cores can make for four learners
             self._settings["model"] = {"width": 292, "context": 16}
@@ -131,7 +135,8 @@ class GeoCluster:
         return json.loads(self.run(*args, module="replay.cli").splitlines()[-1])
 
     def spawn(self, name: str, *args: str, within: Sequence[str] = ()) -> None:
-        self._start(name, (*within, sys.executable, "-m", "decodiloco.cli", *args))
+        paced = (pace.__name__,) if args[0] == "learner" else ()
+        self._start(name, (*within, sys.executable, "-m", *paced, "decodiloco.cli", *args))
 
     def _start(self, name: str, command: Sequence[str]) -> None:
         with (self.folder / f"{name}.log").open("ab") as log:
@@ -140,7 +145,8 @@ class GeoCluster:
         self._stack.callback(stop_process, process, STOP_SECONDS_MAX)
 
     def _environment(self) -> dict[str, str]:
-        return {**os.environ, **self.s3.environment(), "OMP_NUM_THREADS": "1"}
+        own = {"OMP_NUM_THREADS": "1", pace.VARIABLE: str(self._step_seconds)}
+        return {**os.environ, **self.s3.environment(), **own}
 
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(encoding="utf-8")

@@ -171,7 +171,8 @@ def destroy_hub(hub):
 
 def test_regions_that_start_first_outlast_a_cut_and_the_loss_of_the_hub(sites, full_size):
     hub, counted = sites.hub, Path(__file__).with_name("count_steps.py")
-    command = ("python", counted, "train.py", "--epochs", 5)
+    pause_seconds = 0 if full_size else 0.08  # the short run is closed early, and mostly waits
+    command = ("python", counted, pause_seconds, "train.py", "--epochs", 5)
     (hub.folder / "run.toml").write_text(CONFIG.format(3))
     for name in REGIONS:
         hub.run("decodiloco", "invite", name, "--listen", NAME)

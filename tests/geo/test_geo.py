@@ -263,8 +263,8 @@ def has_namespaces():
 
 
 @pytest.fixture
-def cluster(tmp_path_factory):
-    with GeoCluster(tmp_path_factory.mktemp("geo")) as made:
+def cluster(tmp_path_factory, full_size):
+    with GeoCluster(tmp_path_factory.mktemp("geo"), is_short=not full_size) as made:
         yield made
 
 

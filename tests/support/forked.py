@@ -27,6 +27,8 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.pace import pace_steps
+
 CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(["tests.support.preloaded"])
 _LOCK = threading.Lock()  # multiprocessing reads an exit code from a pipe, which works only once
@@ -136,4 +138,6 @@ def _main(argv, outputs, environment, limits) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (limits["file_bytes"],) * 2)
     forkserver._forkserver.ensure_running = lambda: None  # or this fork would start another one
     asyncio.create_subprocess_exec = SupervisedFork.start
+    if argv[0] != "replay.cli":  # `retrain` waits for nobody
+        pace_steps()
     runpy.run_module(argv[0], run_name="__main__", alter_sys=True)

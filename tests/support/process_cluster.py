@@ -132,6 +132,10 @@ def tiny(**settings: Any) -> dict[str, Any]:
 async def until(condition: Callable[[], bool], what: str, seconds: float = 60.0) -> None:
     """Polls a condition and fails after `seconds`."""
     deadline = time.monotonic() + seconds
-    while not condition():
+    while True:
+        began_seconds = time.thread_time()
+        if condition():
+            return
         assert time.monotonic() < deadline, f"timed out waiting for: {what}"
-        await asyncio.sleep(0.01)
+        # Some conditions read a whole tape, and must not keep a core busy.
+        await asyncio.sleep(max(0.01, 9 * (time.thread_time() - began_seconds)))

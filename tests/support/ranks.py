@@ -14,6 +14,7 @@ import torch.distributed as dist
 
 from decodiloco.learner.ranks.wire import Channel, Wire
 from tests.support.forked import CONTEXT
+from tests.support.pace import pace_steps
 
 SECONDS_MAX = 120
 
@@ -83,6 +84,7 @@ def run_ranks(count, function, *arguments):
 def _main(rank, count, folder, pipe, function, arguments, environment):
     torch.set_num_threads(1)
     os.environ.update(environment, GLOO_SOCKET_IFNAME="lo", LOCAL_RANK=str(rank))
+    pace_steps()
     dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=count)
     try:
         pipe.send(("", function(*arguments)))
