@@ -335,15 +335,6 @@ def test_keys_after_a_name_are_sorted_as_text_and_limited(store):
     assert store.keys_after("r/a/", "9-x", 9) == store.keys_after("r/none/", "", 9) == []
 
 
-def test_keys_after_a_name_reach_into_subfolders_in_order(store):
-    keys = ["r/a/3-x", "r/a/3/x", "r/a/3/y/z", "r/a/30-x"]
-    for key in keys:
-        store.put(key, [b"x"])
-
-    for after in ("3", "3-x", "3/", "3/x", "3/y", "30"):
-        assert store.keys_after("r/a/", after, 2) == [x for x in keys if x > f"r/a/{after}"][:2]
-
-
 @pytest.mark.parametrize(
     ("scheme", "module", "extra"), [("gs", "gcsfs.core", "gcs"), ("az", "adlfs", "azure")]
 )

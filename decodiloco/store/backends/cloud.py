@@ -92,7 +92,9 @@ class CloudStore(ABC):
     def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
         folder, found, token = blobs.checked_prefix(prefix)[:-1], list[str](), ""
         while len(found) < limit:
-            page = self._call(folder, self._list_page, after, min(limit, PAGE_KEYS_MAX), token)
+            # A server that ignores the start, as emulators do, may need many further pages.
+            count = PAGE_KEYS_MAX if token else min(limit, PAGE_KEYS_MAX)
+            page = self._call(folder, self._list_page, after, count, token)
             names, token = page or ((), "")
             keys = map(self._key_of, names)
             found += [key for key in keys if key > prefix + after and blobs.is_key(key)]

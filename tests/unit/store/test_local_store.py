@@ -189,3 +189,13 @@ def test_no_file_that_another_host_can_delete_is_mapped(store, tmp_path, monkeyp
     staged.commit(0, np.frombuffer(blob, np.uint8))
 
     assert store.read("run/a", 0, len(blob)) == staged.view(0, len(blob)) == blob
+
+
+def test_keys_after_a_name_reach_into_subfolders_in_order(tmp_path):
+    store = LocalStore(tmp_path)
+    keys = ["r/a/3-x", "r/a/3/x", "r/a/3/y/z", "r/a/30-x"]
+    for key in keys:
+        store.put(key, [b"x"])
+
+    for after in ("3", "3-x", "3/", "3/x", "3/y", "30"):
+        assert store.keys_after("r/a/", after, 2) == [x for x in keys if x > f"r/a/{after}"][:2]
