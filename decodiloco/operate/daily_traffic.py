@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
-from decodiloco.config.times import ARCHIVE_AGE_SECONDS
+from decodiloco.config.times import ARCHIVE_AGE_SECONDS, STATUS_CHECK_SECONDS
 from decodiloco.health.growth import DAY
+from decodiloco.protocol.horizon import LATER_HORIZONS_MAX
+from decodiloco.protocol.stored_versions import LASTING_EVERY
 from decodiloco.retention.store_size import (
     DELTA_BYTES_PER_CHECKPOINT_BYTE,
     StoreSize,
@@ -14,15 +17,31 @@ from decodiloco.retention.store_size import (
 )
 from decodiloco.store.backends.s3 import (
     BACKGROUND_PART_BYTES,
+    PAGE_KEYS_MAX,
     PART_BYTES,
     RANGE_BYTES_MAX,
     SINGLE_PUT_BYTES_MAX,
 )
+from decodiloco.store.blobs import DELETE_BATCH_KEYS
 from decodiloco.store.formats.codecs import LOSSLESS
+
+LOOK_LISTINGS = 2  # of a writer of the archive for the other's segments, and again if it finds one
+SEGMENT_READS = 2  # its size and its bytes
+
+
+class Deletions(NamedTuple):
+    """In a cycle: how often the leader deletes, its requests for that, and its listings."""
+
+    times: float = 0.0
+    requests: float = 0.0
+    listings: float = 0.0
 
 
 def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
-    """By `--json` key, for a run without joins and takeovers. Requests are those of S3."""
+    """By `--json` key, for a run with a full history, one dashboard, and no joins or takeovers.
+
+    Requests are those of S3.
+    """
     run, fragments = size.run, size.layout.fragments
     delta = size.blobs_bytes(run.codecs.delta)
     uploaded = size.learners * _uploaded_checkpoint_bytes(size)
@@ -33,15 +52,44 @@ def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
     puts += small_puts + version_puts / size.stores_every
     gets = size.learners * (_gets(delta / fragments) + _gets(size.patch_bytes / fragments))
     stored = size.learners * delta + size.patch_bytes + size.whole_bytes / size.stores_every
-    segments = cycle_seconds / ARCHIVE_AGE_SECONDS
+    deletions = _deletions(size)
+    archiver_segments = cycle_seconds / ARCHIVE_AGE_SECONDS
+    segments = archiver_segments + deletions.times  # the leader archives before it deletes
+    turns = 2 * min(archiver_segments, deletions.times)  # one finds a segment of the other
+    watcher_gets = cycle_seconds / STATUS_CHECK_SECONDS
     per_cycle = {
         "written_bytes_per_day": stored + uploaded,
         "disk_written_bytes_per_day": _disk_bytes(size),
         "downloaded_bytes_per_day": size.learners * (delta + size.patch_bytes),
         "write_requests_per_day": fragments * puts + uploaded / BACKGROUND_PART_BYTES + segments,
-        "read_requests_per_day": fragments * gets,
+        "read_requests_per_day": fragments * gets + turns * SEGMENT_READS + watcher_gets,
+        "list_requests_per_day": (segments + turns) * LOOK_LISTINGS + deletions.listings,
+        "delete_requests_per_day": deletions.requests,
     }
     return {key: round(each * DAY / cycle_seconds) for key, each in per_cycle.items()}
+
+
+def _deletions(size: StoreSize) -> Deletions:
+    """Of old checkpoints, of replaced versions, and in sweeps below the horizon."""
+    run, fragments = size.run, size.layout.fragments
+    checkpoints = 0.0
+    if run.retention.checkpoints_kept:
+        uploaded = size.learners * _uploaded_checkpoint_bytes(size)
+        checkpoints = uploaded / checkpoint_bytes(size.layout)
+    history_cycles = size.history_cycles(run.retention)
+    if math.isinf(history_cycles):
+        return Deletions(checkpoints, checkpoints)
+    replaced = 0.0
+    if size.rebuilds and history_cycles >= LASTING_EVERY * size.stores_every:
+        replaced = fragments / size.stores_every * (1 - 1 / LASTING_EVERY)
+    sweeps = min(fragments / run.snapshot_every_merges, LATER_HORIZONS_MAX / history_cycles)
+    swept_blobs = fragments * (size.learners + 1) / sweeps  # deltas and patches
+    kept_deltas = fragments * size.learners * history_cycles  # a sweep lists them
+    return Deletions(
+        times=checkpoints + replaced + sweeps,
+        requests=checkpoints + replaced + sweeps * math.ceil(swept_blobs / DELETE_BATCH_KEYS),
+        listings=sweeps * math.ceil(kept_deltas / PAGE_KEYS_MAX),
+    )
 
 
 def _uploaded_checkpoint_bytes(size: StoreSize) -> float:

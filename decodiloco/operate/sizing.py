@@ -83,6 +83,7 @@ store: up to {store_bytes}, which holds {history}; minimum budget: {least_budget
 each further learner, such as a guest, adds {further_learner_bytes} to the minimum budget
 per day: {written_bytes_per_day} written to the store in {write_requests_per_day:,} requests
 per day: {downloaded_bytes_per_day} downloaded from it in {read_requests_per_day:,} requests
+per day: {list_requests_per_day:,} requests that list, {delete_requests_per_day:,} that delete
 per day: up to {disk_written_bytes_per_day} written to each learner's disk
 """
 

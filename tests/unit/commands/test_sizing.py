@@ -17,6 +17,8 @@ from tests.support.invoke import invoke, invoke_json
 RUN = RunConfig(name="trial")
 COSTS = FragmentCosts(1, up_ns=4.0, down_ns=6.0, merge_ns=40.0)
 HOSTS = Hosts(learners=4, ranks=8, threads=1, cores=32, step_seconds=2.0)
+# In a cycle, with 500 merges kept: checkpoints of a tenth of the deltas' bytes, and 0.77 sweeps.
+DELETIONS = 4 * 0.0508 / 8.508 + 16 / (500 / 24)
 
 
 def llama(folder, width, layers):
@@ -41,7 +43,9 @@ def test_the_needs_follow_from_the_costs_of_one_fragment(count):
         "further_learner_bytes": 7.5 * 0.508 * 7e9,
         "written_bytes_per_day": 1800 * 7e9 * (5.4 * 0.508 + 10 / 8),
         "downloaded_bytes_per_day": 1800 * 7e9 * 8 * 0.508,
-        "read_requests_per_day": 1800 * 24 * 8 * 18,
+        "read_requests_per_day": 1800 * 24 * 8 * 18 + 8640 + 4 * 1800 * DELETIONS,
+        "list_requests_per_day": 2 * 8640 + 1800 * (6 * DELETIONS + 2 * 16 / (500 / 24)),
+        "delete_requests_per_day": 1800 * DELETIONS,
         "mergers": 0,
     }
     assert {key: found[key] for key in expected} == pytest.approx(expected, rel=0.002)
