@@ -51,6 +51,12 @@ def hang_limits(hang_seconds: float, longest_seconds: float, may_be_work: bool) 
     )
 
 
+def longer_advice(has_run_ended: bool) -> str:
+    """After the run's end, the smaller of two settings is the limit."""
+    settings = "here.hang_seconds" + (" and times.orphan_seconds_max" if has_run_ended else "")
+    return f"if it only needs longer, raise {settings}"
+
+
 def poll_seconds(hang_seconds: float) -> float:
     """How often to look at a script's progress."""
     return min(HANG_POLL_SECONDS, REPORT_FRACTION * hang_seconds / LOOKS_MIN)

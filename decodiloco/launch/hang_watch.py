@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from decodiloco.config.times import HANG_SECONDS
-from decodiloco.health.hangs import HangLimits, Verdict, counted_seconds, hang_limits
+from decodiloco.health.hangs import HangLimits, Verdict, counted_seconds, hang_limits, longer_advice
 from decodiloco.health.problems import format_age
 
 
@@ -72,7 +72,7 @@ class ScriptPauses:
         else:
             what = f"one call has blocked all its Python threads for {age}"
         if verdict == "restart":
-            advice = "if it only needs longer, raise here.hang_seconds"
+            advice = longer_advice(self._policy.has_run_ended)
             return Finding(verdict, f"hangs: {what}; {advice}")
         return Finding(verdict, f"may hang: {what}; {limits.outlook}")
 

@@ -23,7 +23,13 @@ from typing import Literal, NamedTuple, NoReturn
 
 import psutil
 
-from decodiloco.health.hangs import HangLimits, counted_seconds, hang_limits, poll_seconds
+from decodiloco.health.hangs import (
+    HangLimits,
+    counted_seconds,
+    hang_limits,
+    longer_advice,
+    poll_seconds,
+)
 from decodiloco.health.problems import format_age
 from decodiloco.learner.membership import Member
 from decodiloco.learner.ranks.wire import RankGroup
@@ -85,6 +91,26 @@ class Pauses:
         return hang_limits(hang_seconds, longest_seconds, may_be_work)
 
 
+class ChildrenClock:
+    """The CPU time of child processes, for which a script may wait, as for a pool's metrics."""
+
+    def __init__(self) -> None:
+        self._pause: Activity | None = None
+        self._seconds: dict[int, float] = {}  # by pid, at the last call
+
+    def seconds_since(self, pause: Activity) -> float:
+        """What they have used since the last call in this pause; 0 at the first."""
+        seconds = {}
+        for child in psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                times = child.cpu_times()
+                seconds[child.pid] = times.user + times.system
+        before = self._seconds if pause == self._pause else seconds
+        self._pause = pause
+        self._seconds = seconds
+        return sum(used - before.get(pid, 0.0) for pid, used in seconds.items())
+
+
 class HangWatch:
     """Watches the thread that has created it. Each rank has its own."""
 
@@ -99,6 +125,7 @@ class HangWatch:
         self._who = ranks.describe([ranks.rank]) if ranks else "the script"
         self._thread = threading.current_thread()
         self._cpu_clock = _cpu_clock_of_this_thread()
+        self._children = ChildrenClock()
         self._pauses = Pauses()
         self._is_reported = False  # the present pause
 
@@ -147,7 +174,8 @@ class HangWatch:
             return True
         if self._on_any_rank("debugger", False):
             return False
-        is_busy = self._cpu_clock() - began_cpu_seconds > BUSY_FRACTION * elapsed_seconds
+        cpu_seconds = self._cpu_clock() - began_cpu_seconds + self._children.seconds_since(now)
+        is_busy = cpu_seconds > BUSY_FRACTION * elapsed_seconds
         self._pauses.is_busy |= self._on_any_rank(f"busy/{now.steps}", is_busy)
         self._judge(frame)
         return True
@@ -212,8 +240,8 @@ class HangWatch:
         """Without the interpreter's shutdown, which needs the thread that hangs."""
         try:
             self._log.error(
-                f"{self._who} hangs, and exits to be restarted: {self._pause_text()}; if it only "
-                "needs longer, raise here.hang_seconds"
+                f"{self._who} hangs, and exits to be restarted: {self._pause_text()}; "
+                f"{longer_advice(self._has_run_ended)}"
             )
             _print(stack_text(frame))
             self._launch.mark("hung")

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterable
 from types import FrameType
 
-from decodiloco.config.times import REPEATED_SIGNAL_SECONDS, STOP_STEP_SECONDS
+from decodiloco.config.times import REPEATED_SIGNAL_SECONDS, SIGTERM_SECONDS, STOP_STEP_SECONDS
 from decodiloco.learner.membership import Member
 from decodiloco.process.signals import release_signal, take_signal
 from decodiloco.process.stacks import is_in_debugger
@@ -31,7 +31,7 @@ class StopSignals:
         self._member = member
         self._signal_seconds = 0.0  # when the first signal came
         self._is_overdue = False  # the next signal is our own, because no step came in time
-        self.taken = [number for number in numbers if take_signal(number, self._on_signal)]
+        self.taken = [number for number in numbers if self._take(number)]
 
     def is_handling(self, number: int) -> bool:
         """False also if the script has replaced our handler since."""
@@ -50,6 +50,13 @@ class StopSignals:
         if not self.number:
             for number in self.taken:
                 release_signal(number, self._on_signal)
+
+    def _take(self, number: int) -> bool:
+        """Also from an earlier session that a signal has stopped, as in a notebook."""
+        earlier = getattr(signal.getsignal(number), "__self__", None)
+        if isinstance(earlier, StopSignals) and earlier._member.view.has_ended:
+            release_signal(number, earlier._on_signal)
+        return take_signal(number, self._on_signal)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if self.number:
@@ -70,14 +77,20 @@ class StopSignals:
         if self._is_overdue:
             self._is_overdue = False
             raise self.exception()
-        is_new = time.monotonic() - self._signal_seconds > REPEATED_SIGNAL_SECONDS
-        if number == signal.SIGINT and is_new:
+        # After Ctrl-C the launcher adds a SIGTERM, which must not cut the script's saving short.
+        same_stop_seconds = REPEATED_SIGNAL_SECONDS if number == signal.SIGINT else SIGTERM_SECONDS
+        if time.monotonic() - self._signal_seconds > same_stop_seconds:
             self.is_raised = True
-            raise KeyboardInterrupt
+            raise _exception_for(number)
 
     def _interrupt(self) -> None:
-        """Has the exception raised wherever the script is, as in a long validation."""
-        if self.is_raised or self.is_leaving or self._member.view.has_ended:
+        """Has the exception raised wherever the script is, as in a long validation.
+
+        If the session has ended meanwhile, only Ctrl-C is: after SIGTERM the script may still save.
+        """
+        has_ended = self._member.view.has_ended
+        is_due = self.number == signal.SIGINT if has_ended else not self.is_leaving
+        if self.is_raised or not is_due:
             return
         self._is_overdue = True
         main = threading.main_thread().ident

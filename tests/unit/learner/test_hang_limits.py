@@ -1,6 +1,7 @@
 """Which pauses of a script count as hangs, for its own watch and for its launcher."""
 
 import bdb
+import subprocess
 import sys
 from collections import Counter
 
@@ -9,7 +10,7 @@ import pytest
 from decodiloco.health.relay import disk_values, hang_values, wait_values
 from decodiloco.launch.hang_watch import HangPolicy, ScriptPauses
 from decodiloco.process.stacks import is_in_debugger, stack_line
-from decodiloco.session.hang_watch import Activity, Pauses
+from decodiloco.session.hang_watch import Activity, ChildrenClock, Pauses
 from streams.codec import pack
 from streams.heartbeats import HEARTBEAT_BYTES_MAX
 
@@ -50,6 +51,23 @@ def test_computing_lengthens_only_the_present_pause():
     pauses.observe(Activity("step", 99), 1.0)
 
     assert (busy, pauses.limits(600)) == ((600, 6000), (60, 600))
+
+
+def test_a_child_that_computes_in_a_pause_counts_as_work():
+    clock, pause = ChildrenClock(), Activity("step", 1)
+    program = "import time\nwhile time.process_time() < 0.1: pass\nprint(flush=True); input()"
+    assert clock.seconds_since(pause) == 0
+
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", program], **pipes) as child:
+        child.stdout.readline()
+        seconds, in_next_pause = (
+            clock.seconds_since(pause),
+            clock.seconds_since(Activity("step", 2)),
+        )
+        child.communicate(b"\n")
+
+    assert seconds > 0.05 and in_next_pause == 0
 
 
 def test_a_night_of_suspension_is_no_hang():
