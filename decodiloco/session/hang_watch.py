@@ -100,7 +100,7 @@ class ChildrenClock:
 
     def seconds_since(self, pause: Activity) -> float:
         """What they have used since the last call in this pause; 0 at the first."""
-        seconds = {}
+        seconds: dict[int, float] = {}
         for child in psutil.Process().children(recursive=True):
             with suppress(psutil.Error):
                 times = child.cpu_times()
