@@ -2,6 +2,7 @@
 
 import os
 import socket
+from multiprocessing import forkserver
 from pathlib import Path
 
 import psutil
@@ -25,6 +26,7 @@ sys.modules["fcntl"], sys.platform = None, "win32"
 @pytest.fixture
 def like_macos(monkeypatch):
     """Applies to new interpreters, not to forks."""
+    forkserver.ensure_running()  # or it may start with this path, and serve later tests with it
     folder = str(Path(without_linux.__file__).parent)
     monkeypatch.setenv("PYTHONPATH", folder, prepend=os.pathsep)
     assert run_python("-c", "import os; os.pipe2").returncode == 1
