@@ -38,6 +38,7 @@ from tests.chaos.cluster import (
     collect_heartbeats,
     watched_cluster,
 )
+from tests.support import pace
 from tests.support.builders import evaluated, fault_injected, joined
 from tests.support.hostile_learner import STEPS, TOKENS, HostileLearner, OfferOutcome, RunObserver
 from tests.support.invalid_offers import LEFT_OUT, REFUSED
@@ -47,7 +48,10 @@ NOISE, MUTATIONS, FLOOD = 1000, 300, 5000
 
 
 @pytest.mark.long
-async def test_bad_messages_are_refused_left_out_or_counted_and_training_continues(tmp_path):
+async def test_bad_messages_are_refused_left_out_or_counted_and_training_continues(
+    tmp_path, monkeypatch
+):
+    monkeypatch.delenv(pace.VARIABLE)  # so that offers arrive amid the flood, not only behind it
     # Or it would soon be quarantined, and its valid deltas left out for their random direction.
     gates = {"strikes": 0, "norm_extreme": "none", "direction": "none"}
     codecs = {"delta": "bf16"}  # the invalid blobs are made for it

@@ -55,7 +55,8 @@ async def dashboard_problems():
 
 def test_status_and_the_dashboard_show_a_hang_and_the_runs_end_limits_the_wait():
     script = *SHORT, "--hang", "step", "--hanging", "b", "--workers", 0
-    settings = "times.orphan_seconds_max=12", "times.lost_seconds=4"
+    # The run may wait 30 s for b before it ends. Then the report must come from hang_seconds.
+    settings = "times.orphan_seconds_max=12", "times.lost_seconds=4", "here.hang_seconds=100"
     with Up(script, settings=settings).running() as up:
         up.wait_for(lambda: "[b] decodiloco warning: the script may hang" in up.output)
 
@@ -68,6 +69,7 @@ def test_status_and_the_dashboard_show_a_hang_and_the_runs_end_limits_the_wait()
         assert "learner b has made no progress" in problem["text"]
         assert "in hang_once, from with_workers.py" in problem["text"]
     assert "learner b hung; restarting" in up.output
+    assert "raise here.hang_seconds and times.orphan_seconds_max" in up.output
     assert up.notes.count("b cleans up") == 1
 
 
