@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from decodiloco.session.policy import DRIFT_FRACTION_MAX
 from tests.scripts.ordinary import EXAMPLES
 
 SAVED = {"train.py": "model.safetensors", "train_transformers.py": "llama/model.safetensors"}
@@ -31,7 +32,8 @@ def assert_trained(script, folder, status):
     print(f"{script}: loss {loss:.4f}, {status['tokens']} of {status['end_tokens']}", flush=True)
     assert status["phase"] == "closed"
     assert {learner["state"] for learner in status["learners"]} == {"finished"}
-    assert status["tokens"] >= status["end_tokens"], "all data must be trained on"
+    # A run ends at its scripts' last steps, and those may be this far ahead of the run's tokens.
+    assert status["tokens"] >= (1 - DRIFT_FRACTION_MAX) * status["end_tokens"]
     assert loss <= LOSS_MAX[script]
 
 
