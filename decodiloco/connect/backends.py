@@ -33,6 +33,7 @@ class Backends(AbstractAsyncContextManager["Backends"]):
     """The open backends of a run, real or in memory.
 
     Without `calls`, no merger is used. `disk` replaces a learner's folder below `here.disk`.
+    Without a `cache_folder`, each process folds the tape from its start.
     """
 
     tape: Tape
@@ -43,6 +44,7 @@ class Backends(AbstractAsyncContextManager["Backends"]):
     connections: tuple[Connection, ...] = ()  # the one that tape, inboxes and heartbeats share
     host: Host = REAL_HOST
     disk: BlobStore | None = None
+    cache_folder: Path | None = None
 
     async def close(self) -> None:
         """Closes the connections and the store; stored data is not affected."""
@@ -57,6 +59,11 @@ class Backends(AbstractAsyncContextManager["Backends"]):
 def disk_folder(config: Config) -> Path:
     """The folder of `here.disk`."""
     return cache_folder(config.here.disk)
+
+
+def run_folder_name(run: str, opened_digest: bytes) -> str:
+    """A run's folder in `here.disk`. Its first record's digest tells runs of one name apart."""
+    return f"{run}-{opened_digest.hex()[:16]}"
 
 
 def cache_folder(disk: str | None) -> Path:
@@ -142,6 +149,7 @@ async def open_backends(config: Config, name: str) -> Backends:
         store=store,
         calls=connection.calls(run),
         connections=(connection,),
+        cache_folder=disk_folder(config),
     )
 
 

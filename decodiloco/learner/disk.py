@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from decodiloco.config import Config
-from decodiloco.connect.backends import Backends, disk_folder
+from decodiloco.connect.backends import Backends, disk_folder, run_folder_name
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreUnreachable
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.retention.budget import is_on_disk_of_store
@@ -252,8 +252,8 @@ class Disk:
 
 
 def disk_name(run: str, opened_digest: bytes, learner: str) -> str:
-    """A learner's folder. The digest of the tape's first record tells runs of one name apart."""
-    return f"{run}-{opened_digest.hex()[:16]}/{learner}"
+    """A learner's folder in `here.disk`."""
+    return f"{run_folder_name(run, opened_digest)}/{learner}"
 
 
 def open_disk(config: Config, backends: Backends | None, name: str, opening: Opening) -> Disk:

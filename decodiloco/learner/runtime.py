@@ -199,6 +199,9 @@ class LearnerRuntime:
         self.inbox = backends.inboxes[region]
         self.core = LearnerCore(self._learner, tensors, disk)
         self.transport = Transport(self.core, backends, region, self.waits)
+        if backends.cache_folder is not None:
+            resuming = self._retry_unreachable(self.transport.resume)
+            self._await_startup("tape", self.submit(resuming))
         self._running = self.submit(self.transport.run())
         # If the transport fails, a caller that waits in `_run` must wake up and raise its error.
         self._running.add_done_callback(lambda _: self._waiting.cancel())

@@ -20,6 +20,7 @@ from decodiloco.health.relay import disk_values, lacking_values
 from decodiloco.health.waits import retry_unreachable
 from decodiloco.learner.core import LearnerCore
 from decodiloco.learner.machine.state import LearnerState
+from decodiloco.learner.tape_state import TapeState
 from decodiloco.learner.transfers import Transfers
 from decodiloco.learner.wait_log import WaitLog
 from decodiloco.process.change_notifier import ChangeNotifier
@@ -40,6 +41,11 @@ class Transport:
 
     def __init__(self, core: LearnerCore, backends: Backends, region: str, waits: WaitLog) -> None:
         self.core = core
+        self._tape_state: TapeState | None = None
+        if backends.cache_folder is not None:
+            self._tape_state = TapeState(
+                core.state, core.disk, backends.cache_folder, backends.host
+            )
         self._clock = backends.host.monotonic
         self.changes = ChangeNotifier()
         self.round_opened_seconds = self._clock()  # when the newest round was folded
@@ -55,6 +61,11 @@ class Transport:
         self._leave_wait_seconds: float = LAST_MESSAGE_SECONDS
         self.transfers = Transfers(core, backends, waits, self.changes, self.catch_up)
 
+    async def resume(self) -> None:
+        """Gives the core what an earlier incarnation has folded. Call it before `run`."""
+        if self._tape_state is not None:
+            self.core.state = await self._tape_state.resume(self._backends.tape)
+
     async def run(self) -> None:
         """Runs all tasks until cancelled. Raises unrecoverable errors, such as a corrupt tape."""
         try:
@@ -64,6 +75,8 @@ class Transport:
                 group.create_task(self._send_heartbeats())
                 group.create_task(self._send_messages())
                 group.create_task(self.transfers.start_jobs(group))
+                if self._tape_state is not None:
+                    group.create_task(self._tape_state.keep_saving())
         finally:
             self.transfers.close()
 
@@ -141,14 +154,16 @@ class Transport:
         return "the host does not answer" if self.wait_log.invitation else text
 
     async def _follow_tape(self) -> None:
-        """Folds the records of the run and of this learner, from the start and as they come."""
-        learner = self.core.state.learner
-        async with aclosing(self._backends.tape.follow(0, learner)) as envelopes:
+        """Folds the records of the run and of this learner, the older ones and as they come."""
+        state = self.core.state
+        async with aclosing(self._backends.tape.follow(state.position, state.learner)) as envelopes:
             async for envelope in envelopes:
                 self.silent_seconds = 0.0
                 if isinstance(envelope.event, RoundOpened):
                     self.round_opened_seconds = self._clock()
                 self.core.fold(envelope)
+                if self._tape_state is not None:
+                    self._tape_state.add(envelope)
                 self.changes.notify()
 
     async def _receive_heartbeats(self) -> None:

@@ -8,13 +8,14 @@ never needs a deleted blob, however far the archiver lags.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from decodiloco.connect.archiver import ArchiveGuard
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import read_events
+from decodiloco.connect.tape_cache import InThread
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.recipe import Recipe
@@ -26,8 +27,6 @@ from decodiloco.protocol.tape_recipes import recipe_of
 from decodiloco.retention.read_back import ReadBack
 from decodiloco.store.blobs import delete_all
 from streams.events import FragmentMerged
-
-InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 RECIPES_MAX = 1000  # of a fragment, taken from the tape; a chain has 32 by default
 

@@ -65,27 +65,45 @@ class Inventory:
     the merge number of the initial state.
     """
 
+    position: int
+    first_step: int
+    states: KeptStates
+    merges: dict[int, Merge]  # by position, in tape order
+    checkpoints: dict[int, str]  # their learners by position, in tape order
+    _run: str
+    _checkpoints_kept: int
+    _report_prefix: str
+    _evaluations: list[EvaluationReported]
+    _blobs: dict[int, tuple[StoredBlob, ...]]  # by position, in tape order
+    _namings: Counter[str]  # two events can share a blob, as when a delta is offered twice
+    _merged_at: dict[tuple[int, int], int]  # positions by fragment and version
+    _newest_checkpoints: dict[str, list[int]]  # by learner, those not superseded
+    _superseded: set[int]  # a sweep deletes them again, in case a kill left any
+    _uncounted: set[int]  # readers of the tape subtract these by themselves
+    # These three are of the newest horizon, until it is swept.
+    _released: list[StoredBlob]
+    _counted: list[StoredBlob]
+    _exposed: list[int]
+
     def __init__(self, run: str, checkpoints_kept: int = 0, first_step: int = 0) -> None:
         self.position = 0
         self.first_step = first_step
         self.states = KeptStates(first_step)
-        self.merges: dict[int, Merge] = {}  # by position, in tape order
-        self.checkpoints: dict[int, str] = {}  # their learners by position, in tape order
+        self.merges = {}
+        self.checkpoints = {}
         self._run = run
         self._checkpoints_kept = checkpoints_kept
         self._report_prefix = prefixes_of(run)["report"]
-        self._evaluations: list[EvaluationReported] = []
-        self._blobs: dict[int, tuple[StoredBlob, ...]] = {}  # by position, in tape order
-        # Two events can share a blob, as when a delta is offered twice.
-        self._namings: Counter[str] = Counter()
-        self._merged_at: dict[tuple[int, int], int] = {}  # positions by fragment and version
-        self._newest_checkpoints: dict[str, list[int]] = {}  # by learner, those not superseded
-        self._superseded: set[int] = set()  # a sweep deletes them again, in case a kill left any
-        self._uncounted: set[int] = set()  # readers of the tape subtract these by themselves
-        # These three are of the newest horizon, until it is swept.
-        self._released: list[StoredBlob] = []
-        self._counted: list[StoredBlob] = []
-        self._exposed: list[int] = []
+        self._evaluations = []
+        self._blobs = {}
+        self._namings = Counter()
+        self._merged_at = {}
+        self._newest_checkpoints = {}
+        self._superseded = set()
+        self._uncounted = set()
+        self._released = []
+        self._counted = []
+        self._exposed = []
 
     def add(self, envelope: Envelope) -> None:
         """Takes the next record."""

@@ -13,6 +13,7 @@ from functools import partial
 from decodiloco.config import RetentionConfig
 from decodiloco.connect.backends import Backends
 from decodiloco.connect.run_connection import read_events
+from decodiloco.connect.tape_cache import InThread
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.merge.order import VersionName
 from decodiloco.merge.versions import VersionReader
@@ -21,9 +22,10 @@ from decodiloco.protocol.rounds import version_made_by
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from decodiloco.protocol.state import FragmentVersion, Horizon, RunState, SnapshotReference
 from decodiloco.protocol.stored_versions import stored_of
-from decodiloco.retention.deletion import Deleter, Deletion, InThread
+from decodiloco.retention.deletion import Deleter, Deletion
 from decodiloco.retention.inventory import Inventory, Release
 from decodiloco.retention.plan import plan_horizon, wanted_retention
+from decodiloco.retention.saved_inventory import SavedInventory
 from decodiloco.store.blobs import put_small, read_small
 from decodiloco.store.keys import origin_of_delta, prefixes_of, snapshot_key
 from decodiloco.store.run.named_blobs import blobs_named_by
@@ -46,6 +48,7 @@ class RetentionJobs:
         check: Callable[[], None] = lambda: None,
     ) -> None:
         self.deleter = Deleter(backends, in_thread, check)
+        self.saved = SavedInventory(backends, in_thread)
         self._tape = backends.tape
         self._store = backends.store
         self._host = backends.host
@@ -118,13 +121,13 @@ class RetentionJobs:
     async def inventory_at(self, state: RunState) -> Inventory:
         """The inventory of the run's blobs, brought up to this state's position.
 
-        The first call reads the whole tape, and later ones only what is new.
+        It reads only what is new since the last call, or since this machine's saved copy.
         """
         if self._inventory is None:
-            checkpoints_kept = state.config.retention.checkpoints_kept
-            self._inventory = Inventory(state.run, checkpoints_kept, state.opening.step)
+            self._inventory = await self.saved.resume(state)
         async for envelope in read_events(self._tape, state.position, self._inventory.position):
             self._inventory.add(envelope)
+        await self.saved.save_if_due(self._inventory, state)
         return self._inventory
 
     async def deletion_of(self, state: RunState, release: Release) -> Deletion:
@@ -229,7 +232,7 @@ def ended_incarnations(state: RunState) -> Mapping[str, int]:
 def _may_carry_kept_state(state: RunState, replaced: VersionStored, newest: VersionStored) -> bool:
     """Whether a pinned state, the horizon's or that of the lowest loss may rest on `replaced`.
 
-    This goes by the run's state and not by the inventory, for which a new leader would have to read
+    This goes by the run's state and not by the inventory, for which a new leader may have to read
     the whole tape before it stores a version.
     """
     retention = state.retention

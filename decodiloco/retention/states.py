@@ -10,12 +10,17 @@ import re
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from streams.envelope import Envelope
 from streams.events import BuffersStored, EvaluationReported, FragmentMerged, HorizonRaised
 
 RANGES_SHOWN_MAX = 40
+
+if TYPE_CHECKING:
+    IntArray = array[int]
+else:  # Python 3.11 cannot subscript it, and a cache file evaluates the annotations
+    IntArray = array
 
 
 class KeptStates:
@@ -24,16 +29,25 @@ class KeptStates:
     `first_step` is the merge number of the initial state: 0, unless the run is a fork.
     """
 
+    _first_step: int
+    # All three are indexed by merges since the run's creation.
+    _positions: IntArray
+    _replaced_by: IntArray  # the next merge of the same fragment; 0 if none
+    _is_whole: bytearray
+    _newest: dict[int, int]  # by fragment
+    _kept: list[int]  # the merges that the newest horizon keeps
+    _above: int  # the first merge above the newest horizon
+    statistics: dict[int, BuffersStored]  # those that are still stored, by position
+
     def __init__(self, first_step: int = 0) -> None:
         self._first_step = first_step
-        # All three are indexed by merges since the run's creation.
         self._positions = array("Q", [1])
-        self._replaced_by = array("Q", [0])  # the next merge of the same fragment; 0 if none
+        self._replaced_by = array("Q", [0])
         self._is_whole = bytearray([1])
-        self._newest: dict[int, int] = {}  # by fragment
-        self._kept: list[int] = []  # the merges that the newest horizon keeps
-        self._above = 1  # the first merge above the newest horizon
-        self.statistics: dict[int, BuffersStored] = {}  # those that are still stored, by position
+        self._newest = {}
+        self._kept = []
+        self._above = 1
+        self.statistics = {}
 
     def add(self, envelope: Envelope) -> None:
         """Takes the next record of the tape."""

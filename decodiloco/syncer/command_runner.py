@@ -174,6 +174,7 @@ class CommandRunner:
                 return draft_events.from_stored_version(command)
             case CloseRun():
                 await self._delete_replaced(state, command, range(len(state.fragments)))
+                await self._retention.saved.remove(state)
             case MergeFragment() if self._mergers is not None:
                 clock = self._backends.host.monotonic
                 began = clock()

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
@@ -19,7 +19,9 @@ import torch
 from decodiloco.config import Config
 from decodiloco.config.times import OPEN_WAIT_SECONDS
 from decodiloco.connect.backends import Backends, open_backends
+from decodiloco.connect.cache_file import from_plain
 from decodiloco.connect.close import random_incarnation
+from decodiloco.connect.tape_cache import Folded, TapeCache, cache_path
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.health.liveness import send_heartbeats
 from decodiloco.health.waits import Waits, retry_denied, retry_unreachable
@@ -60,6 +62,7 @@ class Evaluator:
         self._message_number = 0
         self._position = 0
         self._caught_up_at = 0
+        self._cache: TapeCache[EvaluationSchedule] | None = None
         self._new_record = ChangeNotifier()
         self._waits = Waits("evaluator")
         self._log = get_logger("evaluator").bind(run=config.run.name)
@@ -79,20 +82,22 @@ class Evaluator:
     async def _run(self) -> None:
         seconds = self._config.run.times.orphan_seconds_max
         self._caught_up_at = await retry_unreachable(self._backends.tape.last, self._log, seconds)
-        records = self._backends.tape.follow(0)
-        async with contextlib.aclosing(records), asyncio.TaskGroup() as group:
+        async with asyncio.TaskGroup() as group:
             interval = self._config.run.times.heartbeat_seconds
             sending = send_heartbeats(self._backends.heartbeats, self._heartbeat, interval)
             heartbeats = group.create_task(sending)
-            schedule = await self._read_opening(records)
-            following = group.create_task(self._follow(records, schedule))
+            schedule = await self._resume(await self._read_opening())
+            following = group.create_task(self._follow(schedule))
             await self._evaluate(schedule)
             heartbeats.cancel()
             following.cancel()
+        if self._cache is not None:
+            self._cache.file.remove()
 
-    async def _read_opening(self, records: AsyncGenerator[Envelope, None]) -> EvaluationSchedule:
+    async def _read_opening(self) -> EvaluationSchedule:
         """Reads the first record and the opening that it names."""
-        envelope = await anext(records)
+        async with contextlib.aclosing(self._backends.tape.follow(0)) as records:
+            envelope = await anext(records)
         opened = envelope.event
         run = self._config.run
         if not isinstance(opened, RunOpened):
@@ -106,24 +111,42 @@ class Evaluator:
         model = MergedModel(opening.step, opening.tokens, fragments)
         return EvaluationSchedule(run.evaluate_every_merges, self._task.digest, model, model)
 
-    async def _follow(
-        self, records: AsyncGenerator[Envelope, None], schedule: EvaluationSchedule
-    ) -> None:
+    async def _resume(self, first: EvaluationSchedule) -> EvaluationSchedule:
+        """The schedule that an earlier evaluator of this data has saved here, or else `first`."""
+        name = f"evaluator-{self._task.digest.hex()[:16]}"
+        path = await self._retry(partial(cache_path, self._backends, name))
+        if path is None:
+            return first
+        self._cache = TapeCache(path, partial(from_plain, EvaluationSchedule), self._log.info)
+        saved = await self._retry(partial(self._cache.resume, self._backends.tape))
+        if saved is None:
+            return first
+        self._position = saved.position
+        admitted = saved.value.admitted  # what else it has sent may be lost
+        return replace(first, newest=saved.value.newest, reported={*admitted}, admitted=admitted)
+
+    async def _follow(self, schedule: EvaluationSchedule) -> None:
         texts = {self._task.digest}
-        async for envelope in records:
-            event = envelope.event
-            if isinstance(event, EvaluationReported) and event.dataset_digest not in texts:
-                texts.add(event.dataset_digest)
-                self._log.warning(
-                    "the run was evaluated on other data; these losses cannot be compared with "
-                    "those, and learners may have trained on this data",
-                    position=envelope.position,
-                    there=event.dataset_digest.hex()[:16],
-                    here=self._task.digest.hex()[:16],
-                )
-            schedule.fold(envelope)
-            self._position = envelope.position
-            self._new_record.notify()
+        async with contextlib.aclosing(self._backends.tape.follow(self._position)) as records:
+            async for envelope in records:
+                event = envelope.event
+                if isinstance(event, EvaluationReported) and event.dataset_digest not in texts:
+                    texts.add(event.dataset_digest)
+                    self._warn_of_other_data(envelope.position, event)
+                schedule.fold(envelope)
+                self._position = envelope.position
+                self._new_record.notify()
+                if self._cache and not schedule.closed and self._cache.is_due(envelope.position):
+                    await self._cache.save(Folded(envelope.position, envelope.digest, schedule))
+
+    def _warn_of_other_data(self, position: int, event: EvaluationReported) -> None:
+        self._log.warning(
+            "the run was evaluated on other data; these losses cannot be compared with "
+            "those, and learners may have trained on this data",
+            position=position,
+            there=event.dataset_digest.hex()[:16],
+            here=self._task.digest.hex()[:16],
+        )
 
     def _heartbeat(self) -> Heartbeat:
         values = {"position": self._position, **self._waits.heartbeat_values()}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from decodiloco.monitor.status.cache_file import print_note
+from decodiloco.connect.cache_file import print_note
 from decodiloco.monitor.status.report import StatusReport, status_report
 from decodiloco.monitor.status.rollback import ForkSource
 from decodiloco.monitor.status.snapshot import FoldedTape, StatusSnapshot
@@ -29,9 +29,7 @@ def _fold(source: TapeSource) -> FoldedTape:
         with closing(source.open_store(opened)) as store:
             opening = read_opening(store, opened)
         snapshot = StatusSnapshot(source.path and source.path.parent, opening, first, print_note)
-        saved = snapshot.load()
-        record = next(reader.read(saved.position - 1), None) if saved.position else None
-        folded = snapshot.confirm(saved, record)
+        folded = snapshot.resume_from(lambda position: next(reader.read(position - 1), None))
         for envelope in reader.read(folded.position):
             folded.apply(envelope)
     snapshot.save_if_due(folded)

@@ -18,14 +18,14 @@ from pathlib import Path
 from typing import Protocol
 
 from decodiloco.connect.archive import ArchiveReader
-from decodiloco.errors import BlobMissing
-from decodiloco.monitor.rounds import RoundFold
-from decodiloco.monitor.status.cache_file import (
+from decodiloco.connect.cache_file import (
     CacheFile,
     decode_saved,
     encode_saved,
     with_checksum,
 )
+from decodiloco.errors import BlobMissing
+from decodiloco.monitor.rounds import RoundFold
 from decodiloco.monitor.status.report import StatusReport
 from decodiloco.monitor.status.run_view import RunView
 from decodiloco.process.daemon_executor import DaemonExecutor

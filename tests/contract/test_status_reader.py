@@ -17,7 +17,7 @@ from tests.support.status_now import read_status
 @pytest.fixture
 def run(monkeypatch):
     monkeypatch.setattr(reader_module, "listen_seconds", lambda _: 0)
-    monkeypatch.setattr("decodiloco.monitor.status.snapshot.UNSAVED_EVENTS_MIN", 1)
+    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", 1)
     monkeypatch.setattr("decodiloco.connect.tape_check.TAPE_RECHECK_SECONDS", 0.0)
     name = new_run()
     return SampleRun(memory_store(name), name=name).play()

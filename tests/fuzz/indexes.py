@@ -8,7 +8,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from decodiloco.monitor.status.cache_file import encode_saved, with_checksum
+from decodiloco.connect.cache_file import encode_saved, with_checksum
 from replay.errors import TapeCorrupt
 from replay.page.history import RunHistory
 from replay.page.indexed_run import decode_index

@@ -24,6 +24,7 @@ from decodiloco.config.times import (
     silent_seconds,
 )
 from decodiloco.connect.backends import Backends
+from decodiloco.connect.cache_file import print_note
 from decodiloco.connect.run_connection import (
     RunAddress,
     check_reader_key,
@@ -43,7 +44,6 @@ from decodiloco.errors import (
 )
 from decodiloco.health.activity import RunActivity
 from decodiloco.health.problems import Problem, kind_of_wait
-from decodiloco.monitor.status.cache_file import print_note
 from decodiloco.monitor.status.probes import DiskProbe, TimedStore
 from decodiloco.monitor.status.report import StatusReport, partial_report, status_report
 from decodiloco.monitor.status.rollback import ForkSource

@@ -1,22 +1,18 @@
 """The status snapshot, from which `status` and `up` continue instead of folding the whole tape.
 
 The syncer's snapshots do not serve: they have neither times nor losses. Whoever has folded enough
-events writes this one, into the folder of `up`, or else into the user's cache folder. The digest of
-its last record covers all before it, so one look at the tape shows whether it belongs to it.
+events writes this one, into the folder of `up`, or else into the user's cache folder.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from decodiloco.connect.backends import cache_folder
-from decodiloco.monitor.status.cache_file import (
-    CacheFile,
-    decode_saved,
-    encode_saved,
-    with_checksum,
-)
+from decodiloco.connect.backends import cache_folder, run_folder_name
+from decodiloco.connect.cache_file import from_plain
+from decodiloco.connect.tape_cache import Folded, TapeCache
 from decodiloco.monitor.status.run_totals import RunTotals
 from decodiloco.monitor.status.run_view import RunView, empty_view
 from decodiloco.monitor.status.view_codec import decode_view, encode_view
@@ -27,8 +23,6 @@ from streams.envelope import Envelope
 from streams.tape import Tape
 
 SNAPSHOT_NAME = "status.snapshot"
-UNSAVED_EVENTS_MIN = 500  # fewer are folded in a tenth of a second
-EVENT_BYTES = 400  # on a tape, roughly
 
 
 @dataclass(slots=True)
@@ -70,48 +64,36 @@ class StatusSnapshot:
     def __init__(
         self, folder: Path | None, opening: Opening, first: Envelope, note: Notify
     ) -> None:
-        cached = cache_folder(None) / "status" / f"{opening.run.name}-{first.digest.hex()[:16]}"
-        self._file = CacheFile(folder / SNAPSHOT_NAME if folder else cached, "snapshot", note)
+        cached = cache_folder(None) / "status" / run_folder_name(opening.run.name, first.digest)
+        self._cache = TapeCache(folder / SNAPSHOT_NAME if folder else cached, self._decode, note)
         self._opening = opening
-        self._position = 0
-        self._size_bytes = 0
 
     async def resume(self, tape: Tape) -> FoldedTape:
         """What the snapshot has of a live tape; nothing without a fitting one."""
-        saved = self.load()
-        found = await tape.read(saved.position - 1, 1) if saved.position else []
-        return self.confirm(saved, found[0] if found else None)
+        return self._or_empty(await self._cache.resume(tape))
 
-    def load(self) -> FoldedTape:
-        """The file's content, or an empty one. Pass it to `confirm`."""
-        return self._file.read(self._decode) or FoldedTape.empty(self._opening)
-
-    def confirm(self, saved: FoldedTape, record: Envelope | None) -> FoldedTape:
-        """`saved` if the tape has this record at its position, otherwise an empty one."""
-        if saved.position and (record is None or record.digest != saved.view.state.digest):
-            self._file.reject("it belongs to another tape, or a longer one")
-            return FoldedTape.empty(self._opening)
-        self._position = saved.position
-        return saved
+    def resume_from(self, record_at: Callable[[int], Envelope | None]) -> FoldedTape:
+        """The same for a recorded tape, whose records this function gives by position."""
+        saved = self._cache.load()
+        record = record_at(saved.position) if saved else None
+        return self._or_empty(self._cache.confirm(saved, record))
 
     def save_if_due(self, folded: FoldedTape) -> None:
-        """A large snapshot is saved less often, so that it writes no more bytes than the tape."""
-        events_min = max(UNSAVED_EVENTS_MIN, self._size_bytes // EVENT_BYTES)
-        if folded.position - self._position >= events_min:
+        if self._cache.is_due(folded.position):
             self.save(folded)
 
     def save(self, folded: FoldedTape) -> None:
         """Writes the file, unless it is up to date or the tape is short."""
-        if folded.position == self._position or folded.position < UNSAVED_EVENTS_MIN:
+        if not self._cache.is_behind(folded.position):
             return
         folded.view.drop_evaluations(folded.kept.has)
         saved = SavedTape(encode_view(folded.view), folded.kept, folded.totals)
-        payload = with_checksum(encode_saved(saved))
-        self._file.write(payload)
-        self._position = folded.position
-        self._size_bytes = len(payload)
+        payload = self._cache.encode(Folded(folded.position, folded.view.state.digest, saved))
+        self._cache.file.write(payload)
 
-    def _decode(self, payload: bytes) -> FoldedTape:
-        saved = decode_saved(payload, SavedTape)
-        self._size_bytes = len(payload)
+    def _or_empty(self, saved: Folded[FoldedTape] | None) -> FoldedTape:
+        return saved.value if saved else FoldedTape.empty(self._opening)
+
+    def _decode(self, plain: object) -> FoldedTape:
+        saved = from_plain(SavedTape, plain)
         return FoldedTape(decode_view(self._opening, saved.view), saved.kept, saved.totals)

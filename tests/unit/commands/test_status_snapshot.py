@@ -18,7 +18,7 @@ from tests.support.steered_run import SpikedRun
 
 @pytest.fixture(autouse=True)
 def short_tapes_are_saved(monkeypatch):
-    monkeypatch.setattr("decodiloco.monitor.status.snapshot.UNSAVED_EVENTS_MIN", 1)
+    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", 1)
 
 
 @pytest.fixture(scope="module")
@@ -30,12 +30,12 @@ def folded_with_restarts(folder, run, every):
     """The tape as folded by processes that each continue from the snapshot of the one before."""
     for start in range(0, len(run.tape), every):
         snapshot = StatusSnapshot(folder, run.opening, run.tape[0], pytest.fail)
-        folded = snapshot.confirm(snapshot.load(), run.tape[start - 1])
+        folded = snapshot.resume_from(lambda position: run.tape[position - 1])
         assert folded.position == start
         for envelope in run.tape[start : start + every]:
             folded.apply(envelope)
         snapshot.save(folded)
-    return snapshot.load()
+    return snapshot.resume_from(lambda position: run.tape[position - 1])
 
 
 def test_a_run_that_is_continued_after_every_event_has_the_same_summary(run, tmp_path):
@@ -83,10 +83,10 @@ def test_an_unfit_snapshot_is_noted_once_and_not_used(run, tmp_path, length, dam
 
 
 def test_the_snapshot_of_another_history_is_not_used(run, tmp_path):
-    saved = folded_with_restarts(tmp_path, run, every=1000)
+    folded_with_restarts(tmp_path, run, every=1000)
     snapshot = StatusSnapshot(tmp_path, run.opening, run.tape[0], print)
 
-    assert snapshot.confirm(saved, run.tape[-2]).position == 0
+    assert snapshot.resume_from(lambda _: run.tape[-2]).position == 0
 
 
 def test_a_snapshot_that_cannot_be_written_is_noted_once(run, tmp_path):

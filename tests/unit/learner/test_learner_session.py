@@ -16,6 +16,7 @@ from streams.events import CheckpointWritten, LearnerJoined, LearnerLeft, RunClo
 from streams.memory import MemoryTape
 from tests.support.builders import closed, closing, digest, lost
 from tests.support.learner_cluster import MemoryCluster
+from tests.support.saved_folds import WatchedTape, saved_positions
 from tests.support.stepped_run import small_model
 
 
@@ -42,6 +43,25 @@ def test_a_session_joins_a_closed_run_as_finished():
     late = cluster.join("b")
     assert (late.session.finished, late.session.incarnation, late.session.slot) == (True, 0, 0)
     assert all(map(torch.equal, loop.model.parameters(), late.model.parameters()))
+
+
+def test_a_restarted_learner_reads_only_what_its_snapshot_lacks(tmp_path, monkeypatch):
+    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", 20)
+    cluster = MemoryCluster()
+    tape = WatchedTape(cluster.tape)
+    with cluster.syncer():
+        first = cluster.join(cache_folder=tmp_path)
+        with first.session:
+            first.train_until(lambda: saved_positions(tmp_path))
+        [saved_at] = saved_positions(tmp_path)
+
+        second = cluster.join(cache_folder=tmp_path, tape=tape)
+        with second.session as session:
+            joined_at = session.clock.step
+            second.train_until(lambda: session.clock.step > joined_at + 2)
+
+    assert tape.followed_after == [saved_at] and saved_at >= 20
+    assert cluster.events_of(LearnerJoined)[1].learner_step == first.steps
 
 
 def test_two_learners_end_on_the_same_model():

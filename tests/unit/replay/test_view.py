@@ -8,7 +8,7 @@ from itertools import islice, pairwise
 
 import pytest
 
-from decodiloco.monitor.status.cache_file import encode_saved, with_checksum
+from decodiloco.connect.cache_file import encode_saved, with_checksum
 from decodiloco.monitor.status.report import status_report
 from decodiloco.monitor.status.run_view import empty_view
 from decodiloco.monitor.status.view_codec import decode_view, encode_view

@@ -38,6 +38,8 @@ from tests.support.builders import (
     round_opened,
     with_paper_outer,
 )
+from tests.support.process_cluster import until
+from tests.support.saved_folds import WatchedTape, saved_positions
 
 LIMIT_SECONDS = 60
 Arrays = dict[str, np.ndarray]
@@ -177,6 +179,33 @@ def test_a_restarted_evaluator_reports_nothing_twice(tmp_path):
 
     assert [report.step for report in reports] == [0, 1]
     assert asyncio.run(trial.tape.last()) == 5
+
+
+def test_a_restarted_evaluator_continues_from_its_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", 1)
+    monkeypatch.setattr("decodiloco.connect.tape_cache.EVENT_BYTES", 10**6)
+    trial = EvaluatedRun(tmp_path)
+    tape = WatchedTape(trial.tape)
+    trial.backends = replace(trial.backends, tape=tape, cache_folder=tmp_path / "disk")
+
+    async def scenario() -> list[EvaluationReported]:
+        async with asyncio.timeout(LIMIT_SECONDS), trial.admitting():
+            await trial.open()
+            await trial.append(trial.merge(0, 0, 1, 0.01))
+            first = asyncio.create_task(trial.evaluator().run())
+            await trial.reports(1)
+            await until(lambda: saved_positions(tmp_path / "disk") == [3], "it has saved")
+            first.cancel()
+            await trial.append(trial.merge(1, 1, 1, 0.02), closed(step=2))
+            await trial.evaluator().run()
+            assert tape.followed_after[-1] == 3
+            return await trial.reports(2)
+
+    reports = asyncio.run(scenario())
+
+    assert [report.step for report in reports] == [0, 2]
+    assert reports[1].loss == pytest.approx(trial.loss(0.01, 0.02), rel=1e-6)
+    assert saved_positions(tmp_path / "disk") == []
 
 
 def test_a_config_that_is_not_the_runs_is_refused(tmp_path):

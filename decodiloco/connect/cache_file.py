@@ -1,4 +1,4 @@
-"""A file with what was folded from a tape: the status snapshot, or the dashboard's index.
+"""A file with what a process has folded from a tape.
 
     file = magic with the release, blake3 of the rest, msgpack
 
@@ -9,23 +9,22 @@ from __future__ import annotations
 
 import sys
 from array import array
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_type_hints
 
 import msgspec
 from blake3 import blake3
 from pydantic import BaseModel
 
 from decodiloco.process.progress import Notify
-from decodiloco.retention.states import KeptStates
 from streams.atomic_file import write_atomically
 from streams.errors import Unreadable
-from streams.events import BuffersStored
 
-MAGIC = f"decodiloco index 5 {version('decodiloco')}\n".encode()
+MAGIC = f"decodiloco index 6 {version('decodiloco')}\n".encode()
 FILE_BYTES_MAX = 2**30
 
 T = TypeVar("T")
@@ -55,6 +54,9 @@ class CacheFile:
     def reject(self, why: str) -> None:
         """Deletes the file, so that the note comes only once."""
         self._note(f"ignoring the {self._what} {self._path}: {why}; reading the whole tape")
+        self.remove()
+
+    def remove(self) -> None:
         with suppress(OSError):
             self._path.unlink()
 
@@ -78,7 +80,7 @@ def print_note(text: str) -> None:
 
 
 def encode_saved(saved: object) -> bytes:
-    """The msgpack of a dataclass, which may hold events and `KeptStates`."""
+    """The msgpack of a value. A plain class must annotate all its attributes; arrays are "Q"."""
     return msgspec.msgpack.encode(saved, enc_hook=_to_plain)
 
 
@@ -93,23 +95,45 @@ def decode_saved(payload: bytes, kind: type[T]) -> T:
     body = memoryview(payload)[len(MAGIC) + blake3.digest_size :]
     if not payload.startswith(blake3(body).digest(), len(MAGIC)):
         raise Unreadable("it is damaged")
+    with format_errors():
+        return msgspec.msgpack.decode(body, type=kind, dec_hook=_object_from_plain)
+
+
+@contextmanager
+def format_errors() -> Iterator[None]:
+    """Raises Unreadable for data that does not fit its type."""
     try:
-        return msgspec.msgpack.decode(body, type=kind, dec_hook=_from_plain)
-    except (msgspec.DecodeError, ValueError, LookupError, OverflowError, RecursionError):
+        yield
+    except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError):
         raise Unreadable("it has another format") from None
+
+
+def from_plain(kind: type[T], plain: object) -> T:
+    """A value of this type from its plain data."""
+    return msgspec.convert(plain, kind, dec_hook=_object_from_plain)
+
+
+def fields_from_plain(kind: type, plain: object) -> dict[str, Any]:
+    """Some attributes of a class, by name, each of its annotated type."""
+    types = get_type_hints(kind)
+    fields = from_plain(dict[str, Any], plain)
+    return {name: from_plain(types[name], value) for name, value in fields.items()}
 
 
 def _to_plain(value: Any) -> Any:
     return value.tobytes() if isinstance(value, array) else vars(value)
 
 
-def _from_plain(kind: Any, plain: Any) -> Any:
+def _object_from_plain(kind: Any, plain: Any) -> Any:
+    if kind is array:
+        return array("Q", plain)
+    if kind == Counter[str]:
+        return Counter(from_plain(dict[str, int], plain))
     if issubclass(kind, BaseModel):
         return kind.model_validate(plain, strict=False)
-    kept = KeptStates()
-    for name, empty in vars(kept).items():
-        is_array = isinstance(empty, array)
-        value = array(empty.typecode, plain[name]) if is_array else type(empty)(plain[name])
-        setattr(kept, name, value)
-    kept.statistics = {at: _from_plain(BuffersStored, x) for at, x in kept.statistics.items()}
-    return kept
+    fields = fields_from_plain(kind, plain)
+    if fields.keys() != get_type_hints(kind).keys():
+        raise ValueError("an attribute is missing")
+    instance = object.__new__(kind)
+    vars(instance).update(fields)
+    return instance
