@@ -31,7 +31,7 @@ def assert_trained(script, folder, status):
     loss = validation_loss(script, folder)
     print(f"{script}: loss {loss:.4f}, {status['tokens']} of {status['end_tokens']}", flush=True)
     assert status["phase"] == "closed"
-    assert {learner["state"] for learner in status["learners"]} == {"finished"}
+    assert {learner["state"] for learner in status["learners"]} == {"left"}
     # A run ends at its scripts' last steps, and those may be this far ahead of the run's tokens.
     assert status["tokens"] >= (1 - DRIFT_FRACTION_MAX) * status["end_tokens"]
     assert loss <= LOSS_MAX[script]
