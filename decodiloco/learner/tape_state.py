@@ -15,11 +15,11 @@ from decodiloco.learner.machine.state import LearnerState
 from decodiloco.process.change_notifier import ChangeNotifier
 from decodiloco.process.host import Host
 from streams.envelope import Envelope
-from streams.errors import TransientError
+from streams.errors import TransientError, Unreadable
 from streams.tape import Tape
 from streams.value import replace
 
-SNAPSHOT_NAME = "tape.snapshot"
+SNAPSHOT_NAME = "tape-snapshot"  # a blob's key, so that `Disk.remove` deletes it
 
 
 class TapeState:
@@ -58,6 +58,7 @@ class TapeState:
         first = vars(self._first)
         fields = vars(self._folded.value)
         changed = {name: value for name, value in fields.items() if value is not first[name]}
+        changed["learner"] = self._first.learner
         saved = Folded(self._folded.position, self._folded.digest, changed)
         await self._cache.save(saved, self._on_disk)
 
@@ -67,7 +68,10 @@ class TapeState:
         return not state.closing and self._cache.is_due(state.position)
 
     def _decode(self, changed: object) -> LearnerState:
-        return replace(self._first, **fields_from_plain(LearnerState, changed))
+        state = replace(self._first, **fields_from_plain(LearnerState, changed))
+        if state.learner != self._first.learner:
+            raise Unreadable("it is another learner's")
+        return state
 
     async def _on_disk(self, work: Callable[[], Any]) -> Any:
         """The result of work with the file; None if the disk hangs."""

@@ -74,6 +74,21 @@ def test_a_learner_that_restarts_from_snapshots_has_the_state_of_the_whole_tape(
     assert saved_positions(tmp_path) == [len(records)]
 
 
+def test_the_snapshot_of_another_learner_is_not_used(run, tmp_path):
+    records, opening = run
+    disk = Disk(MemoryStore("disk"), REAL_HOST.logger("learner"))
+    own, other = (TapeState(begin(opening, name), disk, tmp_path, REAL_HOST) for name in "xy")
+
+    async def resume():
+        tape = MemoryTape(opening.run.name)
+        await tape.append(records[:1])
+        other.add(records[0])
+        await other.save()
+        return await own.resume(tape)
+
+    assert asyncio.run(resume()).position == 0
+
+
 def test_leaders_that_continue_from_snapshots_have_the_inventory_of_the_whole_tape(run, tmp_path):
     records, opening = run
     name = opening.run.name

@@ -29,5 +29,5 @@ class WatchedTape:
 
 def saved_positions(folder):
     """The position of each snapshot below this folder."""
-    files = sorted(folder.rglob("*.snapshot"))
+    files = sorted(folder.rglob("[!.]*snapshot"))
     return [decode_saved(each.read_bytes(), tuple[int, bytes, Any])[0] for each in files]

@@ -64,6 +64,21 @@ def test_a_restarted_learner_reads_only_what_its_snapshot_lacks(tmp_path, monkey
     assert cluster.events_of(LearnerJoined)[1].learner_step == first.steps
 
 
+def test_a_finished_learner_deletes_its_snapshot_and_keeps_its_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", 5)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    cluster = MemoryCluster()
+    with cluster.syncer():
+        loop = cluster.join(cache_folder=tmp_path / "decodiloco")
+        with loop.session:
+            loop.train_until(lambda: saved_positions(tmp_path))
+            loop.train_until(lambda: cluster.events_of(CheckpointWritten))
+            asyncio.run(cluster.inbox.send(closing()))
+            loop.train_to_end()
+
+    assert saved_positions(tmp_path) == [] and [*tmp_path.rglob("checkpoint/a/*")]
+
+
 def test_two_learners_end_on_the_same_model():
     cluster = MemoryCluster(end={"steps": 8})
     with cluster.syncer():
