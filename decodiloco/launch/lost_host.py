@@ -37,12 +37,10 @@ assert OLD_HOST_SECONDS > 2 * ARCHIVE_AGE_SECONDS
 
 
 async def refuse_lost_tape(backends: Backends, can_restore: bool) -> None:
-    """Raises TapeLost if the tape is empty although the store has its run.
+    """Raises TapeLost if the tape is empty although the store has its run, or TapeBehind.
 
     `can_restore` offers --restore: for a command that has it, on a host that is new to the run.
     """
-    if await last_position(backends.tape):
-        return
     try:
         await check_tape(backends, may_read_archive=True)
     except TapeLost:
@@ -60,6 +58,7 @@ async def restore_lost_tape(
     run = backends.tape.run
     if not await is_restoring(backends.connections[0], run):
         if await last_position(backends.tape):
+            await check_tape(backends, may_read_archive=True)
             return
         await _check_old_host_is_gone(backends.store, run, note)
     note(f"restoring run {run} from {backends.store.url}")

@@ -29,9 +29,9 @@ def bucket(tmp_path):
     )
 
 
-def train_halfway(start, *options):
+def train_halfway(start, *options, steps=100):
     up = start("up", "up", *QUICK, *options, *LOOP)
-    wait_for("a.jsonl", "\n", times=100)
+    wait_for("a.jsonl", "\n", times=steps)
     up.terminate()
     assert up.wait() == 130
 
@@ -78,6 +78,18 @@ def test_a_guest_is_told_that_its_host_has_other_keys(start):
     start("new", "up", "--dir", "new/script", *listen, *LOOP)
 
     wait_for("east.log", "If the host was replaced")
+
+
+def test_up_refuses_an_old_copy_of_its_servers_data(start):
+    train_halfway(start, *ENDLESS, steps=20)
+    shutil.copytree("runs/script/nats", "old")
+    train_halfway(start, *ENDLESS, steps=text_of("a.jsonl").count("\n") + 40)
+    shutil.rmtree("runs/script/nats")
+    Path("old").rename("runs/script/nats")
+
+    refusal = decodiloco("up", *QUICK, *ENDLESS, *LOOP)
+
+    assert refusal.returncode and "the tape is an old copy" in refusal.stderr
 
 
 def test_a_copy_continues_in_its_own_store_and_the_original_can_then_be_moved(start):
