@@ -7,11 +7,12 @@ knows what was pinned or deleted afterwards.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from os.path import isfile
 from pathlib import Path
+from typing import TypeVar
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, open_backends
@@ -23,6 +24,7 @@ from decodiloco.launch.servers import running_nats
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.merge.self_test import self_test
 from decodiloco.process.logs import diverted_logging, get_logger
+from decodiloco.process.signals import run_until_stopped
 from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
 from decodiloco.protocol.machine import fold
 from decodiloco.protocol.state import RunState
@@ -33,6 +35,8 @@ from streams.events import Event, SyncerTookOver
 from streams.tape import Appended, append_confirmed
 
 WRITER = "shrink"
+
+T = TypeVar("T")
 
 
 class LastWriter:
@@ -69,8 +73,23 @@ def finished_config(folder: Path) -> Config | None:
     return existing_config(folder) if is_finished else None
 
 
+def with_last_writer(
+    folder: Path, config: Config, replay: ReplayTools, work: Callable[[LastWriter], Awaitable[T]]
+) -> T:
+    """The result of work with the folder's tape. Any stop signal raises KeyboardInterrupt."""
+    results: list[T] = []
+
+    async def run() -> None:
+        async with _last_writer(folder, config, replay) as writer:
+            results.append(await work(writer))
+
+    if not run_until_stopped(run()):
+        raise KeyboardInterrupt
+    return results[0]
+
+
 @asynccontextmanager
-async def last_writer(
+async def _last_writer(
     folder: Path, config: Config, replay: ReplayTools
 ) -> AsyncIterator[LastWriter]:
     """Locks the folder, and afterwards copies the new events to run.tape and the archive."""

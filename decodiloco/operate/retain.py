@@ -6,10 +6,10 @@ the horizon and deletes the blobs. A finished run has no syncer, so its pins go 
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import TypedDict
@@ -18,7 +18,7 @@ from decodiloco.config.changes import as_text
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
 from decodiloco.launch.replay_tools import ReplayTools
-from decodiloco.operate.last_writer import LastWriter, finished_config, last_writer
+from decodiloco.operate.last_writer import LastWriter, finished_config, with_last_writer
 from decodiloco.operate.set_settings import change_settings, with_budget_values
 from decodiloco.protocol.horizon import FILE_BYTES, HISTORY_MB, horizon_position
 from decodiloco.protocol.machine import fold, initial_state
@@ -232,12 +232,7 @@ def pin_finished_folder(
     config = finished_config(folder) if pin or unpin else None
     if config is None:
         return ""
-
-    async def record() -> str:
-        async with last_writer(folder, config, replay) as writer:
-            return await pin_finished(writer, pin, unpin)
-
-    return asyncio.run(record())
+    return with_last_writer(folder, config, replay, partial(pin_finished, pin=pin, unpin=unpin))
 
 
 async def pin_finished(writer: LastWriter, pin: Collection[int], unpin: Collection[int]) -> str:

@@ -7,11 +7,12 @@ sweeps. If it is interrupted, the same command continues.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from decodiloco.config import Config, RetentionConfig
+from decodiloco.config import RetentionConfig
 from decodiloco.errors import BlobCorrupt, BlobMissing
 from decodiloco.health.problems import format_size
 from decodiloco.launch.config import folder_store
@@ -19,7 +20,7 @@ from decodiloco.launch.folder import existing_summary, folder_bytes, write_summa
 from decodiloco.launch.replay_tools import ReplayTools
 from decodiloco.merge.storing import store_version
 from decodiloco.merge.versions import VersionReader
-from decodiloco.operate.last_writer import WRITER, LastWriter, finished_config, last_writer
+from decodiloco.operate.last_writer import WRITER, LastWriter, finished_config, with_last_writer
 from decodiloco.process.logs import get_logger
 from decodiloco.protocol.snapshot import encode_state
 from decodiloco.protocol.stored_versions import version_stored
@@ -33,6 +34,8 @@ from streams.address import strip_credentials
 from streams.errors import Failure, UsageError
 from streams.events import SnapshotStored, StoreSwept
 
+States = list[tuple[int, int]]  # the first and the last merge of each stretch
+
 
 class Shrunk(NamedTuple):
     """The fields are `--json` keys. `repaired` are the blobs that were missing or damaged."""
@@ -40,7 +43,7 @@ class Shrunk(NamedTuple):
     dir: str
     folder_bytes_before: int
     folder_bytes: int
-    states: list[tuple[int, int]]
+    states: States
     repaired: list[str]
 
     def __str__(self) -> str:
@@ -67,26 +70,31 @@ def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
             f"the run in {folder} has its store at {strip_credentials(config.here.store)}, and "
             "only a store in the run's own folder is shrunk"
         )
-    return asyncio.run(_shrink_folder(folder, config, replay))
-
-
-async def _shrink_folder(folder: Path, config: Config, replay: ReplayTools) -> Shrunk:
     summary = existing_summary(folder) or {}
     bytes_before = folder_bytes(folder)
-    async with last_writer(folder, config, replay) as writer:
-        shrinking = Shrinking(writer)
-        try:
-            await shrinking.run()
-        finally:  # `up` prints the summary again, with commands for the states in it
-            states = (await shrinking.inventory()).states.ranges()
+
+    async def shrink(writer: LastWriter) -> tuple[States, list[str]]:
+        async def announce(states: States) -> None:
+            """Other commands offer the states in run.tape, and `up` those in the summary."""
+            await replay.record(writer.backends.tape, folder / "run.tape", get_logger(WRITER).info)
             write_summary(folder, summary | {"states": states})
-    return Shrunk(str(folder), bytes_before, folder_bytes(folder), states, shrinking.repaired)
+
+        shrinking = Shrinking(writer, announce)
+        await shrinking.run()
+        return (await shrinking.inventory()).states.ranges(), shrinking.repaired
+
+    states, repaired = with_last_writer(folder, config, replay, shrink)
+    return Shrunk(str(folder), bytes_before, folder_bytes(folder), states, repaired)
 
 
 class Shrinking:
-    """Raises the horizon of a closed run to the end of its tape."""
+    """Raises the horizon of a closed run to the end of its tape.
 
-    def __init__(self, writer: LastWriter) -> None:
+    `announce` gets the states that stay, before any other is deleted.
+    """
+
+    def __init__(self, writer: LastWriter, announce: Callable[[States], Awaitable[None]]) -> None:
+        self._announce = announce
         self._writer = writer
         self._store = writer.backends.store
         self._jobs = RetentionJobs(writer.backends)
@@ -176,6 +184,8 @@ class Shrinking:
             state = self._writer.state
             horizon = state.retention.horizon
             if horizon is not None and not horizon.swept:
+                # First, so that no command offers a deleted state if this one is killed.
+                await self._announce((await self.inventory()).states.ranges())
                 blobs, size_bytes = await self._jobs.sweep(state)
                 swept = StoreSwept(position=horizon.position, blobs=blobs, bytes=size_bytes)
                 await self._writer.append(swept)
