@@ -169,13 +169,29 @@ class VersionReader:
             try:  # now, since the reports of deleted merges lead back to the start of the run
                 self._require((delta.key, delta.manifest) for delta in recipe.order.contributions)
             except (BlobMissing, BlobCorrupt) as error:
-                raise _lost(wanted, base, str(error)) from None
+                passed = [*(version for version, _ in steps), base]
+                raise self._lost_on_way(wanted, passed, str(error)) from None
             steps.append((base, recipe))
             base = recipe.order.base
         for version, recipe in reversed(steps):
             blobs = self._merge_again(recipe.order, blobs, version, wanted)
             self._keep_unless_older(HeldVersion(version, blobs))
         return blobs
+
+    def _lost_on_way(self, wanted: VersionName, passed: list[VersionName], why: str) -> VersionLost:
+        """The error for deltas that the last of these versions lacks.
+
+        If one of them was stored, its blob is the cause: retention has deleted the older deltas.
+        """
+        for version in passed:
+            # No merge stores its outer state, so any of that shows a stored version.
+            if any(self.store.size(key) is not None for key, _ in version.state_blobs[1:]):
+                try:
+                    self._require(version.state_blobs)
+                    read_through(self.store, version.state_blobs)
+                except (BlobMissing, BlobCorrupt) as error:
+                    return _lost(wanted, version, f"{error}, and older deltas cannot replace it")
+        return _lost(wanted, passed[-1], why)
 
     def _merge_again(
         self, order: MergeOrder, base: HeldBlobs, version: VersionName, wanted: VersionName

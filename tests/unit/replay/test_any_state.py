@@ -21,6 +21,7 @@ from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.restore import cut_archive
 from decodiloco.operate.resume_point import find_resume_point
 from decodiloco.process.progress import ignore_progress
+from decodiloco.retention.lost_states import describe_lost_states
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.formats.tensors import encode_tensors
 from decodiloco.store.keys import key_of_offer
@@ -118,6 +119,16 @@ def test_a_rebuild_reads_only_what_follows_the_nearest_stored_version(run):
     assert sorted(int(key.split("/")[-1].split("-")[0]) for key in for_weights) == [9, 10, 11]
     deltas = {run.store.folder / key for key in store.reads if "/delta/" in key}
     assert deltas == {delta_of(run, step) for step in (17, 19, 21)}
+
+
+def test_patches_on_lost_weights_do_not_count_as_weights(run):
+    for path in (delta_of(run, 11), *run.store.folder.glob("*/global/f0/5-*")):
+        path.unlink()
+    delta_of(run, 9).unlink()
+
+    cost = describe_lost_states(run.store, "trial", run.tape, 0, 6)
+
+    assert cost == "This costs the state at merges 11 to 14"
 
 
 def test_without_memory_a_version_is_held_in_files_that_leave_no_trace(run, tmp_path):

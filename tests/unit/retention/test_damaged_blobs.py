@@ -12,6 +12,7 @@ import pytest
 
 from decodiloco.config.resolving import with_values
 from decodiloco.connect.backends import Backends
+from decodiloco.errors import VersionLost
 from decodiloco.merge.versions import VersionReader, read_through
 from decodiloco.operate.last_writer import LastWriter
 from decodiloco.operate.retain import StoredRun, pin_finished
@@ -25,7 +26,7 @@ from replay.invariants.recorded_run import check_recorded_run
 from replay.tape.source import find_source
 from replay.verify.verification import verify_run
 from streams.errors import Failure, UsageError
-from streams.events import StoreSwept
+from streams.events import StoreSwept, VersionStored
 from streams.memory import MemoryHeartbeats, MemoryTape
 from tests.simulation.planted_bugs import BUGS, planted
 from tests.support.builders import digest, evaluated
@@ -106,7 +107,7 @@ def usable(run, store, steps):
 
 
 async def shrink(writer):
-    await Shrinking(writer).run()
+    await Shrinking(writer, lambda _: asyncio.sleep(0)).run()
 
 
 async def lead(writer):
@@ -225,3 +226,32 @@ def test_a_replaced_version_stays_if_a_pinned_state_has_nothing_else(tmp_path):
     assert not run.files("outer/f0/6-*"), "it was replaced like version 2"
     with closing(state_at(tmp_path, step=3)) as state:
         assert state.momentum()
+
+
+def test_a_shrink_announces_the_states_that_stay_before_it_deletes_another():
+    run = finished("patches")
+    store = damaged_copy(run, None, None)
+    offered = [*range(1, run.state.step + 1)]
+
+    async def announce(states):
+        assert len(usable(run, store, offered)) == 2 * len(offered)
+        offered[:] = [step for step in offered if any(a <= step <= b for a, b in states)]
+
+    _, refusal = execute(run, store, lambda writer: Shrinking(writer, announce).run())
+
+    assert refusal is None and {BEST, PINNED} < {*offered} and len(offered) < run.state.step
+    assert len(usable(run, store, offered)) == 2 * len(offered)
+
+
+@pytest.mark.parametrize("kind", ["outer", "global"])
+def test_a_lost_stored_version_is_named_and_not_a_deleted_delta(kind):
+    run = finished("patches")
+    store = damaged_copy(run, None, None)
+    tape, _ = execute(run, store, shrink)
+    stored = [x.event for x in tape if isinstance(x.event, VersionStored) and not x.event.fragment]
+    version = VersionReader(store).ancestor(run.state.version_name(0), stored[-1].version)
+    key = next(key for key, _ in version.state_blobs if f"/{kind}/" in key)
+    store.delete(key)
+
+    with pytest.raises(VersionLost, match=f"blob {key} is not in"):
+        VersionReader(store).whole(version)
