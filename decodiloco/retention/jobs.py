@@ -127,7 +127,8 @@ class RetentionJobs:
             self._inventory = await self.saved.resume(state)
         async for envelope in read_events(self._tape, state.position, self._inventory.position):
             self._inventory.add(envelope)
-        await self.saved.save_if_due(self._inventory, state)
+            if not state.closing:  # the file is removed at the run's end
+                await self.saved.save_if_due(self._inventory, envelope)
         return self._inventory
 
     async def deletion_of(self, state: RunState, release: Release) -> Deletion:

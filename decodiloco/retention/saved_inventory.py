@@ -9,6 +9,7 @@ from decodiloco.connect.cache_file import from_plain
 from decodiloco.connect.tape_cache import Folded, InThread, TapeCache, cache_path
 from decodiloco.protocol.state import RunState
 from decodiloco.retention.inventory import Inventory
+from streams.envelope import Envelope
 
 
 class SavedInventory:
@@ -27,11 +28,10 @@ class SavedInventory:
             return saved.value
         return Inventory(state.run, state.config.retention.checkpoints_kept, state.opening.step)
 
-    async def save_if_due(self, inventory: Inventory, state: RunState) -> None:
-        """Not at the run's end, when the file is removed."""
-        is_wanted = inventory.position == state.position and not state.closing
-        if self._cache and is_wanted and self._cache.is_due(state.position):
-            await self._cache.save(Folded(state.position, state.digest, inventory), self._in_thread)
+    async def save_if_due(self, inventory: Inventory, last: Envelope) -> None:
+        """`last` is the newest record in the inventory."""
+        if self._cache and self._cache.is_due(last.position):
+            await self._cache.save(Folded(last.position, last.digest, inventory), self._in_thread)
 
     async def remove(self, state: RunState) -> None:
         if cache := await self._open(state):

@@ -23,11 +23,12 @@ from tests.support.saved_folds import WatchedTape, saved_positions
 
 __all__ = ["golden"]
 RESTARTS = 12
+UNSAVED = 10
 
 
 @pytest.fixture(autouse=True)
-def every_event_is_worth_saving(monkeypatch):
-    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", 1)
+def short_tapes_are_saved(monkeypatch):
+    monkeypatch.setattr("decodiloco.connect.tape_cache.UNSAVED_EVENTS_MIN", UNSAVED)
     monkeypatch.setattr("decodiloco.connect.tape_cache.EVENT_BYTES", 10**9)
 
 
@@ -107,8 +108,8 @@ def test_leaders_that_continue_from_snapshots_have_the_inventory_of_the_whole_ta
             resumed = await RetentionJobs(cached).inventory_at(state)
             assert contents(resumed) == contents(await RetentionJobs(plain).inventory_at(state))
             if not state.closing:
-                assert all(after >= stretch[0].position - 1 for after in watched.read_after)
-                assert saved_positions(tmp_path) == [state.position]
+                assert all(after >= stretch[0].position - UNSAVED for after in watched.read_after)
+                assert sum(saved_positions(tmp_path)) == state.position // UNSAVED * UNSAVED
         for file in tmp_path.rglob("*.snapshot"):
             flip_byte(file)
         assert contents(await RetentionJobs(cached).inventory_at(state)) == contents(resumed)
