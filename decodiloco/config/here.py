@@ -43,8 +43,8 @@ class HereConfig(ConfigTable):
     disk: str | None = Field(
         None,
         description="Folder on this machine for a learner's checkpoints and its copy of the merged "
-        "model, and for what exceeds `cache_mb`. Default: `decodiloco` in `$XDG_CACHE_HOME` or "
-        "`~/.cache`.",
+        "model, for snapshots of the tape, and for what exceeds `cache_mb`. Default: `decodiloco` "
+        "in `$XDG_CACHE_HOME` or `~/.cache`.",
     )
     region: Name = Field("home", description="Region whose inbox this machine sends to.")
     id: Name | None = Field(None, description="Id of this learner or syncer (`--id`).")
