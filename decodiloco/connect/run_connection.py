@@ -7,11 +7,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from decodiloco.config import TimesConfig, load_config
 from decodiloco.connect.backends import opened_store
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable
+from decodiloco.process.script_command import command_suffix
 from decodiloco.store.backends.open_store import recorded_store
 from decodiloco.store.blobs import BlobStore
 from decodiloco.store.run.opening import Opening
@@ -136,7 +138,8 @@ def check_reader_key(url: str, needs_all: bool = False) -> None:
 def check_reader(address: RunAddress, needs_all: bool = False) -> None:
     """What can be refused without a connection: a stopped server, and an unfit key."""
     if address.nats_folder and address.is_stopped():  # its port may be another server's by now
-        up = f"decodiloco up {address.nats_folder.parent}"
+        folder = address.nats_folder.parent
+        up = f"decodiloco up {quote(str(folder))}{command_suffix(folder)}"
         raise ServerUnreachable(f"no NATS server answers: the folder's own is stopped; run `{up}`")
     if address.has_no_port():
         raise ServerUnreachable("no NATS server answers: none has run in this folder; run `up`")

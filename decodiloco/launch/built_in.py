@@ -16,17 +16,12 @@ from decodiloco.config.resolving import continued_config, resolve_config
 from decodiloco.config.times import LEARNERS_LEAVE_SECONDS_MAX, TAPE_IDLE_SECONDS_MAX
 from decodiloco.launch.cluster import LocalMachine
 from decodiloco.launch.earlier_run import is_replaceable, set_aside, stored_settings
-from decodiloco.launch.folder import (
-    TEXT_ID_FILE,
-    check_same_run,
-    command_suffix,
-    existing_config,
-    write_file,
-)
+from decodiloco.launch.folder import TEXT_ID_FILE, check_same_run, existing_config, write_file
 from decodiloco.launch.logs import LogReader, keep_noting, warnings_in
 from decodiloco.launch.placement import place_learners, with_batch
 from decodiloco.launch.plan import ProcessSpec, learner_processes, role_process, spot_processes
 from decodiloco.launch.progress import RunProgress
+from decodiloco.process.script_command import command_suffix
 from decodiloco.training.text.corpus import read_corpus
 from decodiloco.training.text.files import ON_HUB, split_choice
 from decodiloco.training.text.hf_source import check_installed

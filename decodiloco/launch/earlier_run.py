@@ -16,15 +16,9 @@ from typing import Any
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.gateway.access import FOLDER as ACCESS_FOLDER
-from decodiloco.launch.folder import (
-    COMMAND_FILE,
-    check_same_run,
-    command_suffix,
-    existing_config,
-    holds_tape,
-    is_run_folder,
-)
+from decodiloco.launch.folder import check_same_run, existing_config, holds_tape, is_run_folder
 from decodiloco.launch.supervisor import stop_leftover_processes
+from decodiloco.process.script_command import COMMAND_FILE, command_suffix
 from decodiloco.store.backends.local import LocalStore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore

@@ -26,7 +26,7 @@ from decodiloco.launch.config import (
     to_toml,
     toml_literal,
 )
-from decodiloco.process.command_line import COMMAND_FILE as COMMAND_FILE
+from decodiloco.process.script_command import command_suffix
 from decodiloco.protocol.steering import CHANGEABLE_KEYS, MODEL_KEYS, STORED_TEXT_KEYS
 from streams.access.key_file import read_key
 from streams.address import redacted_address
@@ -141,12 +141,6 @@ def existing_config(folder: Path) -> Config | None:
     """The config in the folder's run.toml, if there is one."""
     path = folder / "run.toml"
     return load_config(path) if path.exists() else None
-
-
-def command_suffix(folder: Path) -> str:
-    """What `up` needs at its end to continue the folder's run: ` -- COMMAND`, or nothing."""
-    path = folder / COMMAND_FILE
-    return f" -- {path.read_text('utf-8', 'replace').strip()}" if path.is_file() else ""
 
 
 def repeated_options(folder: Path) -> str:

@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 from decodiloco.config import Config
 from decodiloco.gateway.access import FOLDER, OPERATOR, AccessFolder, write_secret
 from decodiloco.gateway.address import ListenAddress, is_loopback
-from decodiloco.launch.folder import command_suffix, existing_config
+from decodiloco.launch.folder import existing_config
+from decodiloco.process.script_command import command_suffix
 from decodiloco.store.backends.open_store import configured_endpoint
 from decodiloco.store.run.policies import policy_of
 from streams.access.invitation import Invitation, read_invitation

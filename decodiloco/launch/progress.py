@@ -57,6 +57,7 @@ class RunProgress:
         self.expected: Sequence[str] = ()  # learners that were started or invited
         self.own: Sequence[str] = ()  # learners that this command runs, and whose output it shows
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
+        self.hung: Sequence[str] = ()  # own learners whose script was ended for a hang
         self.ended_scripts: Container[str] = ()  # own learners whose script has ended well
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
         self.all_kept = False  # each own script had the final weights at its exit, on some rank

@@ -144,6 +144,7 @@ class ScriptLearners:
         shows_info: bool = False,
     ) -> None:
         self.given_up: dict[str, Failure] = {}  # by id, the reason
+        self.hung: set[str] = set()  # ids whose script was ended for a hang
         self.done: dict[str, Counter[str]] = {}  # by id, the stages of a script that ended well
         self.warnings: list[str] = []  # ours in the scripts' output; kept only in a trial
         self.main_lock: MainLock | None = None  # shared with other launchers in this folder
@@ -250,6 +251,8 @@ class ScriptLearners:
         while True:
             status = await self._attempt(spec, launch)
             stages = launch.stages()
+            if stages["hung"]:
+                self.hung.add(spec.id)
             if self._supervisor.was_struck(spec.name) and (status or not stages["finished"]):
                 self._note_if_main(launch)
                 continue

@@ -16,9 +16,10 @@ from decodiloco.health.loss_spikes import RISE_MIN, UNSETTLED_RISE_SHARE
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
 from decodiloco.launch.faults.costs import fault_lines, fault_values
-from decodiloco.launch.folder import command_suffix, folder_bytes, free_name_beside
+from decodiloco.launch.folder import folder_bytes, free_name_beside
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.rollback import ForkSource, rollback_report
+from decodiloco.process.script_command import command_suffix
 from decodiloco.protocol.state import RunState
 from decodiloco.retention.states import find_best
 from streams.json_text import to_json
@@ -71,6 +72,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         ],
         "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
         "given_up": list(progress.given_up),
+        **({"hung": list(progress.hung)} if progress.hung else {}),
         "other_weights": list(progress.other_weights),
         "scripts_kept_model": progress.all_kept and not progress.other_weights,
         **({"second_training": True} if progress.has_second_training else {}),
@@ -311,6 +313,9 @@ def _incident_lines(summary: Mapping[str, Any]) -> list[str]:
 def _end_lines(summary: Mapping[str, Any]) -> list[str]:
     early = ", ".join(summary["left_early"])
     lines = [f"left before the end: {early}"] if early else []
+    for id_ in summary.get("hung", ()):
+        log = f"{summary['dir']}/logs/learner-{id_}.log"
+        lines.append(f"WARNING: the script of learner {id_} hung; see {log}")
     for id_ in summary.get("given_up", ()):  # not in older summaries
         log = f"{summary['dir']}/logs/learner-{id_}.log"
         lines.append(f"WARNING: learner {id_} kept failing and was not restarted again; see {log}")

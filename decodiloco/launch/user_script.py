@@ -27,13 +27,7 @@ from decodiloco.launch.earlier_run import (
     set_aside,
     stored_settings,
 )
-from decodiloco.launch.folder import (
-    COMMAND_FILE,
-    check_same_run,
-    command_suffix,
-    existing_config,
-    write_file,
-)
+from decodiloco.launch.folder import check_same_run, existing_config, write_file
 from decodiloco.launch.narration import STAND_IN
 from decodiloco.launch.placement import script_variables, shares_device
 from decodiloco.launch.plan import ProcessSpec
@@ -41,6 +35,7 @@ from decodiloco.launch.progress import RunProgress
 from decodiloco.launch.scripts import ScriptLearners, check_own_model, check_port, script_process
 from decodiloco.launch.working_folder import creating_run, open_main_lock, read_run_id
 from decodiloco.process.launch import Launch
+from decodiloco.process.script_command import COMMAND_FILE, command_suffix
 from streams.errors import TransientError, os_errors_as
 from streams.event_parts import Moments
 from streams.events import LearnerJoined, LearnerLeft, RunClosing
@@ -119,6 +114,7 @@ class UserScript:
         await self._start()
         if self._scripts.main_lock is not None:  # a host may go on serving its guests
             self._scripts.main_lock.release()
+        progress.hung = sorted(self._scripts.hung)
         progress.other_weights = self._scripts.done_with("replaced")
         progress.has_second_training = bool(self._scripts.done_with("repeated"))
         progress.all_kept = 0 < len(self.learners) == len(self._scripts.done_with("kept"))

@@ -33,10 +33,8 @@ from decodiloco.gateway.access import AccessFolder
 from decodiloco.health.problems import format_size, format_some
 from decodiloco.launch.config import EMBEDDED_NATS_URL, folder_store
 from decodiloco.launch.folder import (
-    COMMAND_FILE,
     OPTIONS_FILE,
     TEXT_ID_FILE,
-    command_suffix,
     holds_tape,
     is_run_folder,
     lock_folder,
@@ -54,6 +52,7 @@ from decodiloco.operate.set_settings import (
     changed_values,
     with_budget_values,
 )
+from decodiloco.process.script_command import COMMAND_FILE, command_suffix
 from decodiloco.protocol.state import RULES_VERSION, RunState
 from decodiloco.protocol.steering import (
     BUDGET,

@@ -19,13 +19,13 @@ import typer
 from typer.core import TyperCommand
 
 from decodiloco.errors import check_system
+from decodiloco.process.script_command import COMMAND_FILE
 from streams.errors import Failure, UsageError
 from streams.sanitize import sanitize_lines
 
 INTERRUPTED = 130  # the shell's code for SIGINT
 DEFAULT_RUN = "run.toml"
 PAGE_PORT = 8642  # of the dashboard, if it is free
-COMMAND_FILE = "command.txt"  # of a user's script; it is shown and compared, never run
 
 AsJson = Annotated[bool, typer.Option("--json", help="One JSON object as the last line of stdout.")]
 StoreEndpoint = Annotated[

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -43,6 +44,8 @@ def test_a_hang_is_named_and_restarted_and_the_run_finishes(place, ranks, frame)
 
     assert "may hang: no progress for" in up.output and frame in up.output
     assert "learner a hung; restarting" in up.output
+    log = re.findall(r"the script of learner a hung; see (\S+)", up.output)[0]
+    assert frame in Path(log).read_text()
     assert events_of(LearnerLeft)[-1].reason == "finished"
 
 

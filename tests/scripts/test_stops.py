@@ -14,6 +14,7 @@ from streams.events import CheckpointStored, CheckpointWritten, LearnerJoined, L
 from tests.chaos.cluster import supervised_pids
 from tests.scripts.supervised import SCRIPT, Up, events_of, learner_logs
 from tests.support.cases import sampled
+from tests.support.forked import decodiloco
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -71,6 +72,8 @@ def assert_each_stop_left_a_checkpoint(up, stops):
 def stop_and_continue(up, sends, **how):
     for send in sends:
         stop_once(up, send, **how)
+    command = Path("run/command.txt").read_text().strip()
+    assert f"run -- {command}`" in decodiloco("status", "run").stderr
     up.finish()
     assert_each_stop_left_a_checkpoint(up, len(sends))
 
