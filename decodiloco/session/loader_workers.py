@@ -13,6 +13,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial, partialmethod
@@ -101,8 +102,21 @@ def _init_worker(own_init: Callable[[int], None] | None, worker: int) -> None:
     """Runs in a worker, after torch has installed its handler for SIGTERM."""
     ignore_stop_signals()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    sys.excepthook = partial(_report_unless_hung_up, sys.excepthook)
+    # If a stop kills its fork server, the script cannot wait for this worker before it deletes its
+    # temporary folder. So the worker keeps its socket in one of its own.
+    process: Any = multiprocessing.current_process()
+    process._config["tempdir"] = None
     if own_init is not None:
         own_init(worker)
+
+
+def _report_unless_hung_up(
+    report: Callable[..., None], kind: type[BaseException], *details: object
+) -> None:
+    """For the thread that hands over a batch. A stop's exception may cut that short."""
+    if not issubclass(kind, (ConnectionError, EOFError)):
+        report(kind, *details)
 
 
 def _kill(pid: int) -> None:
