@@ -33,6 +33,7 @@ from decodiloco.launch.servers import recording_leaves, running_gateway, running
 from decodiloco.launch.supervisor import Supervisor, stop_leftover_processes
 from decodiloco.launch.tape_copies import TapeCopies
 from decodiloco.monitor.status.snapshot import StatusSnapshot
+from decodiloco.process.signals import stop_signal
 from decodiloco.retention.budget import ThinningNotice
 from decodiloco.store.run.stored_opening import read_opening
 from streams.access.invitation import SUFFIX
@@ -146,12 +147,12 @@ class Cluster:
             self._start(self._keep_syncer(self._syncers[0]))
         if size.has_faults:  # scripts start with the run's creation
             hold_absent(supervisor, size, size.faults)
-        progress, earlier_end = await self._open(backends)
-        self.progress = progress
+        earlier_end = await self._create_or_continue(backends.tape)
+        self.progress = progress = await self._open(backends)
         if size.listen is not None:
             await provision_guests(self._config, AccessFolder(folder))
         await self._catch_up(backends.tape, progress, earlier_end)
-        self._copies = TapeCopies(backends, folder, self._machine.replay, self._note)
+        self._start_copies(backends)
         if self._workload.is_finished(progress):
             return
         self._note_missing_learners(progress)
@@ -180,17 +181,20 @@ class Cluster:
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         self._tasks.append(self._group.create_task(work))
 
-    async def _open(self, backends: Backends) -> tuple[RunProgress, int]:
-        """Create the run unless it exists.
+    def _start_copies(self, backends: Backends) -> None:
+        self._copies = TapeCopies(backends, self._machine.folder, self._machine.replay, self._note)
 
-        Also returns where earlier starts ended: in a new run, our processes may have written since.
-        """
+    async def _create_or_continue(self, tape: Tape) -> int:
+        """Returns where earlier starts ended. A new run's processes may have written since."""
         with self._keeping_folder_reusable():
-            if not (earlier_end := await last_position(backends.tape)):
+            if not (earlier_end := await last_position(tape)):
                 self._learners_joined.set()  # a new run is not closing
-                await self._workload.create_run(backends.tape)
+                await self._workload.create_run(tape)
             else:
-                await self._workload.continue_run(backends.tape)
+                await self._workload.continue_run(tape)
+        return max(1, earlier_end)
+
+    async def _open(self, backends: Backends) -> RunProgress:
         (first,) = await backends.tape.read(0, 1)
         assert isinstance(first.event, RunOpened)
         opening = await asyncio.to_thread(read_opening, backends.store, first.event)
@@ -202,7 +206,7 @@ class Cluster:
             )
         self._snapshot = StatusSnapshot(self._machine.folder, opening, first, self._note)
         earlier = await self._snapshot.resume(backends.tape)
-        return RunProgress(opening, earlier), max(1, earlier_end)
+        return RunProgress(opening, earlier)
 
     @contextmanager
     def _keeping_folder_reusable(self) -> Iterator[None]:
@@ -375,11 +379,14 @@ class Cluster:
         syncers = [process.name for process in self._syncers]
         if progress and progress.state.closing and progress.state.closed is None:
             await supervisor.stop(syncers)
-        is_open = progress is not None and not progress.state.closing
+        is_open = not progress.state.closing if progress else self._is_new_folder
         async with recording_leaves(self._nats, self._syncers[0] if is_open else None, supervisor):
             await self._workload.stop(progress)
         await supervisor.stop(syncers)
         await supervisor.stop([process.name for process in self._mergers])
+        if self._copies is None and self._is_new_folder and stop_signal() is not None:
+            await self._open_if_created(backends)
+            progress = self.progress
         if self._copies is not None:
             await self._copies.finish(must_be_whole=is_finished)
         if progress and not is_finished:  # the run has merged on while its processes stopped
@@ -390,3 +397,13 @@ class Cluster:
                         progress.apply(envelope, 0.0)
         if progress and self._snapshot:
             self._snapshot.save(progress.folded)
+
+    async def _open_if_created(self, backends: Backends) -> None:
+        """A script may have created the run, and trained, since the launcher last looked."""
+        if self._nats is not None and not self._nats.is_running():
+            return
+        with suppress(Failure, TimeoutError):
+            async with asyncio.timeout(LAST_EVENTS_SECONDS_MAX):
+                if await last_position(backends.tape):
+                    self.progress = await self._open(backends)
+                    self._start_copies(backends)

@@ -10,7 +10,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from streams.events import CheckpointStored, CheckpointWritten, LearnerJoined, LearnerLeft
+from streams.events import (
+    CheckpointStored,
+    CheckpointWritten,
+    FragmentMerged,
+    LearnerJoined,
+    LearnerLeft,
+)
 from tests.chaos.cluster import supervised_pids
 from tests.scripts.supervised import SCRIPT, Up, events_of, learner_logs
 from tests.support.cases import sampled
@@ -90,6 +96,26 @@ def test_workers_that_started_before_the_join_end_a_validation_without_a_crash(s
     up = Up((*SCRIPT, *options, "--epochs", 4), learners=1, is_forked=start == "fork")
 
     stop_and_continue(up, [sigterm_to_launcher], note="validates")
+
+
+@pytest.mark.parametrize("send", sampled([ctrl_c, sigterm_to_all], ctrl_c))
+def test_a_stop_before_the_launcher_has_seen_the_new_run_is_recorded(send):
+    up = Up((*SCRIPT, "--epochs", 2), learners=1)
+    with up.running():
+        pids = Path("run/processes.json")
+        up.wait_for(
+            lambda: pids.exists() and {"learner-a", "syncer-1"} <= {*supervised_pids(pids.parent)}
+        )
+        up.process.send_signal(signal.SIGSTOP)
+        try:
+            up.wait_until_all("trains")
+            send(up)
+        finally:
+            up.process.send_signal(signal.SIGCONT)
+
+        assert up.process.wait(120) == 130, up.output
+    assert [each.reason for each in events_of(LearnerLeft)] == ["preempted"]
+    assert f"stopped at merge {len(events_of(FragmentMerged))};" in up.output
 
 
 def test_a_script_whose_group_alone_is_signalled_leaves_and_is_restarted():
