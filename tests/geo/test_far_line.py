@@ -13,12 +13,15 @@ from replay import open_tape
 from streams.events import DeltaOffered, SettingsChanged
 from tests.geo import net
 from tests.geo.far_line import HOST, FarLine
+from tests.geo.two_machines import REPOSITORY
+from tests.support import pace
 from tests.support.progress import Progress
 from tests.support.tiny_hf import json_lines, numbered_texts, write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.exhaustive, pytest.mark.timeout(1800)]
 
 ROUND_TRIP_SECONDS = 0.15
+STEP_SECONDS = 0.05
 UP = ("decodiloco", "up", "--listen", HOST, "--syncers", 1, "--no-page")
 SMALL_DECODER = ("model.layers=1", "model.width=64", "model.context=32")  # 17 kB a fragment
 
@@ -27,6 +30,14 @@ SMALL_DECODER = ("model.layers=1", "model.width=64", "model.context=32")  # 17 k
 def namespaces():
     if why_not := net.missing() or ("" if os.access("/dev/net/tun", os.W_OK) else "no TUN"):
         pytest.skip(why_not)
+
+
+def pace_learners(line, folder):
+    """A network load is counted in steps, so it would otherwise depend on this machine's speed."""
+    (folder / "sitecustomize.py").write_text(f"import {pace.__name__} as pace; pace.pace_steps()")
+    for machine in (line.host, line.guest):
+        machine.environment["PYTHONPATH"] = f"{folder}:{REPOSITORY}"
+        machine.environment[pace.VARIABLE] = str(STEP_SECONDS)
 
 
 def host_run(line, *options, settings=()):
@@ -69,6 +80,7 @@ def test_the_run_of_init_raises_h_and_only_a_slow_line_lowers_its_codec(
 ):
     with FarLine(tmp_path, bits_per_second, ROUND_TRIP_SECONDS) as line:
         line.connect()
+        pace_learners(line, tmp_path)
         line.host.run("decodiloco", "init")
         up = host_run(line, "--learners", 1, settings=("learners_min=2", *SMALL_DECODER))
         join = line.guest.start("join.log", "decodiloco", "join", "home.invite")
