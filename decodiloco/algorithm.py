@@ -30,6 +30,7 @@ INNER_LR = 0.003  # of AdamW. Vary it when you compare outer steps: each has its
 STEP_TIMES = (1.0, 1.0, 1.25, 2.5)  # ξ_step of each of the M learners; the last is a straggler
 SYNC_TIME = 1.0  # ξ_sync: to merge a fragment and download it
 GAMMA = 0.8  # γ: how much of its slack a round may spend on waiting
+WARMUP = 150, 450  # the inner steps between which our outer momentum rises from 0
 
 Tensors = dict[str, Tensor]
 
@@ -129,6 +130,7 @@ class Window:
     version: int  # the one that this step makes, from 1
     participation: float  # the fraction of all learners' throughput that is in this merge
     work: float  # 1 if all learners submitted H steps, 0.5 if half of them did
+    steps_before: int  # the inner steps of all earlier merges of this fragment
 
 
 # An outer step gets one tensor's outer gradient Δ (also called the pseudo-gradient) and its state,
@@ -146,11 +148,14 @@ def nesterov(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
 def isotropic(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
     """Our default: Nesterov on a flattened gradient, scaled to the work that the window holds.
 
-    At scale: decodiloco/merge/outer_steps/isotropic.py, which flattens strips of about 64 rows,
-    and lowers `lr` at the end of a run whose inner learning rate stays up.
+    At scale: warmup.py and isotropic.py in decodiloco/merge/outer_steps, which flatten strips of
+    about 64 rows, and lower `lr` at the end of a run whose inner learning rate stays up.
     """
-    lr, mu, momentum = 1.25, 0.5, state["momentum"]
-    g = flatten(gradient, momentum, window.version) if window.is_hidden else 0.6 * gradient
+    # Momentum doubles a steady step, which a short run at a tuned learning rate cannot take.
+    warmed = min(1, max(0, (window.steps_before - WARMUP[0]) / (WARMUP[1] - WARMUP[0])))
+    lr, mu, plain = 1.25, 0.5 * warmed, 1 - 0.4 * warmed
+    momentum = state["momentum"]
+    g = flatten(gradient, momentum, window.version, plain) if window.is_hidden else plain * gradient
     # For a full window, give or take a factor of 1.25, these three factors are 1.
     fullness = sqrt(min(1, 1.25 * window.participation, 1.25 * window.work))  # less work, less g
     trust = sqrt(min(1, 1.25 / window.work))  # very long deltas are averaged, not extrapolated
@@ -160,7 +165,7 @@ def isotropic(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
     return lr * ((1 + mu) * g + spent * mu**2 * momentum)
 
 
-def flatten(gradient: Tensor, momentum: Tensor, version: int) -> Tensor:
+def flatten(gradient: Tensor, momentum: Tensor, version: int, plain: float) -> Tensor:
     """Evens out the singular values, since a long step overshoots along the few large ones.
 
     The constants are empirical, and docs/explanation/outer-step.md explains them. The formulas are
@@ -176,7 +181,7 @@ def flatten(gradient: Tensor, momentum: Tensor, version: int) -> Tensor:
     # Only scale a matrix of low rank, which has no power just above the noise; and start gently.
     amount = (8 * (power**14 / (power + noise) ** 15).mean() - 1).clamp(0, 1)
     amount *= max(0, 1 - 16 / (rank * version))
-    return torch.mm(u * sigma * (amount * gain + (1 - amount) * 0.6).float(), v)
+    return torch.mm(u * sigma * (amount * gain + (1 - amount) * plain).float(), v)
 
 
 class Syncer:
@@ -184,6 +189,7 @@ class Syncer:
 
     def __init__(self, model: nn.Module, outer_step: OuterStep, paper: bool) -> None:
         self.outer_step, self.paper, self.versions = outer_step, paper, [0] * P
+        self.steps = [0] * P  # the inner steps that each fragment has merged
         self.theta = {name: each.data for name, each in model.named_parameters()}  # Θ
         self.state: dict[str, Tensors] = {
             name: defaultdict(torch.zeros_like(each).clone) for name, each in self.theta.items()
@@ -200,8 +206,11 @@ class Syncer:
             mean = torch.einsum("m,m...->...", w, stacked)
             takes_mean = self.paper and name == self.embedding
             gradient = mean if takes_mean else radial_directional(stacked, w, self.paper)
-            window = Window(mean, name in self.hidden, self.versions[p], participation, work)
+            is_hidden = name in self.hidden
+            window = Window(mean, is_hidden, self.versions[p], participation, work, self.steps[p])
             self.theta[name] -= self.outer_step(gradient, self.state[name], window)
+        steps = sum(x.steps * x.tokens for x in deltas) / sum(x.tokens for x in deltas)
+        self.steps[p] += round(participation * steps)
 
 
 def train(outer_step: OuterStep, seed: int = 0, paper: bool = False) -> float:

@@ -366,7 +366,7 @@ def _warn_if_zeros_fill(run: RunConfig, tensor: LayoutTensor, array: Floats) -> 
     """Rotating codecs and flattening mix the elements of a matrix. Returns whether it warned."""
     codecs = {tensor_codec(each, tensor.shape) for each in (run.codecs.delta, run.codecs.fragment)}
     causes = [f"the codec {each}" for each in ("q4", "q2") if each in codecs]
-    if tensor.is_hidden and run.outer.method == "isotropic":
+    if tensor.is_hidden and run.outer.flattens:
         causes.append("the isotropic outer step")
     if not (causes and is_pruned(array)):
         return False

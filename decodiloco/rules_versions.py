@@ -16,7 +16,7 @@ from typing import Any
 from decodiloco.errors import RulesUnknown
 
 # The opening of rules 4 names the outer step, which a build of rules 3 would not take.
-_VERSIONS = (1, 2, 3, 4, 5, 6)
+_VERSIONS = (1, 2, 3, 4, 5, 6, 7)
 
 
 def _since(first: int) -> Any:
@@ -134,6 +134,9 @@ class RuleSet:
     compares_idle_deltas: bool = _since(6)
     """In a window of idle deltas, each may be as long as the shortest other. Otherwise one learner
     that was merged alone with tiny deltas can make a fragment leave out all later windows."""
+
+    counts_merged_steps: bool = _since(7)
+    """The state counts the inner steps that each fragment has merged, for the outer step."""
 
 
 def _rule_set(version: int) -> RuleSet:

@@ -101,6 +101,8 @@ class BatchPart(EventPart):
     """What a learner with this `share` of the run's speed takes of each step of its script.
 
     Both counts of rows are 0 if batches stay whole. `limit` is why it cannot take less.
+    `pooled_norms` counts the BatchNorm layers that also use the statistics of recent steps; it is
+    None if the learner cannot do that, or has no need to.
     """
 
     share: Annotated[float, Field(ge=1e-9, le=1)]
@@ -111,6 +113,8 @@ class BatchPart(EventPart):
     limit: PartLimit
     lr_factor: Finite = 1.0
     momentum_power: Finite = 1.0
+    decay_factor: Finite = 1.0
+    pooled_norms: Count | None = None
 
     @property
     def steps(self) -> float:

@@ -12,7 +12,7 @@ from typing import Any
 
 from decodiloco.config.changes import inner_steps_limit
 from decodiloco.config.resolving import with_defaults
-from decodiloco.config.settings import RunConfig
+from decodiloco.config.settings import DEFAULT_STEP, RunConfig
 
 MUON: Mapping[str, Any] = {
     "training.optimizer": "muon",
@@ -107,19 +107,26 @@ def _learner_steps(run: RunConfig) -> float:
 
 
 def with_chosen_step(run: RunConfig) -> RunConfig:
-    """The settings with a name in `outer.method`, and the rule for embeddings that suits it.
-
-    A config that states a rate, a momentum or another merge rule has them for the paper's step,
-    the only one up to release 0.3: 1.0 and 0.0 must remain plain averaging.
-    """
+    """The settings with a name in `outer.method`, and the rule for embeddings that suits it."""
     outer, merge = run.outer, run.merge
     if outer.method == "auto":
-        is_free = outer.lr == outer.momentum == "auto" and merge.rule == "radial"
-        outer = outer.model_copy(update={"method": "isotropic" if is_free else "nesterov"})
-    is_radial = outer.method == "isotropic" and merge.rule == "radial"
+        outer = outer.model_copy(update={"method": _automatic_step(run)})
+    is_radial = outer.flattens and merge.rule == "radial"
     if is_radial and "embedding_rule" not in merge.model_fields_set:
         merge = merge.model_copy(update={"embedding_rule": "radial"})
     return run.model_copy(update={"outer": outer, "merge": merge})
+
+
+def _automatic_step(run: RunConfig) -> str:
+    """The default step, unless the config has values that were written for an older one.
+
+    A rate, a momentum or another merge rule are for the paper's step, the only one up to release
+    0.3: 1.0 and 0.0 must remain plain averaging. A lone `plain_scale` holds from the first merge.
+    """
+    outer = run.outer
+    if not (outer.lr == outer.momentum == "auto" and run.merge.rule == "radial"):
+        return "nesterov"
+    return "isotropic" if outer.options.keys() == {"plain_scale"} else DEFAULT_STEP
 
 
 def _expected_versions(run: RunConfig) -> float | None:

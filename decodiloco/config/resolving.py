@@ -15,6 +15,7 @@ from decodiloco.config.table import STORED, setting_name
 from decodiloco.errors import ConfigDiffers
 
 RELEASED_VALUES: Mapping[str, Any] = {
+    "adapt_batch_norm": False,
     "adoption.carry": False,
     "codecs.delta": "bf16",
     "codecs.fragment": "fp32",

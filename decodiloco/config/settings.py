@@ -27,6 +27,7 @@ from streams.event_parts import Name
 
 INNER_STEPS_MAX = 100_000
 OUTER_OPTION_MAX = 10_000
+DEFAULT_STEP = "isotropic-warmup"
 
 MergeRuleName = Literal["radial", "mean", "trimmed", "median"]
 
@@ -64,7 +65,7 @@ class MergeConfig(ConfigTable):
     embedding_rule: MergeRuleName = Field(
         "mean",
         description="Merge rule for embeddings (tensors that are looked up by row). By default, it "
-        "is `radial` with the isotropic outer step and the radial rule.",
+        "is `radial` with an isotropic outer step and the radial rule.",
     )
     norm_clip: Positive | Literal["none"] = Field(
         2.0,
@@ -108,21 +109,23 @@ class OuterConfig(ConfigTable):
     method: Name = Field(
         "auto",
         description="The outer optimizer. `nesterov` is the paper's. `isotropic` first flattens "
-        "the singular values of hidden matrices. `auto` is `isotropic`, or `nesterov` if you set "
-        "`lr` or `momentum` to a number, or `merge.rule` is not `radial`.",
+        "the singular values of hidden matrices, and `isotropic-warmup` also begins without "
+        "momentum. `auto` is `isotropic-warmup`; or `nesterov` if you set `lr` or `momentum` to a "
+        "number, or `merge.rule` is not `radial`; or `isotropic` if you set only `plain_scale`.",
     )
     lr: Annotated[Positive, new_runs_at_most(FLOAT32_MAX)] | Literal["auto"] = Field(
         "auto", description="Outer learning rate; `auto` is the default of `method`."
     )
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = Field(
         "auto",
-        description="Outer momentum; `auto` is the default of `method`. 0.9 harms short runs.",
+        description="Outer momentum, after any warm-up; `auto` is the default of `method`.",
     )
     options: dict[str, Annotated[float, Field(ge=0, le=OUTER_OPTION_MAX)]] = Field(
         {},
         max_length=16,
-        description="Further settings of `method`. `isotropic` has `plain_scale`, the factor for "
-        "outer gradients that it does not flatten.",
+        description="Further settings of `method`. The isotropic steps have `plain_scale`, the "
+        "factor for outer gradients that they do not flatten. The warm-up lasts from inner step "
+        "`warmup_start` to `warmup_end`.",
     )
 
     def __hash__(self) -> int:
@@ -153,6 +156,11 @@ class OuterConfig(ConfigTable):
     def marks_hidden_matrices(self) -> bool:
         """The layout says which tensors the step may flatten."""
         return not self.is_papers
+
+    @property
+    def flattens(self) -> bool:
+        """Whether it is one of the isotropic steps."""
+        return self.method in ("isotropic", DEFAULT_STEP)
 
     @property
     def has_auto(self) -> bool:
@@ -398,7 +406,13 @@ class RunConfig(ConfigTable):
     )
     scale_optimizer: bool = Field(
         True,
-        description="Lower SGD's learning rate, and the momentum, on a small part of a batch.",
+        description="On a part of a batch, lower the momentum, SGD's learning rate and AdamW's "
+        "weight decay.",
+    )
+    adapt_batch_norm: bool = Field(
+        True,
+        description="In a script, pool the statistics of BatchNorm layers with few values over "
+        "recent steps, and estimate the running statistics of the merged model anew.",
     )
     snapshot_merges: WholePositive | None = Field(
         None, description="Merges between two snapshots of the syncer's state; default `fragments`."

@@ -36,6 +36,8 @@ def part_text(part: BatchPart) -> str:
         batch += f" at {part.lr_factor:g} times the learning rate"
     if part.momentum_power != 1:
         batch += ", with less momentum"
+    if part.decay_factor != 1:
+        batch += " and weight decay"
     if 0.85 < part.steps < 1.25:
         return f"{batch}, and all of the script's steps{_norm_cost(part)}"
     if part.steps > 1:
@@ -47,7 +49,15 @@ def part_text(part: BatchPart) -> str:
 
 
 def _norm_cost(part: BatchPart) -> str:
-    if part.limit != "norm" or part.rows >= min(NORM_ROWS_ENOUGH, part.script_rows):
+    """What is done for BatchNorm; or else what it may cost, judged by the rows."""
+    if part.pooled_norms:
+        layers = "layer" if part.pooled_norms == 1 else "layers"
+        return (
+            f". Statistics are pooled over recent steps in {part.pooled_norms} BatchNorm {layers} "
+            "with few values per channel; adapt_batch_norm=false turns that off"
+        )
+    is_unchecked = part.limit == "norm" and part.pooled_norms is None
+    if not is_unchecked or part.rows >= min(NORM_ROWS_ENOUGH, part.script_rows):
         return ""
     return (
         f". BatchNorm on fewer than {NORM_ROWS_ENOUGH} rows can raise the loss by 10 to 30 %; "

@@ -484,6 +484,7 @@ class Membership:
         """Closes threads and connections. A learner that has finished also clears its disk."""
         self._ended = True
         self._finished = finished
+        self._core.tensors.unhook()
         self._runtime.close()
         if finished:
             self._core.disk.remove(self._core.run.name)

@@ -1,7 +1,7 @@
 """A learner's view of the merged model: shows it for an evaluation, and reports the result.
 
-Running statistics are not merged. A learner stores its own with each evaluation and at the end of
-the run, where all take the first ones on the tape; those include the script's registered averages.
+Running statistics are not merged. A learner estimates and stores them at each evaluation and at the
+end of the run, where all take the first ones on the tape, with the script's registered averages.
 Nothing here is worth ending a learner for, so each failure is a warning.
 
 A run's *rules* are the version of the protocol that it was created with.
@@ -181,6 +181,9 @@ class MergedView:
 
         if not is_oldest and core.tensors.model.state.averages():
             self._runtime.wait(is_stored, self._seconds_max)
+        if not is_stored():
+            core.tensors.estimate_final_statistics()
+        core.tensors.unhook()
         if is_stored() or self._send_statistics(core.state.step):
             if self._runtime.wait(is_stored, self._seconds_max):
                 self.load_statistics()

@@ -91,7 +91,9 @@ class WindowLimits:
         self.window = measure_window(order, lengths, steps, self.activity.whole, report, parameters)
         usual_steps = median(self._last.window_steps)
         # The steps behind this merge, for the outer step.
-        self.work = MergeWindow(order.version, contributions, order.attendance, usual_steps)
+        self.work = MergeWindow(
+            order.version, contributions, order.attendance, usual_steps, order.steps_before
+        )
         # What `clipping` starts from.
         self._unclipped = Clipping(None, votes="working" if self._compares_like_work else "equal")
         if contributions[0].is_weighed_by_length:

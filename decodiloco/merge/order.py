@@ -165,6 +165,7 @@ class MergeOrder:
     rules: int = 1
     residual: Manifest | None = None
     attendance: float = 1.0  # the participation; see `MergeWindow`
+    steps_before: int = 0  # see `MergeWindow`
 
     @property
     def elements(self) -> int:

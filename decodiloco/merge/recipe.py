@@ -42,7 +42,10 @@ def encode_recipe(
     It omits the run's name, so equal merges of two runs have equal reports.
     """
     settings = order.settings
+    # Recipes of rules 6 have no count, and must keep their bytes.
+    counted = {"steps_before": order.steps_before} if order.steps_before else {}
     return {
+        **counted,
         "contributions": [_plain_contribution(order.run, delta) for delta in merged],
         "parameters": _plain_manifest(order.parameters),
         "momentum": _plain_manifest(order.momentum),

@@ -45,6 +45,7 @@ _UNUSED = {
     "is_unlike": False,
     "attendance": 1.0,
     "cycle_steps": 0,
+    "steps_before": 0,
     "step": "nesterov",
     "options": (),
     "clipped": "",

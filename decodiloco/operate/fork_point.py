@@ -108,9 +108,12 @@ class ForkPoint:
             tokens=state.tokens,
             fragments=tuple(
                 ParentFragment(
-                    version=fragment.version, momentum=fragment.momentum, residual=fragment.residual
+                    version=fragment.version,
+                    momentum=fragment.momentum,
+                    residual=fragment.residual,
+                    steps=state.merged_steps.get(index, 0),
                 )
-                for fragment in state.fragments
+                for index, fragment in enumerate(state.fragments)
             ),
             cursors_position=later.position,
             learners=tuple(

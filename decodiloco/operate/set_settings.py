@@ -145,6 +145,13 @@ def _report(before: RunState, after: RunState, event: SettingsChanged) -> Settin
     live, warnings = len(after.live_learners), []
     if "quorum" in values and after.quorum > live:
         warnings.append(f"{live} learners are live; nothing is merged until {after.quorum} are")
+    merged_steps = after.merged_steps.get(0, 0)
+    warmup_end = new.outer.options.get("warmup_end", 0)
+    if "outer.momentum" in values and merged_steps < warmup_end:
+        warnings.append(
+            f"the outer momentum is still warming up, and reaches this value at step "
+            f"{warmup_end:.0f}; the run is at {merged_steps}"
+        )
     return SettingsReport(
         after.run,
         after.position,

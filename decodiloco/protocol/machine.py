@@ -76,12 +76,14 @@ def initial_state(opening: Opening) -> RunState:
         FragmentVersion(outer.version, parameters, outer.momentum, residual=outer.residual)
         for parameters, outer in zip(opening.fragments, opening.outer_states, strict=True)
     )
+    inherited = enumerate(opening.outer_states)
     return RunState(
         opening=opening,
         run=opening.run.name,
         step=opening.step,
         snapshot_step=opening.step,
         fragments=tuple(fragments),
+        merged_steps={fragment: outer.steps for fragment, outer in inherited if outer.steps},
     )
 
 

@@ -49,6 +49,7 @@ def merge_order(
         settings=merge_settings(state.settings_of(round_number)),
         rules=state.rules,
         attendance=round_.attendance,
+        steps_before=state.merged_steps.get(round_.fragment, 0),
     )
 
 

@@ -17,7 +17,14 @@ from decodiloco.protocol import bandwidth, pending_deltas
 from decodiloco.protocol.pace import awaited_learners, moving_average, next_timeout_points
 from decodiloco.protocol.penalties import DISTRUST_POINTS, STRIKE_POINTS, apply_penalties, points_of
 from decodiloco.protocol.shares import participation_of
-from decodiloco.protocol.state import FragmentVersion, Learner, PendingDelta, Round, RunState
+from decodiloco.protocol.state import (
+    TOKENS_MAX,
+    FragmentVersion,
+    Learner,
+    PendingDelta,
+    Round,
+    RunState,
+)
 from decodiloco.protocol.token_accounts import TokenOutcome
 from decodiloco.rules_versions import rules_of
 from streams.event_parts import LeftOut
@@ -132,7 +139,8 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
     assert event.version == state.fragments[event.fragment].version + 1
     assert event.step == state.step + 1
     assert frozenset(event.doubted) <= frozenset(event.contributions)
-    # Penalties look up the deltas, which settling removes.
+    # The count and the penalties look up the deltas, which settling removes.
+    merged_steps = _merged_steps_after(state, round_, event.contributions)
     state = apply_penalties(state, round_, event.contributions, event.doubted, event.left_out)
     state = pending_deltas.settle_deltas(
         state, _delta_outcomes(event.contributions, event.left_out)
@@ -143,12 +151,30 @@ def on_fragment_merged(state: RunState, event: FragmentMerged) -> RunState:
         state,
         step=event.step,
         fragments=tuple(fragments),
+        merged_steps=merged_steps,
         rounds=_without_round(state.rounds, event.round),
         timings=replace(
             state.timings,
             merge_seconds=moving_average(state.timings.merge_seconds, event.merge_seconds),
         ),
     )
+
+
+def _merged_steps_after(
+    state: RunState, round_: Round, contributions: Sequence[int]
+) -> Mapping[int, int]:
+    """`RunState.merged_steps` with the steps of this merge.
+
+    They are the deltas' mean by tokens, so a straggler hardly counts, times the participation, so
+    learners that are merged in turns count their steps once.
+    """
+    if not rules_of(state.rules).counts_merged_steps:
+        return state.merged_steps
+    deltas = [state.offers[position] for position in contributions]
+    tokens = sum(delta.tokens for delta in deltas)
+    mean_steps = sum(delta.tokens * delta.inner_steps for delta in deltas) / tokens
+    steps = state.merged_steps.get(round_.fragment, 0) + round(round_.attendance * mean_steps)
+    return {**state.merged_steps, round_.fragment: min(TOKENS_MAX, steps)}
 
 
 def version_made_by(merge: FragmentMerged) -> FragmentVersion:

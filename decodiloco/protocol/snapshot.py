@@ -60,8 +60,9 @@ _OPTIONAL_FIELDS = {
     "first_merge": 0,
     "later": (),
     "history_bytes": 0,
+    "merged_steps": {},
 }
-_MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes")
+_MAPPING_FIELDS = ("rounds", "offers", "learners", "speakers", "inboxes", "merged_steps")
 _PLAIN_TYPES = frozenset((bool, int, float, str, bytes, type(None)))
 _STATE = TypeAdapter(RunState)
 

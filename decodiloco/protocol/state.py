@@ -307,6 +307,9 @@ class RunState(Value):
     store: str = ""  # URL from RunOpened
     step: int = 0  # merges so far, of all fragments together
     fragments: tuple[FragmentVersion, ...] = ()
+    # By fragment, the inner steps of all its merges, from rules 7 on. The outer step warms up by
+    # them, since the number of merges would depend on H.
+    merged_steps: Mapping[int, int] = {}
     rounds: Mapping[int, Round] = {}  # unmerged ones, by number
     next_round: int = 1
     last_opened: int = 0  # position of the last RoundOpened; the next round is paced from there

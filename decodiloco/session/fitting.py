@@ -9,13 +9,14 @@ that an optimizer or its scheduler states.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
 from decodiloco.config import RunConfig
 from decodiloco.config.resolving import with_defaults
-from decodiloco.config.settings import EndConfig
+from decodiloco.config.settings import DEFAULT_STEP, EndConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.membership import Member
@@ -25,11 +26,15 @@ from decodiloco.learner.tensors.user_model import (
 from decodiloco.session.length import (
     ScriptLength,
 )
+from decodiloco.session.optimizer_factors import OptimizerKind
 from decodiloco.session.parts import ScriptBatch
 
 ADAMS = torch.optim.Adam, torch.optim.AdamW  # `betas` mean other things in some optimizers
 NORM_ROWS_MIN = 8  # BatchNorm's statistics of fewer are mostly noise
 VERSIONS = 40  # a short run gets an H for so many versions of each fragment
+# Smaller parts of a batch drift apart sooner, so many learners need more merges.
+VERSIONS_PER_LEARNER = 10
+LEARNERS_MAX = 8  # that count for this; more were not measured
 INNER_STEPS_MIN = 4
 CPU_INNER_STEPS = 96  # without a GPU, each merge takes its time from the training
 INNER_STEPS_MAX = 384  # a divided batch has shorter steps, and so needs more bandwidth
@@ -64,15 +69,26 @@ def allowed_batch(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> Scr
     inner = [
         getattr(optimizer, "optimizer", optimizer) for optimizer in trained.optimizers
     ]  # of Accelerate
-    is_scaled = run.scale_optimizer and run.merge.rule == "radial"
-    if is_scaled and all(isinstance(x, torch.optim.SGD) for x in inner):
-        batch = batch._replace(optimizer="SGD")
-    elif is_scaled and all(isinstance(x, ADAMS) for x in inner):
-        batch = batch._replace(optimizer="Adam")
+    batch = batch._replace(has_warmup=run.outer.method == DEFAULT_STEP)
+    if run.scale_optimizer and run.merge.rule == "radial":
+        batch = batch._replace(optimizer=_optimizer_kind(inner, batch.has_warmup))
     has_batch_norm = any("BatchNorm" in type(x).__name__ for x in trained.module.modules())
     if batch.may_split and has_batch_norm:
         return batch._replace(rows_min=NORM_ROWS_MIN, limit="norm")
     return batch
+
+
+def _optimizer_kind(optimizers: Sequence[Any], has_warmup: bool) -> OptimizerKind:
+    """What all these optimizers are. Without the warm-up, SparseAdam keeps its settings."""
+    if all(isinstance(optimizer, torch.optim.SGD) for optimizer in optimizers):
+        return "SGD"
+    sparse = (torch.optim.SparseAdam,) if has_warmup else ()
+    dense = [optimizer for optimizer in optimizers if not isinstance(optimizer, sparse)]
+    if not all(isinstance(optimizer, ADAMS) for optimizer in dense):
+        return ""
+    is_decoupled = all(isinstance(optimizer, torch.optim.AdamW) for optimizer in dense)
+    groups = (group for optimizer in dense for group in optimizer.param_groups)
+    return "AdamW" if is_decoupled and any(group["weight_decay"] for group in groups) else "Adam"
 
 
 def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunConfig:
@@ -97,7 +113,7 @@ def fitted_run(run: RunConfig, trained: UserModel, length: ScriptLength) -> RunC
 
 
 def _fitted_inner_steps(run: RunConfig, trained: UserModel, length: ScriptLength) -> int:
-    """Returns an H that gives each fragment about VERSIONS merges, within limits.
+    """Returns an H that gives each fragment about VERSIONS merges or more, within limits.
 
     The syncer raises it where network or hosts do not keep up.
     """
@@ -107,4 +123,5 @@ def _fitted_inner_steps(run: RunConfig, trained: UserModel, length: ScriptLength
     is_known = length.trainer_steps or not length.pass_batches
     is_on_cpu = all(parameter.device.type == "cpu" for parameter in trained.module.parameters())
     most = CPU_INNER_STEPS if is_on_cpu and is_known else run.inner_steps
-    return min(most, max(INNER_STEPS_MIN, round(steps / VERSIONS)))
+    versions = max(VERSIONS, VERSIONS_PER_LEARNER * min(run.learners_min, LEARNERS_MAX))
+    return min(most, max(INNER_STEPS_MIN, round(steps / versions)))

@@ -14,8 +14,14 @@ A learner's *share* is its fraction of the throughput of all learners, as in `Ba
 from __future__ import annotations
 
 import math
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from decodiloco.session.optimizer_factors import (
+    OptimizerFactors,
+    OptimizerKind,
+    factors_without_warmup,
+    optimizer_factors,
+)
 from streams.event_parts import BatchPart, PartLimit
 
 # Of the batch. Each size may compile the model, and torch keeps eight graphs.
@@ -26,11 +32,6 @@ MARGIN = 1.05  # a size within this factor of a learner's share does not change 
 # of divided steps. On a device that is not full, a new size alone stays below the first.
 NEW_SIZE_RATIO = 1.8
 NEW_REPORT_RATIO = 1.2
-# Adam shortens its steps as gradients get noisier, and the outer step counts on that. SGD does not.
-SGD_RATE_POWER = 2 / 3  # of the fraction of the batch; see docs/explanation/global-batch.md
-# The outer step amplifies the mean of many learners, so their momentum overshoots. From a fifth of
-# the batch to an eighth, its power rises from 1 to this.
-MOMENTUM_POWER_MAX = 4.0
 TOLERANCE = 0.1  # of the rounding of rows and batches
 
 
@@ -41,8 +42,9 @@ class ScriptBatch(NamedTuple):
     rows: int = 0  # 0 if they must stay together
     rows_min: int = 1  # the fewest that a learner may take
     limit: PartLimit = "script"  # what forbids fewer rows
-    optimizer: Literal["SGD", "Adam", ""] = ""  # if its settings are to follow the part
+    optimizer: OptimizerKind = ""  # if its settings are to follow the part
     batches_min: int = 1  # the fewest that a learner may take
+    has_warmup: bool = True  # whether the run has the default outer step
 
     @property
     def is_divisible(self) -> bool:
@@ -94,14 +96,9 @@ class BatchDivision:
         return self.part.share * MARGIN < self._sizes[0].fraction * self.steps_factor
 
     @property
-    def lr_factor(self) -> float:
-        """The factor on the learning rate at the current size."""
-        return self._lr_factor(self.size)
-
-    @property
-    def momentum_power(self) -> float:
-        """The power to which the momentum is raised at the current size."""
-        return self._momentum_power(self.size)
+    def factors(self) -> OptimizerFactors:
+        """What changes in the optimizer at the current size."""
+        return self._factors(self.size)
 
     @property
     def can_double(self) -> bool:
@@ -143,6 +140,7 @@ class BatchDivision:
         wanted = _evened_share(share, learners) / self.steps_factor
         level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
         keeps_steps = wanted >= sizes[0].fraction
+        factors = self._factors(level)
         self.part = BatchPart(
             share=min(1.0, (level.fraction if keeps_steps else wanted) * self.steps_factor),
             batches=level.batches,
@@ -150,8 +148,9 @@ class BatchDivision:
             script_batches=self.script.batches,
             script_rows=self.script.rows,
             limit=self.script.limit,
-            lr_factor=self._lr_factor(level),
-            momentum_power=self._momentum_power(level),
+            lr_factor=factors.lr,
+            momentum_power=factors.momentum_power,
+            decay_factor=factors.weight_decay,
         )
         steady = share / self.steps_factor
         self.size = level
@@ -175,17 +174,9 @@ class BatchDivision:
         batches = float(round(batches, 0 if is_near else 2))
         return Size(batches / script.batches * of_rows, batches, rows)
 
-    def _lr_factor(self, size: Size) -> float:
-        """Returns the factor on the learning rate at this size, to two digits. Only SGD has one."""
-        if self.script.optimizer != "SGD":
-            return 1.0
-        return float(f"{size.fraction**SGD_RATE_POWER:.2g}")
-
-    def _momentum_power(self, size: Size) -> float:
-        """Returns the power of the momentum at this size: above 1 only for small parts."""
-        if not self.script.optimizer:
-            return 1.0
-        return min(MOMENTUM_POWER_MAX, max(1.0, 1 / size.fraction - MOMENTUM_POWER_MAX))
+    def _factors(self, size: Size) -> OptimizerFactors:
+        factors_of = optimizer_factors if self.script.has_warmup else factors_without_warmup
+        return factors_of(self.script.optimizer, size.fraction)
 
 
 def _evened_share(share: float, learners: int) -> float:

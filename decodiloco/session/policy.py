@@ -27,6 +27,7 @@ from blake3 import blake3
 
 from decodiloco.config.changes import changed_settings
 from decodiloco.errors import warn
+from decodiloco.learner.batch_norm.pooling import PooledNorms
 from decodiloco.learner.device_link import compute_device, is_capturing, is_gpu, synchronize
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
@@ -37,6 +38,7 @@ from decodiloco.session.data_order import DataShard, DataSource, ResumableBatche
 from decodiloco.session.hang_watch import HangWatch
 from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
 from decodiloco.session.loader_passes import LoaderPasses
+from decodiloco.session.optimizer_factors import OptimizerFactors
 from decodiloco.session.parts import BatchDivision, ScriptBatch
 from decodiloco.session.scaling import ScaledSteps
 from decodiloco.session.schedules import MISSED_CALLS_MAX, FollowedSchedule
@@ -122,6 +124,7 @@ class SharedLength(OwnLength):
         self._is_seeded = False  # whether `seed_apart` was called
         self._hooked_step = 0  # the last one whose rates the hooks could scale
         self._scaled: list[ScaledSteps] = []  # one for each optimizer, if they take hooks
+        self._norms: PooledNorms | None = None  # after `pool_norms`
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         self._device = compute_device(next(x for group in groups for x in group["params"]))
         self.stages = ScriptStages(member, self._device)
@@ -261,6 +264,18 @@ class SharedLength(OwnLength):
         if self.division.can_double and begins_run:
             self.report.probe = SizeProbe(self.division.size.rows)
 
+    def pool_norms(self, model: torch.nn.Module) -> None:
+        """Lets BatchNorm layers make up for the rows that this learner lacks, unless turned off."""
+        is_due = self.length.batch.limit == "norm" and not self.member.view.is_finished
+        if is_due and self.member.opened.adapt_batch_norm:
+            self._norms = PooledNorms(model, self._fraction_of_rows)
+            self.hooks.callback(self._norms.close)
+
+    def end_pooling(self) -> None:
+        """Removes those hooks once the model is final, so that the script can export it."""
+        if self._norms is not None:
+            self._norms.close()
+
     def take_batches(self, count: int) -> int:
         """How many of the `count` batches that a trainer accumulates next are this learner's."""
         self.taken_batches = min(count, self.division.take_batches())
@@ -290,7 +305,10 @@ class SharedLength(OwnLength):
             return tokens, None
         self.report.note_rate(self.progress, is_placed=self.steps > OBSERVED_STEPS)
         step = math.ceil((self.clock.done + self._step_count) / division.steps_factor)
-        return tokens, self.report.work(division.part, step, self.member.view.end_tokens)
+        part = division.part
+        if self._norms is not None:
+            part = part.model_copy(update={"pooled_norms": self._norms.layers})
+        return tokens, self.report.work(part, step, self.member.view.end_tokens)
 
     def end_report(self, loss: float) -> None:
         """Notes the time and loss of the step that was just reported, and moves the clock on."""
@@ -306,6 +324,8 @@ class SharedLength(OwnLength):
         clock = self.clock
         view = self.member.view
         self.taken_rows.clear()
+        if self._norms is not None:
+            self._norms.end_step()
         self._trained_batches += self._step_count
         if clock.total:
             clock.total = max(clock.done + 1, self._total_steps())
@@ -354,7 +374,7 @@ class SharedLength(OwnLength):
         opened = self.member.opened
         changed = self.member.view.changed
         factor = OBSERVED_RATE_FRACTION if self.steps < self.slowed_steps else 1.0
-        factor *= self.division.lr_factor
+        factor *= self.division.factors.lr
         script_lr = opened.training.script_lr
         if script_lr is None:  # the run has recorded no script's rate to relate its own to
             return factor
@@ -453,12 +473,17 @@ class SharedLength(OwnLength):
             text = f"takes {size.fraction:.0%} of the batch until its step matches the run's"
             REAL_HOST.logger("learner").info(text, lead=lead)
 
-    def _scaling(self) -> tuple[float, float]:
-        """Returns the factor on the rates and the power of the momentum, for `ScaledSteps`."""
+    def _fraction_of_rows(self) -> float:
+        """This learner's fraction of the rows of a batch."""
+        rows = self.division.script.rows
+        return self.division.size.rows / rows if rows else 1.0
+
+    def _scaling(self) -> OptimizerFactors:
+        """Returns what changes in the next optimizer step, for `ScaledSteps`."""
         if is_capturing(self._device):  # a CUDA graph would replay this step's scaling for good
-            return 1.0, 1.0
+            return OptimizerFactors()
         self._hooked_step = self.steps + 1
-        return self.rate_factor(), self.division.momentum_power
+        return self.division.factors._replace(lr=self.rate_factor())
 
     def _warn_of_fixed_rate(self) -> None:
         """Warns once if the rate should be scaled, but the optimizer's hooks are not called."""

@@ -153,6 +153,7 @@ def join_script(
     rank_fraction = rank_tokens / (length.batch_tokens or 1)
     rows_max = config.here.batch_size_max
     policy = SharedLength(member, length, trained.optimizers, rows_max, rank_fraction)
+    policy.pool_norms(trained.module)
     if places is None and not member.view.has_ended:  # given places may have a virtual clock
         policy.hang_watch = HangWatch(member, config.here.hang_seconds, ranks)
     return policy
@@ -166,7 +167,9 @@ def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) 
     if differences := identity.differences(member.opened):
         warn(f"this script differs from the one that created the run: {differences}")
     length = _length_in_run(length, member, trained)
-    return SharedLength(member, length, trained.optimizers, member.rows_max, rank_fraction=1.0)
+    policy = SharedLength(member, length, trained.optimizers, member.rows_max, rank_fraction=1.0)
+    policy.pool_norms(trained.module)
+    return policy
 
 
 def _length_in_run(length: ScriptLength, member: Member, trained: UserModel) -> ScriptLength:

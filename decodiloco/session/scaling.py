@@ -1,4 +1,4 @@
-"""Changes an optimizer's learning rate and momentum during its steps, unseen by any scheduler."""
+"""Changes an optimizer's rate, momentum and weight decay during its steps, unseen by schedulers."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 
+from decodiloco.session.optimizer_factors import OptimizerFactors
+
 Group = dict[str, Any]
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -16,12 +18,12 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 class ScaledSteps:
     """Hooks that scale an optimizer's settings before each step, and restore them after it.
 
-    `scaling` gives the factor of the rates and the power of the momentum. These hooks enclose the
-    learner's others, to which a change within a step would look like state.
+    `scaling` gives the factors of the next step. These hooks enclose the learner's others, to which
+    a change within a step would look like state.
     """
 
     def __init__(
-        self, optimizer: Any, scaling: Callable[[], tuple[float, float]], hooks: ExitStack
+        self, optimizer: Any, scaling: Callable[[], OptimizerFactors], hooks: ExitStack
     ) -> None:
         self._optimizer = optimizer
         self._scaling = scaling
@@ -72,11 +74,11 @@ class ScaledSteps:
 
     def _scale(self) -> None:
         """Writes the scaled settings into each parameter group, and remembers the old ones."""
-        factor, power = self._scaling()
-        if factor == power == 1:
+        factors = self._scaling()
+        if factors == OptimizerFactors():
             return
         for group in self._optimizer.param_groups:
-            for key, value in _scaled(group, factor, power).items():
+            for key, value in _scaled(group, factors).items():
                 self._changes.append((group, key, group[key], value))
                 group[key] = value
 
@@ -88,11 +90,14 @@ class ScaledSteps:
         self._changes.clear()
 
 
-def _scaled(group: Group, factor: float, power: float) -> Group:
-    """Returns the entries of a group with its rate times `factor` and its momentum to `power`."""
+def _scaled(group: Group, factors: OptimizerFactors) -> Group:
+    """Returns the entries of a group that the factors change, with their new values."""
     if group.get("lr") is None:
         return {}
-    values = {"lr": group["lr"] * factor}
+    values = {"lr": group["lr"] * factors.lr}
+    if factors.weight_decay != 1 and "weight_decay" in group:
+        values["weight_decay"] = group["weight_decay"] * factors.weight_decay
+    power = factors.momentum_power
     if power != 1 and "betas" in group:
         values["betas"] = group["betas"][0] ** power, group["betas"][1]
     elif power != 1 and group["momentum"] < 1:

@@ -130,7 +130,7 @@ class Session:
     @property
     def momentum_power(self) -> float:
         """The power to which the momentum, or Adam's first beta, is raised inside that step."""
-        return self._shared.division.momentum_power if self._shared else 1.0
+        return self._shared.division.factors.momentum_power if self._shared else 1.0
 
     @property
     def finished(self) -> bool:

@@ -38,6 +38,7 @@ from replay.invariants.reference_merge import (
     NormHistory,
     ReferenceWindow,
     Tensors,
+    after_warmup,
     by_work,
     fades_min,
     find_outlier,
@@ -140,8 +141,9 @@ class MergeMatchesDeltas(Invariant):
         usual = max(event.cycle_steps, positive_median(history.window_steps))
         work = 1.0 if config.outer.method == "nesterov" else held / usual
         remember(history.window_steps, held)
-        lr, mu = config.outer.lr_and_momentum
-        if config.outer.method == "isotropic":
+        outer = after_warmup(config.outer, ledger.inner_steps_merged[event.fragment])
+        lr, mu = outer.lr_and_momentum
+        if outer.method == "isotropic":
             lr *= float(np.dot(shares, [offer.cooldown for offer in offers]))
         fades = fades_min(deltas) if event.cycle_steps else 1.0
         for tensor, reported in zip(tensors, report.tensors, strict=True):
@@ -158,11 +160,11 @@ class MergeMatchesDeltas(Invariant):
                 tensor.rule, list(says / says.sum()), clipped, ledger.rules, bool(event.cycle_steps)
             )
             velocity = before.momentum[name].astype(np.float64)
-            if config.outer.method not in ("nesterov", "isotropic"):
+            if outer.method not in ("nesterov", "isotropic"):
                 self.unchecked = f"the outer step {config.outer.method} is not built in"
                 continue
             gradient, rounding = stepped_gradient(
-                config.outer, tensor, event.version, mean, velocity, reported.factor or 1.0
+                outer, tensor, event.version, mean, velocity, reported.factor or 1.0
             )
             step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
             expected = [before.parameters[name].astype(np.float64) - lr * step, velocity]

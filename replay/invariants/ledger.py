@@ -142,6 +142,7 @@ class Ledger:
     unreported_superseded: dict[int, int] = field(default_factory=dict)
     learners: dict[str, LearnerRecord] = field(default_factory=dict)
     residuals: dict[int, Manifest | None] = field(default_factory=dict)  # by fragment
+    inner_steps_merged: list[int] = field(init=False)  # by fragment, from rules 7 on
     changed: dict[str, str] = field(default_factory=dict)  # settings, by key
     config: RunConfig = field(init=False)  # with the changes of operators
     settings: RunConfig = field(init=False)  # also with those of the syncer
@@ -155,6 +156,7 @@ class Ledger:
         self.versions = list(opening.versions)
         self.parameters = list(opening.fragments)
         self.momentum = [each.momentum for each in opening.outer_states]
+        self.inner_steps_merged = [each.steps for each in opening.outer_states]
         self.residuals = {index: each.residual for index, each in enumerate(opening.outer_states)}
 
     @property
@@ -438,6 +440,11 @@ class Ledger:
     def _merge(self, event: FragmentMerged) -> None:
         excused = self._excused_offers(event.round)
         self._add_strikes(event.left_out, excused)
+        if self.rules >= 7:
+            offers = [self.offers[position] for position in event.contributions]
+            weighted = sum(offer.inner_steps * offer.tokens for offer in offers)
+            mean = weighted / sum(offer.tokens for offer in offers)
+            self.inner_steps_merged[event.fragment] += round(event.attendance * mean)
         for position in event.contributions:
             if position not in event.doubted or position not in excused:
                 self._add_points(position, 1 if position in event.doubted else -1)

@@ -310,6 +310,20 @@ ROBUST_RULES: dict[str, Callable[[Sequence[Float64s], Sequence[float]], Float64s
 }
 
 
+def after_warmup(outer: OuterConfig, steps: int) -> OuterConfig:
+    """The `isotropic` step that `isotropic-warmup` is after so many inner steps; or any other."""
+    if outer.method != "isotropic-warmup":
+        return outer
+    start, end = outer.options["warmup_start"], outer.options["warmup_end"]
+    cold, warm = (0.0, 1.0), (outer.lr_and_momentum[1], outer.options["plain_scale"])
+    if start < steps < end:
+        momentum, scale = np.average([cold, warm], 0, [end - steps, steps - start]).tolist()
+    else:
+        momentum, scale = warm if steps >= end else cold
+    options = {"plain_scale": scale}
+    return OuterConfig(method="isotropic", lr=outer.lr, momentum=momentum, options=options)
+
+
 def stepped_gradient(
     outer: OuterConfig,
     tensor: LayoutTensor,

@@ -38,6 +38,7 @@ from replay.world.steering import possible_values
 
 MERGES = 200
 RULES_6_SHARE = 0.4
+RULES_7_SHARE = 0.6  # of the seeds of rules 6
 RULES_3_SHARE = 0.4  # of the other seeds
 RULES_4_SHARE = 0.6  # of the seeds of rules 3
 SLOW_LINES_SHARE, SLOW_SECONDS_MAX = 0.4, 4.0  # of the seeds of rules 3
@@ -172,6 +173,8 @@ def draw_scenario(
             run = run.model_copy(update={"outer": outer})
     if has_rules_6:
         rules = 6
+        if (warmup := Random(f"rules 7 {seed}")).random() < RULES_7_SHARE:
+            rules, run = 7, _draw_rules_7(warmup, run, merges)
         run = _draw_rules_6(Random(f"history {seed}"), run, merges)
     scenario = WorldScenario(
         seed=seed,
@@ -248,6 +251,15 @@ def _draw_rules_6(random: Random, run: RunConfig, merges: int) -> RunConfig:
     )
     changes = {"retention": retention, "store_every_versions": random.choice((1, 2, 2, 3, 3, 8))}
     return run.model_copy(update=changes)
+
+
+def _draw_rules_7(random: Random, run: RunConfig, merges: int) -> RunConfig:
+    """The default outer step, with a warm-up that begins and ends within most runs."""
+    steps = merges * run.inner_steps / run.fragments
+    start, end = sorted(round(random.uniform(0, steps)) for _ in range(2))
+    options = {"warmup_start": start, "warmup_end": end}
+    outer = OuterConfig(method="isotropic-warmup", lr=1.25, momentum=0.5, options=options)
+    return run.model_copy(update={"outer": outer})
 
 
 def _with_slow_links(

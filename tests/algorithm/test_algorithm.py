@@ -17,8 +17,10 @@ from tests.algorithm import script
 from tests.support.forked import decodiloco
 from tests.support.stepped_run import SteppedRun
 
+WARMUP = 30, 90  # so that a short run has all three phases
+OPTIONS = {"plain_scale": 0.6, "warmup_start": WARMUP[0], "warmup_end": WARMUP[1]}
 OUTER = {
-    isotropic: {"method": "isotropic", "lr": 1.25, "options": {"plain_scale": 0.6}},
+    isotropic: {"method": "isotropic-warmup", "lr": 1.25, "options": OPTIONS},
     nesterov: {"method": "nesterov", "lr": 0.7},
 }
 PERIODS = {"a": 1, "b": 1, "c": 2}  # ticks per step
@@ -113,7 +115,8 @@ def relative_errors(model, weights):
 
 @pytest.mark.long
 @pytest.mark.parametrize("outer_step", OUTER)
-def test_it_ends_with_the_weights_of_the_product(outer_step):
+def test_it_ends_with_the_weights_of_the_product(outer_step, monkeypatch):
+    monkeypatch.setattr(algorithm, "WARMUP", WARMUP)
     run = uneven_run(outer_step)
 
     model = retrained(run.tape, run.opening.layout, outer_step)
@@ -161,7 +164,7 @@ def test_the_example_beats_one_learner():
 def test_a_zero_gradient_stays_zero():
     zeros = torch.zeros(32, 32)
 
-    assert algorithm.flatten(zeros, zeros, version=5).equal(zeros)
+    assert algorithm.flatten(zeros, zeros, version=5, plain=1).equal(zeros)
 
 
 def test_a_slow_network_leaves_time_for_fewer_merges(monkeypatch):

@@ -62,8 +62,10 @@ RELEASED = (
     "world-4",
     "live-5",
     "world-5",
+    "live-6",
+    "world-6",
 )
-SEED, MERGES = 63, 15
+SEED, MERGES = 73, 15
 VOCABULARY = (
     "a",
     "learner",

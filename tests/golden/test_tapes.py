@@ -119,7 +119,7 @@ def test_the_live_tape_holds_a_killed_learner_that_came_back_and_a_takeover():
 
 def test_the_tapes_cover_all_rules():
     first = [next(iter(find_source(FOLDER / f"{name}.tape").envelopes())) for name in NAMES]
-    assert [each.event.rules for each in first] == [1, 1, 2, 2, 2, 3, 3, 4, 4, 5, 5, 6, 6]
+    assert [each.event.rules for each in first] == [1, 1, 2, 2, 2, 3, 3, 4, 4, 5, 5, 6, 6, 7, 7]
 
 
 def test_a_golden_tape_stays_small():

@@ -1,6 +1,6 @@
 """Six users' scripts, converted by the README's lines: `python scripts.py NAME [OPTIONS]`.
 
-Each returns its final validation loss. Under torchrun, `gpt` and `trainer` use DDP.
+Each returns its final validation loss. Under torchrun, `gpt`, `trainer` and `lora` use DDP.
 """
 
 import argparse
@@ -212,9 +212,9 @@ def _train(options, model, steps, accumulated):
         arguments = TrainingArguments(
             folder,
             max_steps=steps,
-            per_device_train_batch_size=options.batch // accumulated,
+            per_device_train_batch_size=options.batch // max(accumulated, RANKS),
             per_device_eval_batch_size=64,
-            gradient_accumulation_steps=accumulated // RANKS,
+            gradient_accumulation_steps=max(1, accumulated // RANKS),
             learning_rate=4e-3 * options.lr,
             warmup_steps=steps // 20,
             eval_strategy="steps",

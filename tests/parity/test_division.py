@@ -9,9 +9,12 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from decodiloco.config import RunConfig
 from decodiloco.health.batch_parts import part_text
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.protocol.shares import stripe_of
 from decodiloco.session.clock import StepClock
+from decodiloco.session.fitting import allowed_batch
 from decodiloco.session.length import ScriptLength, measure_data
 from decodiloco.session.parts import BatchDivision, ScriptBatch
 from decodiloco.session.scaling import ScaledSteps
@@ -190,20 +193,24 @@ def test_the_batches_of_a_scripts_own_sampler_stay_whole():
 
 
 @pytest.mark.parametrize(
-    ("kind", "own", "lowered"),
+    ("kind", "has_warmup", "own", "lowered"),
     [
-        ("SGD", {"momentum": 0.5}, {"momentum": 1 / 16, "lr": 0.25 * 15 / 8}),
-        ("Adam", {"betas": (0.5, 0.9)}, {"betas": (1 / 16, 0.9), "lr": 1}),
+        ("SGD", True, {"momentum": 0.5}, {"momentum": 2**-8, "lr": 0.35 * (2 - 2**-7)}),
+        ("Adam", True, {"betas": (0.5, 0.9)}, {"betas": (2**-8, 0.9), "lr": 1}),
+        ("AdamW", True, {"weight_decay": 0.5}, {"betas": (0.9**8, 0.999), "weight_decay": 0.25}),
+        ("SGD", False, {"momentum": 0.5}, {"momentum": 1 / 16, "lr": 0.25 * 15 / 8}),
+        ("Adam", False, {"betas": (0.5, 0.9)}, {"betas": (1 / 16, 0.9), "lr": 1}),
+        ("AdamW", False, {"weight_decay": 0.5}, {"betas": (0.9**4, 0.999), "weight_decay": 0.5}),
     ],
 )
-def test_an_eighth_of_the_batch_has_less_momentum_only_during_a_step(kind, own, lowered):
-    division, build = (
-        BatchDivision(ScriptBatch(8, optimizer=kind), 1 / 8, 8),
-        getattr(torch.optim, kind),
-    )
+def test_an_eighth_of_the_batch_has_other_settings_only_during_a_step(
+    kind, has_warmup, own, lowered
+):
+    division = BatchDivision(ScriptBatch(8, optimizer=kind, has_warmup=has_warmup), 1 / 8, 8)
+    build = getattr(torch.optim, kind)
     ours, theirs = torch.zeros(1), torch.zeros(1)
-    optimizer, expected = build([ours], lr=1, **own), build([theirs], **lowered)
-    ScaledSteps(optimizer, lambda: (division.lr_factor, division.momentum_power), ExitStack())
+    optimizer, expected = build([ours], lr=1, **own), build([theirs], **{"lr": 1, **lowered})
+    ScaledSteps(optimizer, lambda: division.factors, ExitStack())
 
     for gradient in torch.tensor([[1.0], [-3.0], [2.0]]):
         ours.grad = theirs.grad = gradient
@@ -212,3 +219,23 @@ def test_an_eighth_of_the_batch_has_less_momentum_only_during_a_step(kind, own, 
 
     assert ours.item() == theirs.item()
     assert optimizer.param_groups[0].items() >= (own | {"lr": 1}).items()
+
+
+@pytest.mark.parametrize(
+    ("method", "kinds", "expected"),
+    [
+        ("isotropic-warmup", ["SparseAdam"], "Adam"),
+        ("isotropic-warmup", ["SparseAdam", "AdamW"], "AdamW"),
+        ("isotropic-warmup", ["Adam", "AdamW"], "Adam"),
+        ("isotropic-warmup", ["SGD", "AdamW"], ""),
+        ("isotropic", ["SparseAdam"], ""),
+    ],
+)
+def test_optimizers_follow_the_part_if_they_are_of_one_kind(method, kinds, expected):
+    model = torch.nn.Embedding(2, 2)
+    optimizers = tuple(getattr(torch.optim, kind)(model.parameters()) for kind in kinds)
+    run = RunConfig(name="x", outer={"method": method})
+
+    batch = allowed_batch(ScriptBatch(4), run, UserModel(model, optimizers))
+
+    assert batch.optimizer == expected

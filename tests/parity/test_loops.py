@@ -74,7 +74,7 @@ def test_epochs_and_schedule_have_the_steps_that_they_have_alone():
         assert [each.number for each in steps[:250]] == [step // 100 for step in range(250)]
         rates = [0.01 * (1 - step / STEPS) for step in range(250)]
         assert [each.rate for each in steps[:250]] == pytest.approx(rates)
-        assert steps[50].moved == pytest.approx(0.63 * rates[50], 1e-3)
+        assert steps[50].moved == pytest.approx(0.71 * rates[50], 1e-3)
     assert {each.cycle_steps for each in run.events_of(FragmentMerged)} == {8}
 
 

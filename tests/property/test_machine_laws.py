@@ -101,6 +101,7 @@ def test_a_snapshot_has_every_field_and_the_digest_the_documented_ones(name):
         "fragments": (replace(state.fragments[0], version=9), *state.fragments[1:]),
         "rules": state.rules - 1,
         "rounds": {},
+        "merged_steps": {0: 24},
         "offers": PendingDeltas(),
         "inboxes": {"home": ("inbox-1", 999)},
         "learners": {**state.learners, "a": replace(a, incarnation=99)},

@@ -30,7 +30,8 @@ def test_each_bug_and_case_has_a_scenario():
 def test_a_scenario_is_stored_without_loss_and_states_its_outer_step():
     for scenario in map(draw_scenario, range(12)):
         assert SCENARIO.validate_python(as_entry(scenario)) == scenario
-        assert as_entry(scenario)["run"]["outer"].keys() - {"method"} == {"lr", "momentum"}
+        stated = as_entry(scenario)["run"]["outer"].keys()
+        assert stated - {"method", "options"} == {"lr", "momentum"}
 
 
 def test_a_new_kind_of_draw_changes_no_run(monkeypatch):

@@ -24,6 +24,7 @@ import torch
 from decodiloco.fragments.part import local_piece, local_tensor, part_in_piece, part_of, read_local
 from decodiloco.fragments.trained_tensors import reshard, sharded_modules
 from decodiloco.fragments.untrained import running_statistics
+from decodiloco.learner.batch_norm.estimation import StatisticsEstimator
 from decodiloco.learner.checkpoint.capture import CapturedState
 from decodiloco.learner.checkpoint.format import NamedArrays
 from decodiloco.learner.checkpoint.inner_state import InnerState, LoadedState, ModelState
@@ -120,6 +121,10 @@ class LearnerTensors:
         self._guard = ParameterGuard(model.module, self.parameters, model.optimizers, unchecked)
         self._watch = HiddenMasterWatch(model, self.parameters)
         self._own: list[HostTensors] = []  # by fragment, while the merged model is shown
+        self._own_statistics: list[tuple[torch.Tensor, torch.Tensor]] = []  # likewise
+        self._estimator: StatisticsEstimator | None = None
+        if opening.run.adapt_batch_norm and opening.run.is_scripted and not rank:
+            self._estimator = StatisticsEstimator(model.module, self.ranks)
 
     # On the training thread, between two steps.
 
@@ -135,6 +140,8 @@ class LearnerTensors:
         self._guard.check()
         self._watch.check()
         self._inner_state.after_step()
+        if self._estimator is not None:
+            self._estimator.after_step()
 
     def copy(self, fragment: int, learner_step: int) -> Handle[HostCopy]:
         """Copies a fragment to host memory."""
@@ -175,19 +182,34 @@ class LearnerTensors:
     def show_merged(self, versions: Mapping[int, Handle[HostTensors]]) -> None:
         """Puts these versions, and the other fragments' anchors, into the parameters.
 
-        The learner's own values wait in host memory until `show_own`.
+        The learner's own values wait in host memory until `show_own`, and so do its statistics.
         """
         reshard(self.model.module)
         for index in range(len(self.shapes)):
             self._own.append(self._link.to_host(self._own_of(self._shown(index))))
             merged = versions[index].value if index in versions else self._anchors.of(index)
             self._show(index, merged)
+        if self._estimator is not None:
+            self._own_statistics = self._estimator.estimate()
 
     def show_own(self) -> None:
         """Gives the parameters back the values that they had before `show_merged`."""
         reshard(self.model.module)
         while self._own:
             self._show(len(self._own) - 1, self._own.pop())
+        while self._own_statistics:
+            live, values = self._own_statistics.pop()
+            live.data.copy_(values)
+
+    def estimate_final_statistics(self) -> None:
+        """Fits the running statistics to the final weights, which the model holds."""
+        if self._estimator is not None:
+            self._estimator.estimate()
+
+    def unhook(self) -> None:
+        """Removes the hooks from the model, once it trains no more."""
+        if self._estimator is not None:
+            self._estimator.close()
 
     def statistics(self, with_averages: bool) -> dict[str, torch.Tensor]:
         """The live running statistics, and perhaps the averages that the script has registered."""

@@ -74,6 +74,9 @@ class MergeWindow:
     usual_steps: float = 0.0
     """The median of `steps` over the last versions. It exceeds H where merges are slow."""
 
+    steps_before: int = 0
+    """The inner steps of all earlier merges of this fragment; always 0 before rules 7."""
+
     @cached_property
     def steps(self) -> float:
         """The mean steps of all learners; one that is absent counts with none."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from decodiloco.config import RunConfig
 from decodiloco.config.recipe import with_chosen_step, with_preset
 from decodiloco.errors import ConfigInvalid
-from decodiloco.merge.outer_steps import isotropic, nesterov
+from decodiloco.merge.outer_steps import isotropic, nesterov, warmup
 from decodiloco.merge.outer_steps.interface import OuterStep
 
-OUTER_STEPS = [nesterov.NESTEROV, isotropic.ISOTROPIC]
+OUTER_STEPS = [nesterov.NESTEROV, isotropic.ISOTROPIC, warmup.ISOTROPIC_WARMUP]
 
 # A high momentum lengthens the step. A config that sets one but no `lr` gets a lower default for
 # it.

@@ -63,6 +63,7 @@ class ParentFragment(EventPart):
     version: Count
     momentum: Manifest | None = None
     residual: Manifest | None = None
+    steps: Count = 0  # see `RunState.merged_steps`
 
 
 class Parent(EventPart):

@@ -32,6 +32,12 @@ def no_momentum():
     yield around(tensor_compiled, "_step_tile", lambda step, before: step((before[0], None)))
 
 
+@bug(WRONG_RESULT)
+def warmup_never_ends():
+    """The steps of earlier merges are not counted."""
+    yield constant(rounds, "_merged_steps_after", {})
+
+
 @bug("no machine stumbles")
 def not_finite_passes():
     """Deltas are added up without any check."""

@@ -32,9 +32,11 @@ def opening_of(layers=1, **run):
 @pytest.mark.parametrize(
     ("run", "expected"),
     [
-        ({}, ("isotropic", 1.25, 0.5, "radial")),
-        ({"outer": AUTO, "learners_min": 64}, ("isotropic", 1.25, 0.5, "radial")),
-        ({"merge": {"embedding_rule": "mean"}}, ("isotropic", 1.25, 0.5, "mean")),
+        ({}, ("isotropic-warmup", 1.25, 0.5, "radial")),
+        ({"outer": AUTO, "learners_min": 64}, ("isotropic-warmup", 1.25, 0.5, "radial")),
+        ({"merge": {"embedding_rule": "mean"}}, ("isotropic-warmup", 1.25, 0.5, "mean")),
+        ({"outer": {"options": {"warmup_end": 0}}}, ("isotropic-warmup", 1.25, 0.5, "radial")),
+        ({"outer": {"options": {"plain_scale": 1}}}, ("isotropic", 1.25, 0.5, "radial")),
         ({"outer": {"method": "isotropic", "lr": 2}}, ("isotropic", 2.0, 0.5, "radial")),
         ({"outer": {"method": "nesterov"}}, ("nesterov", 0.7, 0.5, "mean")),
         ({"merge": {"rule": "median"}}, ("nesterov", 0.7, 0.5, "mean")),

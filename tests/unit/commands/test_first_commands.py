@@ -87,6 +87,7 @@ def test_config_lists_every_setting_with_its_origin_and_writes_nothing():
     ramp = "--set=training.ramp={merges=1,tokens=1,share=1}"
     settings = listed("--set=quorum=2", "--set=model.from=a/b@c", "--set=model.lora={}", ramp)
     settings["run.outer.options"] = settings.pop("run.outer.options.plain_scale")
+    del settings["run.outer.options.warmup_start"], settings["run.outer.options.warmup_end"]
     paths = [path for path, _ in key_paths(Config)]
     assert set(map(setting_name, settings)) == set(
         map(".".join, set(paths) - {path[:-1] for path in paths})

@@ -251,3 +251,19 @@ def test_no_new_run_is_opened_in_place_of_a_fork_that_the_store_lacks(parent, tm
 
     with pytest.raises(UsageError, match="is a fork of golden, but"):
         open_run(config, nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), backends)
+
+
+def test_a_fork_goes_on_with_the_warmup_of_its_parent(tmp_path):
+    tape = unpacked(tmp_path, "live-7")
+
+    _, opening, _ = fork(tape, "--at-merge", 5)
+
+    counted = state_at(tape, step=5)._state.merged_steps
+    assert initial_state(opening).merged_steps == counted != {}
+    assert (opening.run.outer.method, opening.run.adapt_batch_norm) == ("isotropic-warmup", True)
+
+
+def test_a_fork_of_an_older_run_trains_as_its_parent_did(tmp_path):
+    _, opening, _ = fork(unpacked(tmp_path, "live-6"))
+
+    assert (opening.run.outer.method, opening.run.adapt_batch_norm) == ("isotropic", False)

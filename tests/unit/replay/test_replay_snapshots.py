@@ -212,7 +212,7 @@ def test_an_invalid_first_event_is_refused_wherever_the_fold_starts(
     copy, run, change, error, from_start
 ):
     path, first = copy / "run.tape", run.tape[0]
-    event = first.event if change else first.event.model_copy(update={"rules": 7})
+    event = first.event if change else first.event.model_copy(update={"rules": 8})
     body = encode_header(TapeFileHeader(run.name, run.store.url))
     body += encode_record(encode_envelope(replace(first, event=event, **change)))
     body += b"".join(encode_record(encode_envelope(each)) for each in run.tape[1:])
@@ -277,9 +277,9 @@ def test_a_snapshot_of_another_run_or_position_is_skipped_with_a_note(copy, run,
 
 
 def test_a_snapshot_by_other_rules_is_refused(copy, run):
-    tape, _ = with_forged_snapshot(run, copy, lambda state: replace(state, rules=7))
+    tape, _ = with_forged_snapshot(run, copy, lambda state: replace(state, rules=8))
 
-    with pytest.raises(RulesUnknown, match="whose rules are 7"):
+    with pytest.raises(RulesUnknown, match="whose rules are 8"):
         rebuilt(tape, Moment())
 
 

@@ -63,8 +63,8 @@ def test_an_answer_round_trips(answer):
 def test_an_order_of_another_rules_version_is_refused():
     schema, rules, plain = unpack(encode_order(FIRST), 10**6, 8)
 
-    with pytest.raises(Unreadable, match="rules 7; this merger follows schema 1 and rules 1 to 6"):
-        decode_order(pack([schema, rules + 6, plain]))
+    with pytest.raises(Unreadable, match="rules 8; this merger follows schema 1 and rules 1 to 7"):
+        decode_order(pack([schema, rules + 7, plain]))
 
 
 @given(st.binary(max_size=200) | st.builds(pack, st.lists(st.none() | st.integers(0, 3))))

@@ -1,0 +1,1 @@
+"""What a learner does for BatchNorm, whose statistics depend on the batch and on the weights."""

@@ -1,0 +1,234 @@
+"""Pooled statistics for BatchNorm layers with few values, and those of the merged weights."""
+
+import copy
+import pickle
+import warnings
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import batch_norm
+from torch.utils.checkpoint import checkpoint
+
+from decodiloco.learner.batch_norm import estimation
+from decodiloco.learner.batch_norm.estimation import CALLS_MAX, CALLS_MIN, StatisticsEstimator
+from decodiloco.learner.batch_norm.pooling import PooledNorms
+
+pytestmark = pytest.mark.filterwarnings("error:decodiloco")
+
+
+@pytest.fixture(autouse=True)
+def seeded():
+    torch.manual_seed(0)
+
+
+def norm(channels=3, **options):
+    layer = nn.BatchNorm1d(channels, **options)
+    for parameter in layer.parameters():
+        nn.init.uniform_(parameter, 0.5, 2)
+    return layer
+
+
+def in_steps(pooled, layer, batches):
+    """The layer's output for the last batch."""
+    for batch in batches:
+        output = layer(batch)
+        pooled.end_step()
+    return output
+
+
+@pytest.mark.parametrize("shape", [(8, 3), (4, 3, 5)])
+@pytest.mark.parametrize("affine", [True, False])
+def test_a_quarter_of_the_rows_is_normalized_like_the_whole_batch(shape, affine):
+    layer, parts = (
+        norm(affine=affine),
+        torch.randn(4, *shape) + torch.arange(4).view(4, *[1] * len(shape)),
+    )
+    unhooked = copy.deepcopy(layer)
+    pooled = PooledNorms(layer, lambda: 1 / 4)
+
+    output = in_steps(pooled, layer, parts)
+
+    whole = batch_norm(parts.flatten(0, 1), None, None, layer.weight, layer.bias, training=True)
+    torch.testing.assert_close(output, whole[-shape[0] :])
+    in_steps(pooled, unhooked, parts)
+    assert layer.running_var.equal(unhooked.running_var)
+    assert pooled.layers == 1
+
+
+@pytest.mark.parametrize(
+    ("shape", "fraction", "is_training"),
+    [((8, 3, 16), 1 / 8, True), ((8, 3), 1, True), ((8, 3), 1 / 8, False)],
+    ids=["enough values", "all rows", "frozen"],
+)
+def test_other_layers_keep_their_bits(shape, fraction, is_training):
+    layer, batches = norm().train(is_training), torch.randn(3, *shape)
+    unhooked = copy.deepcopy(layer)
+    pooled = PooledNorms(layer, lambda: fraction)
+
+    assert in_steps(pooled, layer, batches).equal(in_steps(pooled, unhooked, batches))
+    assert not pooled.layers
+
+
+def test_the_calls_of_one_step_keep_their_own_statistics():
+    layer = nn.BatchNorm1d(3)
+    pooled = PooledNorms(layer, lambda: 1 / 4)
+
+    for _ in range(8):
+        real, fake = layer(torch.randn(64, 3) + 100), layer(torch.randn(64, 3) - 100)
+        pooled.end_step()
+
+    assert max(real.mean().abs(), fake.mean().abs()) < 0.2
+
+
+@pytest.mark.parametrize("use_reentrant", [False, True])
+def test_activation_checkpointing_changes_no_gradient(use_reentrant):
+    batches, gradients = torch.randn(3, 8, 3, requires_grad=True), []
+    for call in (
+        nn.Module.__call__,
+        lambda *given: checkpoint(*given, use_reentrant=use_reentrant),
+    ):
+        layer = nn.BatchNorm1d(3)
+        pooled = PooledNorms(layer, lambda: 1 / 4)
+        for batch in batches:
+            call(layer, batch).exp().sum().backward()
+            pooled.end_step()
+        gradients.append(layer.weight.grad)
+
+    assert gradients[0].equal(gradients[1])
+
+
+def test_an_overflow_spoils_only_its_own_step():
+    layer, batches = norm(), torch.randn(3, 8, 3)
+    batches[1, 0] = torch.inf
+
+    assert in_steps(PooledNorms(layer, lambda: 1 / 4), layer, batches).isfinite().all()
+
+
+def test_a_layer_with_its_own_forward_is_left_alone_and_counts_as_unchecked():
+    class WithActivation(nn.BatchNorm1d):
+        def forward(self, x):
+            return super().forward(x).relu()
+
+    layer = WithActivation(3)
+    pooled = PooledNorms(nn.Sequential(norm(), layer), lambda: 1 / 4)
+
+    assert in_steps(pooled, layer, torch.randn(3, 8, 3)).min() == 0
+    assert pooled.layers is None
+
+
+def net():
+    return nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3), nn.Dropout(), nn.Linear(3, 3), norm())
+
+
+def trained(model, call=None, ranks=1, steps=CALLS_MAX):
+    """An estimator that has seen some steps, and their inputs, which share one tensor."""
+    estimator, rows, reused = StatisticsEstimator(model, ranks), [], torch.empty(32, 3)
+    for _ in range(steps):
+        rows.append(reused.normal_().clone())
+        (call or model)(reused)
+        estimator.after_step()
+    return estimator, torch.cat(rows)
+
+
+def test_the_statistics_fit_the_new_weights_and_nothing_else_changes():
+    model = net()
+    estimator, rows = trained(model)
+    model[0].bias.data += 10
+    before, generator = copy.deepcopy(model.state_dict()), torch.get_rng_state()
+
+    old = estimator.estimate()
+
+    assert torch.get_rng_state().equal(generator) and all(x.training for x in model.modules())
+    hidden = model[0](rows)
+    torch.testing.assert_close(model[1].running_mean, hidden.mean(0))
+    torch.testing.assert_close(model[1].running_var, hidden.var(0, correction=0))
+    torch.testing.assert_close(model.eval()(rows).std(0), model[4].weight, rtol=0.05, atol=0)
+    for live, values in old:
+        live.copy_(values)
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+def test_a_frozen_layer_keeps_its_statistics():
+    model = net()
+    model[1].eval()
+    estimator, _ = trained(model)
+
+    assert len(estimator.estimate()) == 2
+    assert not model[1].running_mean.any()
+
+
+def test_the_parts_of_a_model_that_is_never_called_are_repeated():
+    model = nn.ModuleDict({"first": net(), "second": net()})
+    estimator, rows = trained(model, lambda x: model.first(x) + model.second(input=x))
+
+    estimator.estimate()
+
+    for part in model.values():
+        torch.testing.assert_close(part[1].running_mean, part[0](rows).mean(0), atol=0.1, rtol=0)
+
+
+def test_a_few_calls_do_not_replace_the_learners_statistics():
+    estimator, _ = trained(net(), steps=CALLS_MIN - 1)
+
+    assert estimator.estimate() == []
+
+
+def test_large_inputs_stay_within_the_limit(monkeypatch):
+    monkeypatch.setattr(estimation, "BYTES_MAX", 5 * 32 * 3 * 4)
+    model = net()
+    estimator, rows = trained(model)
+
+    estimator.estimate()
+
+    torch.testing.assert_close(model[1].running_mean, model[0](rows[-5 * 32 :]).mean(0))
+
+
+class OnlyTrains(nn.Sequential):
+    def forward(self, x):
+        output = super().forward(x)
+        assert self.training
+        return output
+
+
+@pytest.mark.parametrize(
+    ("build", "ranks", "cause"), [(OnlyTrains, 1, "AssertionError"), (nn.Sequential, 2, "ranks")]
+)
+def test_without_an_estimate_the_statistics_stay_and_it_warns_once(build, ranks, cause):
+    model = build(*net())
+    estimator, _ = trained(model, ranks=ranks)
+    before = copy.deepcopy(model.state_dict())
+
+    with pytest.warns(RuntimeWarning, match=cause):
+        assert estimator.estimate() == []
+    estimator.estimate()
+
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_passed", [True, False])
+def test_a_compiled_model_keeps_one_graph_and_is_estimated_if_it_was_passed(is_passed):
+    model = net()
+    compiled = torch.compile(model, backend="eager", fullgraph=True)
+    pooled = PooledNorms(model, lambda: 1 / 4)
+    estimator, _ = trained(compiled if is_passed else model, compiled)
+
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        old = estimator.estimate()
+
+    assert (len(old), len(caught), pooled.layers) == ((4, 0, None) if is_passed else (0, 1, None))
+
+
+def test_a_copy_of_the_model_has_only_the_scripts_own_hooks():
+    model = net()
+    model[1].register_forward_hook(print)
+    PooledNorms(model, lambda: 1 / 4)
+    StatisticsEstimator(model, 1)
+
+    payload = pickle.dumps(model)
+
+    assert b"decodiloco" not in payload
+    for other in (pickle.loads(payload), copy.deepcopy(model)):
+        assert [*other[1]._forward_hooks.values()] == [print]
+        assert not other._forward_pre_hooks

@@ -1,0 +1,106 @@
+"""The warm-up of the default outer step, and the count of steps that it follows."""
+
+from dataclasses import replace
+
+import pytest
+
+from decodiloco.merge.recipe import decode_recipe
+from decodiloco.merger.request import decode_order, encode_order
+from decodiloco.protocol.merge_input import merge_order
+from decodiloco.protocol.snapshot import decode_state, encode_state
+from tests.support.merge_orders import isotropic_merge, report_of
+from tests.support.syncer_driver import SyncerDriver
+
+
+def warming(order, steps, start=100.0, end=500.0):
+    options = ("plain_scale", 0.5), ("warmup_end", end), ("warmup_start", start)
+    settings = replace(order.settings, step="isotropic-warmup", options=options)
+    return replace(order, settings=settings, steps_before=steps)
+
+
+@pytest.mark.parametrize(
+    ("steps", "end", "momentum", "plain_scale"),
+    [
+        (0, 500, 0, 1),
+        (100, 500, 0, 1),
+        (200, 500, 0.125, 0.875),
+        (500, 500, 0.5, 0.5),
+        (10**9, 500, 0.5, 0.5),
+        (0, 0, 0.5, 0.5),
+    ],
+)
+def test_it_is_the_isotropic_step_with_a_momentum_that_rises(steps, end, momentum, plain_scale):
+    bench, order = isotropic_merge()
+    settings = replace(order.settings, mu=momentum, options=(("plain_scale", plain_scale),))
+
+    merged = bench.merge(warming(order, steps, end=end))
+
+    expected = bench.merge(replace(order, settings=settings))
+    assert merged.parameters.manifest == expected.parameters.manifest
+    assert merged.momentum.manifest == expected.momentum.manifest
+
+
+def test_a_merger_and_a_recipe_get_the_count():
+    bench, order = isotropic_merge()
+    order = replace(warming(order, 200), rules=7)
+
+    merged = bench.merge(order)
+
+    assert decode_order(encode_order(order)) == order
+    assert decode_recipe(merged.name(order), report_of(merged).recipe).order.steps_before == 200
+
+
+def merge_steps(run, **steps):
+    """Merges a window in which each learner brings so many steps. Returns its order."""
+    number = run.open_round()
+    for name, count in steps.items():
+        run.train(name, count - 4)
+        offer = run.adopt_and_offer(name, number)
+        sizes = {"inner_steps": count, "tokens": 100 * count}
+        adopted = [
+            each.model_copy(update={"learner_step": offer.learner_step - count}).model_copy(
+                update={"tokens_trained": offer.tokens_trained - 100 * count}
+            )
+            for each in offer.adopted
+        ]
+        run.send(offer.model_copy(update={**sizes, "adopted": tuple(adopted)}))
+    run.close_window(number)
+    order = merge_order(run.state, number)
+    run.merge(number)
+    return order
+
+
+def run_of_two(rules=7):
+    run = SyncerDriver(1, rules, outer={"method": "isotropic", "lr": 1.0, "momentum": 0.5})
+    run.join("a")
+    run.join("b")
+    return run
+
+
+@pytest.mark.parametrize("windows", [[8] * 6, [24] * 2, [4, 40, 4]])
+def test_the_count_is_the_same_for_any_windows_and_after_a_restart(windows):
+    run = run_of_two()
+    for steps in windows:
+        merge_steps(run, a=steps, b=steps)
+
+    run.state = decode_state(run.opening, encode_state(run.state))
+
+    assert merge_steps(run, a=4, b=4).steps_before == 48
+
+
+def test_a_straggler_hardly_counts_and_an_absent_learner_counts_with_no_steps():
+    run = run_of_two()
+
+    merge_steps(run, a=36, b=4)
+    assert run.state.merged_steps == {0: 33}
+
+    order = merge_steps(run, a=20)
+    assert (order.attendance, run.state.merged_steps) == (0.5, {0: 43})
+
+
+def test_older_rules_count_nothing():
+    run = run_of_two(rules=6)
+
+    merge_steps(run, a=8, b=8)
+
+    assert run.state.merged_steps == {}
