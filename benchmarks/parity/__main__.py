@@ -1,59 +1,78 @@
-"""The losses of global-batch.md: `python -m benchmarks.parity [NAME ...] [OPTIONS]`."""
+"""Trains the cases that the results file lacks, and prints or updates the table of losses.
+
+Without options that is the table of docs/explanation/global-batch.md, which also says what data it
+needs. To try other settings, rates or seeds, name another file with --results.
+"""
+
+from __future__ import annotations
 
 import argparse
-import io
-import time
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import redirect_stderr, redirect_stdout
-from functools import partial
+import sys
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import replace
 from itertools import product
-from statistics import fmean, stdev
+from multiprocessing import get_context
+from pathlib import Path
 
-from decodiloco.config.loading import apply_override
-from tests.parity.scripts import SCRIPTS, Options, pretrained
-from tests.parity.virtual import final_loss
+from benchmarks.markdown import fill_tables
+from benchmarks.parity.cases import ALONE, DDP, SCRIPTS, Case, planned_cases
+from benchmarks.parity.results import add_result, read_results
+from benchmarks.parity.runs import measure
+from benchmarks.parity.table import render
+from tests.parity.scripts import pretrained
 
-ALONE, HALF = "alone", "half the steps"
-
-
-def measure(settings, case):
-    name, column, seed = case
-    began, options = time.process_time(), Options(seed, 0.5 if column == HALF else 1)
-    with redirect_stdout(output := io.StringIO()), redirect_stderr(io.StringIO()):
-        is_alone = column in (ALONE, HALF)
-        loss = SCRIPTS[name](options) if is_alone else final_loss(name, column, options, **settings)
-    averages = [line for line in output.getvalue().splitlines() if "EMA" in line]
-    print(*case, f"{loss:.4f}", *sorted(averages)[-1:], flush=True)
-    return loss, time.process_time() - began
+PAGE = Path(__file__).parents[2] / "docs/explanation/global-batch.md"
+RESULTS = PAGE.with_name("global-batch") / "results.jsonl"
 
 
-def main():
+def main() -> None:
+    options = parse_options()
+    known = read_results(options.results)
+    missing = [case for case in chosen_cases(options) if case not in known]
+    if any(case.script == "lora" for case in missing):
+        pretrained()  # once, before two processes would write its file
+    with ProcessPoolExecutor(options.processes, get_context("spawn")) as pool:
+        for future in as_completed([pool.submit(measure, case) for case in missing]):
+            if error := future.exception():
+                print(error, file=sys.stderr, flush=True)
+                continue
+            add_result(options.results, future.result())
+            print(future.result(), flush=True)
+    results = read_results(options.results)
+    text = render(results.values())
+    if options.results == RESULTS:
+        PAGE.write_text(fill_tables(PAGE.read_text("utf-8"), {"losses": text}, "parity"), "utf-8")
+    print(text)
+    print(f"{sum(result.cpu_seconds for result in results.values()) / 3600:.1f} core-hours")
+    sys.exit(any(case not in results for case in missing))
+
+
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.parity", description=__doc__)
-    parser.add_argument("names", nargs="*", default=[*SCRIPTS])
-    parser.add_argument("--learners", nargs="+", type=int, default=[2, 4, 8])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("names", nargs="*", default=[*SCRIPTS], help=", ".join(SCRIPTS))
+    parser.add_argument("--setups", nargs="+", help="alone, DDP, killed, far, or learners")
+    parser.add_argument("--seeds", nargs="+", type=int)
+    parser.add_argument("--lr-factors", nargs="+", type=float, help="of the best learning rate")
     parser.add_argument("--set", nargs="+", default=[], help="settings of the run, as KEY=VALUE")
-    given, tables = parser.parse_args(), {}
-    for each in given.set:
-        apply_override(tables, each)
-    if "lora" in given.names:
-        pretrained()
-    columns = HALF, *given.learners
-    cases = [*product(given.names, (ALONE, *columns), given.seeds)]
-    with ProcessPoolExecutor(2) as pool:
-        losses, seconds = zip(
-            *pool.map(partial(measure, tables.get("run", {})), cases), strict=True
-        )
-    found = dict(zip(cases, losses, strict=True))
-    print("| script", ALONE, *columns, sep=" | ", end=" |\n")
-    for name in given.names:
-        cells = [name, f"{fmean(found[name, ALONE, seed] for seed in given.seeds):.3f}"]
-        for column in columns:
-            gaps = [100 * (found[name, column, x] / found[name, ALONE, x] - 1) for x in given.seeds]
-            error = f" ± {stdev(gaps) / len(gaps) ** 0.5:.1f}" if gaps[1:] else ""
-            cells.append(f"{fmean(gaps):+.1f}{error}")
-        print(f"| {' | '.join(cells)} |")
-    print(f"{sum(seconds) / 3600:.2f} core-hours")
+    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--processes", type=int, default=2)
+    options = parser.parse_args()
+    if unknown := [name for name in options.names if name not in SCRIPTS]:
+        parser.error(f"no script is named {unknown[0]}; choose from {', '.join(SCRIPTS)}")
+    return options
+
+
+def chosen_cases(options: argparse.Namespace) -> list[Case]:
+    """The planned cases; with options, those in place of the plan's setups, rates or seeds."""
+    cases: dict[Case, None] = {}
+    for planned in (case for name in options.names for case in planned_cases(name)):
+        setups = options.setups or [planned.setup]
+        factors = options.lr_factors or [planned.lr_factor]
+        for setup, factor, seed in product(setups, factors, options.seeds or [planned.seed]):
+            settings = () if setup in (ALONE, DDP) else tuple(options.set)
+            case = replace(planned, setup=setup, lr_factor=factor, seed=seed, settings=settings)
+            cases[case] = None
+    return [*cases]
 
 
 if __name__ == "__main__":

@@ -1,21 +1,20 @@
-"""The GPT with eight learners and 30 kills: `python -m benchmarks.parity.kills [SEED ...]`."""
+"""The GPT with eight learners and 30 kills, in simulated time."""
 
-import sys
 import warnings
 from dataclasses import replace
 from random import Random
 
-from streams.events import RunClosed
-from tests.parity.scripts import CONTEXT, Options, gpt
+from tests.parity.scripts import gpt
 from tests.parity.virtual import VirtualRun
 
 NAMES, KILLS, STEPS, DOWN_STEPS = "abcdefgh", 30, 1000, 40
 STEP_SECONDS = 1 / len(NAMES)
 
 
-def with_kills(options):
-    """The final loss, and the fraction of the samples that the tape has."""
-    run, draws, running = VirtualRun(len(NAMES), options.seed), Random(options.seed), {}
+def with_kills(options, **settings):
+    """The final loss."""
+    run = VirtualRun(len(NAMES), options.seed, **settings)
+    draws, running = Random(options.seed), {}
 
     def script(process):
         running[process.machine.name] = process
@@ -34,11 +33,4 @@ def with_kills(options):
         run.scheduler.call_later(draws.uniform(2, STEPS * STEP_SECONDS), kill)
     with warnings.catch_warnings(action="ignore"):
         [loss] = {*run.play().results.values()}
-    return loss, run.events_of(RunClosed)[0].tokens / (STEPS * options.batch * CONTEXT)
-
-
-if __name__ == "__main__":
-    for seed in map(int, sys.argv[1:] or "012"):
-        alone = gpt(Options(seed))
-        loss, seen = with_kills(Options(seed))
-        print(f"seed {seed}: {seen:.1%} of the samples, loss {loss / alone - 1:+.1%}", flush=True)
+    return loss

@@ -3,6 +3,7 @@
 import argparse
 import csv
 import gzip
+import os
 from pathlib import Path
 
 from transformers import (
@@ -24,21 +25,24 @@ def main():
     parser.add_argument("--data", type=Path, required=True, help="folder with banking77-*.csv.gz")
     parser.add_argument("--lr", type=float, required=True)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--steps", type=int, default=150)
     options = parser.parse_args()
 
     set_seed(options.seed)
     tokenizer = AutoTokenizer.from_pretrained(MODEL)
     arguments = TrainingArguments(
         "output",
-        max_steps=150,
-        per_device_train_batch_size=32,
+        max_steps=options.steps,
+        per_device_train_batch_size=32 // int(os.environ.get("WORLD_SIZE", "1")),
         per_device_eval_batch_size=64,
         learning_rate=options.lr,
-        warmup_steps=15,
+        warmup_steps=options.steps // 10,
         seed=options.seed,
         save_strategy="no",
         report_to="none",
         disable_tqdm=True,
+        use_cpu=True,
+        ddp_find_unused_parameters=False,
     )
     trainer = Trainer(
         AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=77),

@@ -1,0 +1,1 @@
+"""Scripts that fine-tune real pre-trained models. Each prints its final loss and accuracy."""
