@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
 
-from decodiloco.merge.outer_steps.isotropic import ISOTROPIC
+from decodiloco.merge.outer_steps.warmup import ISOTROPIC_WARMUP
 
 SEEDS = (11, 12, 13)  # defaults and rates were chosen on 0 to 2
 
@@ -44,7 +44,7 @@ class SuiteCase:
     @property
     def name(self) -> str:
         """The key in results.jsonl. It names the default step, so a new one is trained anew."""
-        step = ISOTROPIC.known_answer[:6] if self.method == "default" else self.method
+        step = ISOTROPIC_WARMUP.known_answer[:6] if self.method == "default" else self.method
         sizes = (
             f"M={self.learners} batches={self.batches:g} rate={self.rate:g} length={self.length:g}"
         )

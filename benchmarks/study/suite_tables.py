@@ -49,7 +49,7 @@ def _controls(summary: Summary, rows: list[SuiteCase]) -> Iterator[str]:
 
 def _steps(summary: Summary) -> Iterator[str]:
     yield from format_header(
-        "model", "learners", "loss with `nesterov`", "`isotropic`, % against it"
+        "model", "learners", "loss with `nesterov`", "the default, % against it"
     )
     for row in cases.NESTEROV_ROWS:
         gap = format_gap(summary, row, row.nesterov)
