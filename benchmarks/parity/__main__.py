@@ -69,7 +69,7 @@ def chosen_cases(options: argparse.Namespace) -> list[Case]:
         setups = options.setups or [planned.setup]
         factors = options.lr_factors or [planned.lr_factor]
         for setup, factor, seed in product(setups, factors, options.seeds or [planned.seed]):
-            settings = () if setup in (ALONE, DDP) else tuple(options.set)
+            settings = () if setup.startswith((ALONE, DDP)) else tuple(options.set)
             case = replace(planned, setup=setup, lr_factor=factor, seed=seed, settings=settings)
             cases[case] = None
     return [*cases]

@@ -13,7 +13,7 @@ Kind = Literal["small", "example", "pretrained"]
 ALONE, DDP = "alone", "DDP"
 KILLED = "killed"  # one learner of four is killed; for a small script, 30 kills of eight
 FAR = "far"  # the second of two learners is behind 20 Mbit/s and 150 ms
-DDP_RANKS = 4
+DDP_RANKS = 4  # a setup such as "DDP8" has another number
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from tests.parity.virtual import final_loss
 
 ROOT = Path(__file__).parents[2]
 TORCHRUN = (
-    *("-m", "torch.distributed.run", f"--nproc-per-node={DDP_RANKS}", "--local-addr=127.0.0.1"),
+    *("-m", "torch.distributed.run", "--local-addr=127.0.0.1"),
     *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"),
 )
 WITH_OWN_DDP = "trainer", "gpt", "lora", "minilm", "resnet"
@@ -35,7 +35,7 @@ def measure(case: Case) -> Result:
     """Small scripts run their learners in this process, in simulated time; all else is real."""
     began = _cpu_seconds()
     accuracy = None
-    if SCRIPTS[case.script].kind == "small" and case.setup != DDP:
+    if SCRIPTS[case.script].kind == "small" and not case.setup.startswith(DDP):
         with redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
             loss = _in_process(case)
     else:
@@ -68,10 +68,11 @@ def _as_command(case: Case, folder: Path) -> str:
         return run_with_far_learner(words, settings, folder)
     if case.setup == ALONE:
         return _output_of(words, folder)
-    if case.setup == DDP:
+    if case.setup.startswith(DDP):
+        ranks = f"--nproc-per-node={case.setup.removeprefix(DDP) or DDP_RANKS}"
         has_ddp = SCRIPTS[case.script].program in WITH_OWN_DDP
         wrapper = () if has_ddp else (data_parallel.__file__,)
-        return _output_of([*TORCHRUN, *wrapper, *words], folder)
+        return _output_of([*TORCHRUN, ranks, *wrapper, *words], folder)
     options = KILL_OPTIONS if case.setup == KILLED else (f"--learners={case.setup}",)
     launcher = "-m", "decodiloco", "up", *options, "--no-page", *settings
     return _output_of([*launcher, "--", sys.executable, *words], folder)

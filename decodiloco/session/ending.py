@@ -156,7 +156,6 @@ class ScriptEnd:
         """Tells the launcher that the model has the final weights, and keeps them from changing."""
         loop = self._loop
         self._policy.stages.launch.mark("finished")
-        self._policy.end_pooling()
         if loop is None or self.was_early:
             self._weights.finish(may_train=False)
         else:

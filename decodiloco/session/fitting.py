@@ -72,6 +72,9 @@ def allowed_batch(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> Scr
     batch = batch._replace(has_warmup=run.outer.method == DEFAULT_STEP)
     if run.scale_optimizer and run.merge.rule == "radial":
         batch = batch._replace(optimizer=_optimizer_kind(inner, batch.has_warmup))
+    if batch.optimizer == "SGD":
+        groups = (group for optimizer in inner for group in optimizer.param_groups)
+        batch = batch._replace(has_momentum=any(group["momentum"] for group in groups))
     has_batch_norm = any("BatchNorm" in type(x).__name__ for x in trained.module.modules())
     if batch.may_split and has_batch_norm:
         return batch._replace(rows_min=NORM_ROWS_MIN, limit="norm")

@@ -45,6 +45,7 @@ class ScriptBatch(NamedTuple):
     optimizer: OptimizerKind = ""  # if its settings are to follow the part
     batches_min: int = 1  # the fewest that a learner may take
     has_warmup: bool = True  # whether the run has the default outer step
+    has_momentum: bool = True  # only for the report
 
     @property
     def is_divisible(self) -> bool:
@@ -149,7 +150,7 @@ class BatchDivision:
             script_rows=self.script.rows,
             limit=self.script.limit,
             lr_factor=factors.lr,
-            momentum_power=factors.momentum_power,
+            momentum_power=factors.momentum_power if self.script.has_momentum else 1.0,
             decay_factor=factors.weight_decay,
         )
         steady = share / self.steps_factor

@@ -27,11 +27,13 @@ from blake3 import blake3
 
 from decodiloco.config.changes import changed_settings
 from decodiloco.errors import warn
+from decodiloco.learner.batch_norm.hooks import ModelHooks
 from decodiloco.learner.batch_norm.pooling import PooledNorms
 from decodiloco.learner.device_link import compute_device, is_capturing, is_gpu, synchronize
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
+from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST
 from decodiloco.session.clock import StepClock
 from decodiloco.session.data_order import DataShard, DataSource, ResumableBatches, ShardedBatches
@@ -124,7 +126,8 @@ class SharedLength(OwnLength):
         self._is_seeded = False  # whether `seed_apart` was called
         self._hooked_step = 0  # the last one whose rates the hooks could scale
         self._scaled: list[ScaledSteps] = []  # one for each optimizer, if they take hooks
-        self._norms: PooledNorms | None = None  # after `pool_norms`
+        self._norms: PooledNorms | None = None  # this and the next are set by `watch_model`
+        self.model_hooks = ModelHooks()
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         self._device = compute_device(next(x for group in groups for x in group["params"]))
         self.stages = ScriptStages(member, self._device)
@@ -264,17 +267,13 @@ class SharedLength(OwnLength):
         if self.division.can_double and begins_run:
             self.report.probe = SizeProbe(self.division.size.rows)
 
-    def pool_norms(self, model: torch.nn.Module) -> None:
-        """Lets BatchNorm layers make up for the rows that this learner lacks, unless turned off."""
+    def watch_model(self, trained: UserModel) -> None:
+        """Takes charge of our hooks on the model, and adds those that pool BatchNorm's rows."""
+        self.model_hooks = trained.hooks
+        self.hooks.callback(trained.hooks.close)
         is_due = self.length.batch.limit == "norm" and not self.member.view.is_finished
         if is_due and self.member.opened.adapt_batch_norm:
-            self._norms = PooledNorms(model, self._fraction_of_rows)
-            self.hooks.callback(self._norms.close)
-
-    def end_pooling(self) -> None:
-        """Removes those hooks once the model is final, so that the script can export it."""
-        if self._norms is not None:
-            self._norms.close()
+            self._norms = PooledNorms(trained.module, trained.hooks, self._fraction_of_rows)
 
     def take_batches(self, count: int) -> int:
         """How many of the `count` batches that a trainer accumulates next are this learner's."""
@@ -324,6 +323,7 @@ class SharedLength(OwnLength):
         clock = self.clock
         view = self.member.view
         self.taken_rows.clear()
+        self.model_hooks.end_step()
         if self._norms is not None:
             self._norms.end_step()
         self._trained_batches += self._step_count

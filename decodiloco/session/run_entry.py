@@ -153,7 +153,7 @@ def join_script(
     rank_fraction = rank_tokens / (length.batch_tokens or 1)
     rows_max = config.here.batch_size_max
     policy = SharedLength(member, length, trained.optimizers, rows_max, rank_fraction)
-    policy.pool_norms(trained.module)
+    policy.watch_model(trained)
     if places is None and not member.view.has_ended:  # given places may have a virtual clock
         policy.hang_watch = HangWatch(member, config.here.hang_seconds, ranks)
     return policy
@@ -168,7 +168,7 @@ def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) 
         warn(f"this script differs from the one that created the run: {differences}")
     length = _length_in_run(length, member, trained)
     policy = SharedLength(member, length, trained.optimizers, member.rows_max, rank_fraction=1.0)
-    policy.pool_norms(trained.module)
+    policy.watch_model(trained)
     return policy
 
 

@@ -81,6 +81,7 @@ class ShownWeights:
     def show(self) -> None:
         """Puts the merged weights into the model, unless it has them already."""
         self.is_evaluating = True
+        self._trained.hooks.detach()
         self.turns.end(AFTER_EVALUATION)
         if not self._is_shown:
             self._own = []
@@ -170,6 +171,7 @@ class ShownWeights:
             if len(self._copies) == len(others):  # the parameters are not copied yet
                 self._copies += _copies_of(self._parameters())
 
+        self._trained.hooks.close()
         self._marked = [*map(fingerprint, self._parameters())]
         others = self._statistics() if may_train else []
         self._copies = _copies_of(others)

@@ -39,6 +39,7 @@ def script(process):
             optimizer.step()
             process.compute("step", len(batch) / 32)
             session.step(loss=loss)
+        torch.jit.script(model)  # it would try to compile a hook
         session.evaluate(validate)
     return errors, model
 

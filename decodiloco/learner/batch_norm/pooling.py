@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from decodiloco.learner.batch_norm.hooks import after_forward
+from decodiloco.learner.batch_norm.hooks import ModelHooks
 
 # From this many values per channel on, the pool's lag costs more loss than the batch's noise.
 VALUES_ENOUGH = 128
@@ -39,7 +39,7 @@ class Pool(NamedTuple):
 class PooledNorms:
     """Hooks on a model's BatchNorm layers. `fraction` tells the learner's fraction of the rows."""
 
-    def __init__(self, model: nn.Module, fraction: Callable[[], float]) -> None:
+    def __init__(self, model: nn.Module, hooks: ModelHooks, fraction: Callable[[], float]) -> None:
         self._fraction = fraction
         # By layer and its call within a step: a discriminator sees real and fake images in turns,
         # and activation checkpointing repeats a call.
@@ -50,23 +50,19 @@ class PooledNorms:
         # Another `forward` may apply an activation, or take the values of other ranks.
         plain = [layer for layer in layers if type(layer).forward is nn.BatchNorm2d.forward]
         self._has_other_layers = len(plain) < len(layers)
-        self._hooks = [after_forward(layer, self._renormalize) for layer in plain]
+        for layer in plain:
+            hooks.after_forward(layer, self._renormalize)
 
     @property
     def layers(self) -> int | None:
-        """How many layers have been pooled; None if some may need it that cannot be."""
+        """How many layers are pooled; None if some may need it that cannot be."""
         if self._has_other_layers or not self._has_seen_calls:
             return None
-        return len({layer for layer, _ in self._pools})
+        return len({layer for layer, _ in self._pools}) if self._fraction() < 1 else 0
 
     def end_step(self) -> None:
         """Call it after each optimizer step."""
         self._calls.clear()
-
-    def close(self) -> None:
-        """Removes the hooks."""
-        while self._hooks:
-            self._hooks.pop().remove()
 
     def _renormalize(self, layer: Any, arguments: tuple[Tensor, ...], output: Tensor) -> Tensor:
         """The layer's output as if it had normalized by its pool."""

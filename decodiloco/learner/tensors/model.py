@@ -124,7 +124,7 @@ class LearnerTensors:
         self._own_statistics: list[tuple[torch.Tensor, torch.Tensor]] = []  # likewise
         self._estimator: StatisticsEstimator | None = None
         if opening.run.adapt_batch_norm and opening.run.is_scripted and not rank:
-            self._estimator = StatisticsEstimator(model.module, self.ranks)
+            self._estimator = StatisticsEstimator(model.module, model.hooks, self.ranks)
 
     # On the training thread, between two steps.
 
@@ -208,6 +208,7 @@ class LearnerTensors:
 
     def unhook(self) -> None:
         """Removes the hooks from the model, once it trains no more."""
+        self.model.hooks.close()
         if self._estimator is not None:
             self._estimator.close()
 

@@ -33,6 +33,7 @@ from decodiloco.fragments.untrained import (
     differences,
     is_unchecked,
 )
+from decodiloco.learner.batch_norm.hooks import ModelHooks
 from decodiloco.learner.checkpoint.registered import RegisteredState
 from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
@@ -66,6 +67,11 @@ class UserModel:
     on_adopt: OnAdopt | None = None
     registered: dict[str, Any] = field(default_factory=dict)
     averages: Collection[str] | None = None
+
+    @cached_property
+    def hooks(self) -> ModelHooks:
+        """Ours on the module, for BatchNorm."""
+        return ModelHooks()
 
     @cached_property
     def state(self) -> RegisteredState:

@@ -30,6 +30,7 @@ def outer_step_named(name: str) -> OuterStep:
 
 def with_chosen_outer(run: RunConfig) -> RunConfig:
     """The settings with a step and all its values in `run.outer`. Raises ConfigInvalid."""
+    is_implied = run.outer.method == "auto"
     run = with_chosen_step(run)
     given = run.outer
     options = dict(outer_step_named(given.method).settings)
@@ -37,10 +38,17 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
     momentum = options.pop("momentum")
     unknown = sorted(given.options.keys() - options.keys())
     if unknown:
+        advice = "; other settings have selected it, so name the step in run.outer.method"
         raise ConfigInvalid(
             f"run.outer.options.{unknown[0]} is no option of the outer step {given.method}, which "
-            f"has {', '.join(options) or 'none'}"
+            f"has {', '.join(options) or 'none'}{advice if is_implied and not options else ''}"
         )
+    start = given.options.get("warmup_start", 0)
+    # A fork states the default start, whatever end it is given.
+    if start != options.get("warmup_start") and start > (options | given.options).get(
+        "warmup_end", 0
+    ):
+        raise ConfigInvalid("run.outer.options.warmup_start is after warmup_end; set both")
     if given.momentum != "auto":
         momentum = given.momentum
         # A steady step is lr / (1 - momentum) times the gradient.

@@ -69,7 +69,8 @@ def test_the_papers_preset_turns_off_what_the_paper_lacks():
     [
         ({"method": "isotropik"}, "this build has nesterov, isotropic"),
         ({"options": {"scale": 1}}, "options.scale is no option .* which has plain_scale"),
-        ({"lr": 1, "options": {"plain_scale": 1}}, "nesterov, which has none"),
+        ({"lr": 1, "options": {"plain_scale": 1}}, "nesterov, which has none; other settings have"),
+        ({"options": {"warmup_start": 500}}, "warmup_start is after warmup_end"),
     ],
 )
 def test_an_unknown_step_or_option_is_refused(outer, message):

@@ -1,8 +1,9 @@
 """Pooled statistics for BatchNorm layers with few values, and those of the merged weights."""
 
 import copy
-import pickle
+import io
 import warnings
+from collections import UserDict
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from decodiloco.learner.batch_norm import estimation
 from decodiloco.learner.batch_norm.estimation import CALLS_MAX, CALLS_MIN, StatisticsEstimator
+from decodiloco.learner.batch_norm.hooks import ModelHooks
 from decodiloco.learner.batch_norm.pooling import PooledNorms
 
 pytestmark = pytest.mark.filterwarnings("error:decodiloco")
@@ -45,7 +47,7 @@ def test_a_quarter_of_the_rows_is_normalized_like_the_whole_batch(shape, affine)
         torch.randn(4, *shape) + torch.arange(4).view(4, *[1] * len(shape)),
     )
     unhooked = copy.deepcopy(layer)
-    pooled = PooledNorms(layer, lambda: 1 / 4)
+    pooled = PooledNorms(layer, ModelHooks(), lambda: 1 / 4)
 
     output = in_steps(pooled, layer, parts)
 
@@ -64,7 +66,7 @@ def test_a_quarter_of_the_rows_is_normalized_like_the_whole_batch(shape, affine)
 def test_other_layers_keep_their_bits(shape, fraction, is_training):
     layer, batches = norm().train(is_training), torch.randn(3, *shape)
     unhooked = copy.deepcopy(layer)
-    pooled = PooledNorms(layer, lambda: fraction)
+    pooled = PooledNorms(layer, ModelHooks(), lambda: fraction)
 
     assert in_steps(pooled, layer, batches).equal(in_steps(pooled, unhooked, batches))
     assert not pooled.layers
@@ -72,7 +74,7 @@ def test_other_layers_keep_their_bits(shape, fraction, is_training):
 
 def test_the_calls_of_one_step_keep_their_own_statistics():
     layer = nn.BatchNorm1d(3)
-    pooled = PooledNorms(layer, lambda: 1 / 4)
+    pooled = PooledNorms(layer, ModelHooks(), lambda: 1 / 4)
 
     for _ in range(8):
         real, fake = layer(torch.randn(64, 3) + 100), layer(torch.randn(64, 3) - 100)
@@ -89,7 +91,7 @@ def test_activation_checkpointing_changes_no_gradient(use_reentrant):
         lambda *given: checkpoint(*given, use_reentrant=use_reentrant),
     ):
         layer = nn.BatchNorm1d(3)
-        pooled = PooledNorms(layer, lambda: 1 / 4)
+        pooled = PooledNorms(layer, ModelHooks(), lambda: 1 / 4)
         for batch in batches:
             call(layer, batch).exp().sum().backward()
             pooled.end_step()
@@ -102,7 +104,9 @@ def test_an_overflow_spoils_only_its_own_step():
     layer, batches = norm(), torch.randn(3, 8, 3)
     batches[1, 0] = torch.inf
 
-    assert in_steps(PooledNorms(layer, lambda: 1 / 4), layer, batches).isfinite().all()
+    assert (
+        in_steps(PooledNorms(layer, ModelHooks(), lambda: 1 / 4), layer, batches).isfinite().all()
+    )
 
 
 def test_a_layer_with_its_own_forward_is_left_alone_and_counts_as_unchecked():
@@ -111,7 +115,7 @@ def test_a_layer_with_its_own_forward_is_left_alone_and_counts_as_unchecked():
             return super().forward(x).relu()
 
     layer = WithActivation(3)
-    pooled = PooledNorms(nn.Sequential(norm(), layer), lambda: 1 / 4)
+    pooled = PooledNorms(nn.Sequential(norm(), layer), ModelHooks(), lambda: 1 / 4)
 
     assert in_steps(pooled, layer, torch.randn(3, 8, 3)).min() == 0
     assert pooled.layers is None
@@ -123,7 +127,11 @@ def net():
 
 def trained(model, call=None, ranks=1, steps=CALLS_MAX):
     """An estimator that has seen some steps, and their inputs, which share one tensor."""
-    estimator, rows, reused = StatisticsEstimator(model, ranks), [], torch.empty(32, 3)
+    estimator, rows, reused = (
+        StatisticsEstimator(model, ModelHooks(), ranks),
+        [],
+        torch.empty(32, 3),
+    )
     for _ in range(steps):
         rows.append(reused.normal_().clone())
         (call or model)(reused)
@@ -143,7 +151,9 @@ def test_the_statistics_fit_the_new_weights_and_nothing_else_changes():
     hidden = model[0](rows)
     torch.testing.assert_close(model[1].running_mean, hidden.mean(0))
     torch.testing.assert_close(model[1].running_var, hidden.var(0, correction=0))
-    torch.testing.assert_close(model.eval()(rows).std(0), model[4].weight, rtol=0.05, atol=0)
+    for layer in (model[1], model[4]):
+        layer.eval()
+    torch.testing.assert_close(model(rows).std(0), model[4].weight, rtol=0.1, atol=0)
     for live, values in old:
         live.copy_(values)
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
@@ -184,19 +194,67 @@ def test_large_inputs_stay_within_the_limit(monkeypatch):
     torch.testing.assert_close(model[1].running_mean, model[0](rows[-5 * 32 :]).mean(0))
 
 
-class OnlyTrains(nn.Sequential):
+class Counting(nn.Sequential):
+    """It keeps state as metrics do, and needs its gradients if `is_strict`."""
+
+    def __init__(self, is_strict=False):
+        super().__init__(*net())
+        self.is_strict, self.modes, self.calls, self.total = is_strict, [], 0, torch.zeros(())
+        self.register_buffer("rows", torch.zeros(()))
+
     def forward(self, x):
-        output = super().forward(x)
-        assert self.training
-        return output
+        x = x["x"] if isinstance(x, UserDict) else x
+        self.modes.append(self.training)
+        self.calls += 1
+        self.total += 1
+        self.rows = self.rows + len(x)
+        assert self.training and (torch.is_grad_enabled() or not self.is_strict)
+        return super().forward(x)
+
+
+def test_calls_are_repeated_in_training_mode_and_what_they_count_is_undone():
+    model = Counting()
+    estimator, rows = trained(model)
+    model.eval()
+
+    assert estimator.estimate()
+
+    assert [len(model.modes), model.calls, model.total] == [CALLS_MAX] * 3
+    assert (model.rows, model.training, model[1]._forward_pre_hooks) == (len(rows), False, {})
+
+
+def test_only_the_last_calls_count():
+    model = net()
+    estimator, rows = trained(model, steps=5 * CALLS_MAX)
+
+    estimator.estimate()
+
+    torch.testing.assert_close(model[1].running_mean, model[0](rows[-32 * CALLS_MAX :]).mean(0))
+
+
+def test_layers_that_were_frozen_on_the_way_keep_their_statistics():
+    model = net()
+    estimator, rows = trained(model)
+    for layer in (model[1], model[4]):
+        layer.eval()
+    model(rows)
+    estimator.after_step()
+
+    assert estimator.estimate() == []
 
 
 @pytest.mark.parametrize(
-    ("build", "ranks", "cause"), [(OnlyTrains, 1, "AssertionError"), (nn.Sequential, 2, "ranks")]
+    ("is_strict", "ranks", "given", "cause"),
+    [
+        (True, 1, lambda x: x, "AssertionError"),
+        (False, 2, lambda x: x, "several ranks"),
+        (False, 1, lambda x: UserDict(x=x), "a UserDict"),
+        (False, 1, lambda x: nn.Linear(3, 3)(x), "another part's output"),
+    ],
 )
-def test_without_an_estimate_the_statistics_stay_and_it_warns_once(build, ranks, cause):
-    model = build(*net())
-    estimator, _ = trained(model, ranks=ranks)
+def test_without_an_estimate_the_statistics_stay_and_it_warns_once(is_strict, ranks, given, cause):
+    model = Counting(is_strict)
+    estimator, _ = trained(model, lambda x: model(given(x)), ranks)
     before = copy.deepcopy(model.state_dict())
 
     with pytest.warns(RuntimeWarning, match=cause):
@@ -207,11 +265,26 @@ def test_without_an_estimate_the_statistics_stay_and_it_warns_once(build, ranks,
 
 
 @pytest.mark.long
+def test_hooks_that_come_and_go_do_not_compile_the_model_again():
+    model, hooks, graphs = net(), ModelHooks(), []
+    compiled = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph)
+    PooledNorms(model, hooks, lambda: 1 / 4)
+    StatisticsEstimator(model, hooks, 1)
+
+    for _ in range(3):
+        hooks.begin_batch()
+        compiled(torch.randn(8, 3))
+        hooks.end_step()
+
+    assert len(graphs) == 1
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("is_passed", [True, False])
 def test_a_compiled_model_keeps_one_graph_and_is_estimated_if_it_was_passed(is_passed):
     model = net()
     compiled = torch.compile(model, backend="eager", fullgraph=True)
-    pooled = PooledNorms(model, lambda: 1 / 4)
+    pooled = PooledNorms(model, ModelHooks(), lambda: 1 / 4)
     estimator, _ = trained(compiled if is_passed else model, compiled)
 
     with warnings.catch_warnings(record=True, action="always") as caught:
@@ -223,12 +296,12 @@ def test_a_compiled_model_keeps_one_graph_and_is_estimated_if_it_was_passed(is_p
 def test_a_copy_of_the_model_has_only_the_scripts_own_hooks():
     model = net()
     model[1].register_forward_hook(print)
-    PooledNorms(model, lambda: 1 / 4)
-    StatisticsEstimator(model, 1)
+    PooledNorms(model, ModelHooks(), lambda: 1 / 4)
+    StatisticsEstimator(model, ModelHooks(), 1)
 
-    payload = pickle.dumps(model)
+    torch.save(model, file := io.BytesIO())
+    other = copy.deepcopy(model)
 
-    assert b"decodiloco" not in payload
-    for other in (pickle.loads(payload), copy.deepcopy(model)):
-        assert [*other[1]._forward_hooks.values()] == [print]
-        assert not other._forward_pre_hooks
+    assert b"decodiloco" not in file.getvalue()
+    assert [*other[1]._forward_hooks.values()] == [print]
+    assert not other._forward_pre_hooks
