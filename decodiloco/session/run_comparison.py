@@ -50,7 +50,11 @@ def compare_with_run(
             "here.batch_size_max is ignored, since this script's batches stay whole; pass "
             "split_batches=True, or give the script a smaller batch"
         )
-    if member.view.learners > 1 and any(map(_is_sparse, trained.module.modules())):
+    batch = length.batch
+    # Such rows learn as they do alone where SparseAdam's momentum follows the part of the batch.
+    is_adapted = batch.has_warmup and batch.is_divisible and batch.optimizer in ("Adam", "AdamW")
+    has_sparse_rows = any(map(_is_sparse, trained.module.modules()))
+    if member.view.learners > 1 and has_sparse_rows and not is_adapted:
         warn(
             "a sparse embedding may learn less than alone, since each learner updates a row only "
             "for its own samples; compare its validation loss with that of the script alone"

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from decodiloco.learner.checkpoint.optimizers import GroupCounters
+from decodiloco.session.optimizer_factors import OptimizerFactors
 from decodiloco.session.scaling import ScaledSteps
 from decodiloco.session.schedules import FollowedSchedule
 
@@ -27,7 +28,7 @@ def optimizer_and_weight():
 
 
 def quartered(optimizer):
-    return ScaledSteps(optimizer, lambda: (0.25, 1.0), ExitStack())
+    return ScaledSteps(optimizer, lambda: OptimizerFactors(lr=0.25), ExitStack())
 
 
 def test_it_does_not_become_the_state_of_an_optimizer():

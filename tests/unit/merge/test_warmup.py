@@ -6,6 +6,7 @@ import pytest
 
 from decodiloco.merge.recipe import decode_recipe
 from decodiloco.merger.request import decode_order, encode_order
+from decodiloco.operate import set_settings
 from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
 from tests.support.merge_orders import isotropic_merge, report_of
@@ -104,3 +105,18 @@ def test_older_rules_count_nothing():
     merge_steps(run, a=8, b=8)
 
     assert run.state.merged_steps == {}
+
+
+@pytest.mark.parametrize(("steps", "warns"), [(8, True), (500, False)])
+def test_a_new_momentum_is_said_to_wait_for_the_warmup(steps, warns):
+    options = {"warmup_start": 150, "warmup_end": 450}
+    outer = {"method": "isotropic-warmup", "lr": 1.0, "momentum": 0.5, "options": options}
+    run = SyncerDriver(1, outer=outer)
+    run.join("a")
+    merge_steps(run, a=steps)
+    before = run.state
+
+    run.send(set_settings.checked_message(before, {"outer.momentum": 0.2}, "operator", "test"))
+
+    report = set_settings._report(before, run.state, run.tape[-1].event)
+    assert ["still warming up" in each for each in report.warnings] == [True] * warns
