@@ -35,6 +35,11 @@ class Call(NamedTuple):
     in_training: frozenset[nn.Module]  # the modules that were in training mode
 
 
+def can_keep(arguments: object) -> bool:
+    """Whether `keep_call` takes these arguments."""
+    return not any(map(_obstacle_in, tree_flatten(arguments)[0]))
+
+
 def keep_call(module: nn.Module, arguments: object, device: torch.device) -> Call:
     """Copies a call's `(args, kwargs)` without waiting for the device. Raises Unrepeatable."""
     leaves, structure = tree_flatten(arguments)
@@ -100,10 +105,19 @@ def _refill(table: Any, old: Any) -> None:
 
 def _copy_of(leaf: object) -> object:
     """The script may write to its arguments, in the call or after it."""
-    if isinstance(leaf, _IMMUTABLE):
-        return leaf
+    if obstacle := _obstacle_in(leaf):
+        raise Unrepeatable(obstacle)
     if not isinstance(leaf, Tensor):
-        raise Unrepeatable(f"it is called with a {type(leaf).__name__}, which cannot be kept")
-    if leaf.grad_fn is not None:  # the merged weights would give other values
-        raise Unrepeatable("a part of it is called with another part's output")
+        return leaf
     return leaf.detach().to("cpu", copy=True, non_blocking=leaf.is_cuda)
+
+
+def _obstacle_in(leaf: object) -> str:
+    """Why a call with this argument cannot be repeated; empty if it can."""
+    if isinstance(leaf, _IMMUTABLE):
+        return ""
+    if not isinstance(leaf, Tensor):
+        return f"it is called with a {type(leaf).__name__}, which cannot be kept"
+    if leaf.grad_fn is not None:  # the merged weights would give other values
+        return "a part of it is called with another part's output"
+    return ""

@@ -19,6 +19,7 @@ from decodiloco.errors import warn
 from decodiloco.learner.batch_norm.calls import (
     Call,
     Unrepeatable,
+    can_keep,
     keep_call,
     leaving_no_trace,
     repeat_call,
@@ -54,10 +55,10 @@ class StatisticsEstimator:
         self._obstacle = "the learner has several ranks" if ranks > 1 else ""
         self._has_warned = False
         # Which module the script calls shows only when it does: a ModuleList is never called, and
-        # a LightningModule may call its parts. The first call of one unhooks all that it contains.
+        # a LightningModule may call its parts. So all are hooked, until `_choose` knows.
         holders = [module for module in model.modules() if module not in self._layers]
         self._inner = {module: layers for module in holders if (layers := _layers_in(module))}
-        self._outermost: set[nn.Module] = set()
+        self._chosen: set[nn.Module] = set()
         for module in self._inner if ranks == 1 else ():
             hooks.before_forward(module, self._keep)
 
@@ -96,12 +97,14 @@ class StatisticsEstimator:
 
     def _keep(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Keeps a copy of this call, if it updates the statistics of a layer."""
-        self._make_outermost(module)
         layers = [*filter(_is_updating, self._inner[module])]
         if module.training or layers:  # otherwise it is an evaluation
             self._updating = {*(self._updating or ()), *layers}
+        if layers and module not in self._chosen:
+            self._choose(module, (args, kwargs))
         device = self._inner[module][0].running_mean.device
-        if self._obstacle or not layers or is_capturing(device):
+        is_wanted = layers and module in self._chosen and not self._obstacle
+        if not is_wanted or is_capturing(device):
             return
         try:
             self._calls.append(keep_call(module, (args, kwargs), device))
@@ -113,15 +116,24 @@ class StatisticsEstimator:
         while len(self._calls) > 1 and sum(call.nbytes for call in self._calls) > BYTES_MAX:
             self._calls.popleft()
 
-    def _make_outermost(self, module: nn.Module) -> None:
-        """Forgets the modules inside of this one, whose calls are a part of its own."""
-        if module in self._outermost:
+    def _choose(self, module: nn.Module, arguments: object) -> None:
+        """Decides at a module's first training call whether its calls are the ones to keep.
+
+        The least of the user's code runs again if that is the innermost module which has all the
+        layers, and whose arguments do not depend on trained weights.
+        """
+        holders = {chosen for chosen in self._chosen if module in {*chosen.modules()}}
+        if holders and not (torch.is_grad_enabled() and can_keep(arguments)):
+            self._hooks.remove_before(module)
             return
-        self._outermost.add(module)
-        inside = {*module.modules()} - {module}
-        for inner in inside & self._inner.keys():
-            self._hooks.remove_before(inner)
-        kept = [call for call in self._calls if call.module not in inside]
+        inside = {*module.modules()} & self._inner.keys()
+        parts = {inner for inner in inside if self._inner[inner] != self._inner[module]}
+        for other in holders | parts:
+            self._hooks.remove_before(other)
+        if holders:  # only their arguments were in the way
+            self._obstacle = ""
+        self._chosen = self._chosen - holders - inside | {module}
+        kept = [call for call in self._calls if call.module in self._chosen]
         self._calls = deque(kept, CALLS_MAX)
 
     def _repeat_calls(self) -> list[tuple[Tensor, Tensor]]:

@@ -147,7 +147,7 @@ def test_up_runs_the_file_of_init():
     result = decodiloco("up", "--learners=2", "--syncers=1", "--json", *small, timeout=300)
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["digests_equal"]
-    assert "outer optimizer: isotropic, lr 1.25" in result.stderr
+    assert "outer optimizer: isotropic-warmup, lr 1.25" in result.stderr
     assert listed(*small)["run.learners_min"] == (2, 1, "opening")
     assert decodiloco("up", *small).returncode == 0
 

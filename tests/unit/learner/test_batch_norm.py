@@ -223,6 +223,19 @@ def test_calls_are_repeated_in_training_mode_and_what_they_count_is_undone():
     assert (model.rows, model.training, model[1]._forward_pre_hooks) == (len(rows), False, {})
 
 
+@pytest.mark.parametrize("trains_input", [False, True])
+def test_the_code_around_the_layers_runs_again_only_if_it_trains_their_input(trains_input):
+    model, calls = nn.Sequential(nn.Linear(3, 3).requires_grad_(trains_input), net()), []
+    model.register_forward_hook(lambda *_: calls.append(1))
+    estimator, rows = trained(model)
+    model[0].bias.data += 10 * trains_input
+
+    estimator.estimate()
+
+    assert len(calls) == CALLS_MAX * (1 + trains_input)
+    torch.testing.assert_close(model[1][1].running_mean, model[1][0](model[0](rows)).mean(0))
+
+
 def test_only_the_last_calls_count():
     model = net()
     estimator, rows = trained(model, steps=5 * CALLS_MAX)
