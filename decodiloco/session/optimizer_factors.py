@@ -1,7 +1,7 @@
 """How an optimizer's settings follow a learner's fraction f of the script's batch.
 
 The gradient of a part is noisier than that of the whole batch, and the radial rule lengthens the
-mean of noisy deltas by up to 1 / √f. docs/explanation/global-batch.md has the measurements.
+mean of noisy deltas by up to 1 / √f. docs/explanation/global-batch.md has the rules as a table.
 """
 
 from __future__ import annotations

@@ -44,10 +44,9 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
             f"has {', '.join(options) or 'none'}{advice if is_implied and not options else ''}"
         )
     start = given.options.get("warmup_start", 0)
-    # A fork states the default start, whatever end it is given.
-    if start != options.get("warmup_start") and start > (options | given.options).get(
-        "warmup_end", 0
-    ):
+    end = (options | given.options).get("warmup_end", 0)
+    is_start_chosen = start != options.get("warmup_start")  # a fork states the default too
+    if is_start_chosen and start > end:
         raise ConfigInvalid("run.outer.options.warmup_start is after warmup_end; set both")
     if given.momentum != "auto":
         momentum = given.momentum
