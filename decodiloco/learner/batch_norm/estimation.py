@@ -8,6 +8,7 @@ has seen in them so far, as it will in an evaluation.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from functools import partial
 from typing import Any
@@ -33,6 +34,10 @@ CALLS_MIN = 32
 CALLS_MAX = 64
 BYTES_MAX = 2**30  # of host memory; fewer calls are kept if they have more
 
+NOTE = (
+    "decodiloco note: recent training calls of the model are repeated, with its hooks, to estimate "
+    "BatchNorm's statistics for the merged weights; adapt_batch_norm=false turns that off"
+)
 UNSEEN = "no call of it is seen; call the very model that you pass to `join`, not its `forward`"
 
 
@@ -54,6 +59,7 @@ class StatisticsEstimator:
         self._updated: set[nn.Module] = set()
         self._obstacle = "the learner has several ranks" if ranks > 1 else ""
         self._has_warned = False
+        self._has_announced = False
         # Which module the script calls shows only when it does: a ModuleList is never called, and
         # a LightningModule may call its parts. So all are hooked, until `_choose` knows.
         holders = [module for module in model.modules() if module not in self._layers]
@@ -84,6 +90,7 @@ class StatisticsEstimator:
             self._warn(obstacle)
         if obstacle or self._kept_calls < CALLS_MIN or not self._updated:
             return []
+        self._announce()
         self._hooks.detach()
         try:
             estimates = self._repeat_calls()
@@ -154,6 +161,12 @@ class StatisticsEstimator:
         if not all(values.isfinite().all() for _, values in estimates):
             raise FloatingPointError("the statistics are not finite")
         return estimates
+
+    def _announce(self) -> None:
+        """The repeated calls run the user's code, so it is said before the first ones."""
+        if not self._has_announced:
+            self._has_announced = True
+            print(NOTE, file=sys.stderr, flush=True)
 
     def _warn(self, cause: str) -> None:
         if not self._has_warned:
