@@ -12,7 +12,7 @@ from typing import Any
 
 from decodiloco.config.changes import inner_steps_limit
 from decodiloco.config.resolving import with_defaults
-from decodiloco.config.settings import DEFAULT_STEP, RunConfig
+from decodiloco.config.settings import WARMUP_STEP, RunConfig
 
 MUON: Mapping[str, Any] = {
     "training.optimizer": "muon",
@@ -126,7 +126,7 @@ def _automatic_step(run: RunConfig) -> str:
     outer = run.outer
     if not (outer.lr == outer.momentum == "auto" and run.merge.rule == "radial"):
         return "nesterov"
-    return "isotropic" if outer.options.keys() == {"plain_scale"} else DEFAULT_STEP
+    return "isotropic" if outer.options.keys() == {"plain_scale"} else WARMUP_STEP
 
 
 def _expected_versions(run: RunConfig) -> float | None:

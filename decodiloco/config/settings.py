@@ -27,7 +27,7 @@ from streams.event_parts import Name
 
 INNER_STEPS_MAX = 100_000
 OUTER_OPTION_MAX = 10_000
-DEFAULT_STEP = "isotropic-warmup"
+WARMUP_STEP = "isotropic-warmup"  # the default outer step
 
 MergeRuleName = Literal["radial", "mean", "trimmed", "median"]
 
@@ -160,7 +160,7 @@ class OuterConfig(ConfigTable):
     @property
     def flattens(self) -> bool:
         """Whether it is one of the isotropic steps."""
-        return self.method in ("isotropic", DEFAULT_STEP)
+        return self.method in ("isotropic", WARMUP_STEP)
 
     @property
     def has_auto(self) -> bool:

@@ -220,8 +220,6 @@ class TrainerDriver:
     def before_batch(self) -> None:
         self._move("before_batch")
         self.session.resume_training(self._new_epoch is not None)
-        if self._shared is not None:
-            self._shared.model_hooks.begin_batch()
         for schedule in self.schedules.values():
             if self._new_epoch is not None and self.session.length.batches:
                 schedule.begin_epoch(self._new_epoch)

@@ -16,7 +16,7 @@ import torch
 
 from decodiloco.config import RunConfig
 from decodiloco.config.resolving import with_defaults
-from decodiloco.config.settings import DEFAULT_STEP, EndConfig
+from decodiloco.config.settings import WARMUP_STEP, EndConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.membership import Member
@@ -69,7 +69,7 @@ def allowed_batch(batch: ScriptBatch, run: RunConfig, trained: UserModel) -> Scr
     inner = [
         getattr(optimizer, "optimizer", optimizer) for optimizer in trained.optimizers
     ]  # of Accelerate
-    batch = batch._replace(has_warmup=run.outer.method == DEFAULT_STEP)
+    batch = batch._replace(has_warmup=run.outer.method == WARMUP_STEP)
     if run.scale_optimizer and run.merge.rule == "radial":
         batch = batch._replace(optimizer=_optimizer_kind(inner, batch.has_warmup))
     if batch.optimizer == "SGD":

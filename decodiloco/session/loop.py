@@ -149,7 +149,6 @@ class SharedLoop:
         self.tokens += self._count_tokens(batch)
         if not self._is_read_beside:
             self.on_resume(False)
-            self._policy.model_hooks.begin_batch()
             self._schedules.follow()
 
     def _after_batch(self) -> None:

@@ -27,7 +27,6 @@ from blake3 import blake3
 
 from decodiloco.config.changes import changed_settings
 from decodiloco.errors import warn
-from decodiloco.learner.batch_norm.hooks import ModelHooks
 from decodiloco.learner.batch_norm.pooling import PooledNorms
 from decodiloco.learner.device_link import compute_device, is_capturing, is_gpu, synchronize
 from decodiloco.learner.machine.state import LeaveReason
@@ -126,8 +125,7 @@ class SharedLength(OwnLength):
         self._is_seeded = False  # whether `seed_apart` was called
         self._hooked_step = 0  # the last one whose rates the hooks could scale
         self._scaled: list[ScaledSteps] = []  # one for each optimizer, if they take hooks
-        self._norms: PooledNorms | None = None  # this and the next are set by `watch_model`
-        self.model_hooks = ModelHooks()
+        self._norms: PooledNorms | None = None  # set by `watch_model`
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         self._device = compute_device(next(x for group in groups for x in group["params"]))
         self.stages = ScriptStages(member, self._device)
@@ -269,7 +267,6 @@ class SharedLength(OwnLength):
 
     def watch_model(self, trained: UserModel) -> None:
         """Takes charge of our hooks on the model, and adds those that pool BatchNorm's rows."""
-        self.model_hooks = trained.hooks
         self.hooks.callback(trained.hooks.close)
         is_due = self.length.batch.limit == "norm" and not self.member.view.is_finished
         if is_due and self.member.opened.adapt_batch_norm:
@@ -323,7 +320,6 @@ class SharedLength(OwnLength):
         clock = self.clock
         view = self.member.view
         self.taken_rows.clear()
-        self.model_hooks.end_step()
         if self._norms is not None:
             self._norms.end_step()
         self._trained_batches += self._step_count

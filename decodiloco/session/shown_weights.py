@@ -81,7 +81,7 @@ class ShownWeights:
     def show(self) -> None:
         """Puts the merged weights into the model, unless it has them already."""
         self.is_evaluating = True
-        self._trained.hooks.detach()
+        self._trained.hooks.is_paused = True
         self.turns.end(AFTER_EVALUATION)
         if not self._is_shown:
             self._own = []
@@ -120,6 +120,7 @@ class ShownWeights:
 
         A loop that `has_batch` makes its next step from them; `hide` moves that to its own weights.
         """
+        self._trained.hooks.is_paused = False
         is_too_frequent = self._stale_steps > STALE_STEPS_MIN + STALE_FRACTION_MAX * self._steps
         if has_batch and is_too_frequent:
             warn("evaluations are too frequent for saving their weights; evaluate after the step")
@@ -134,6 +135,7 @@ class ShownWeights:
         """Gives the learner its own weights back, with what the script has done since `keep`."""
         self._steps += has_stepped
         self.is_evaluating = False
+        self._trained.hooks.is_paused = False
         self._own = []
         if not self._is_shown or self._member.view.has_ended:
             return

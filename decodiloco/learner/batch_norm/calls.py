@@ -72,15 +72,15 @@ def repeat_call(call: Call, device: torch.device) -> None:
 def leaving_no_trace(model: nn.Module, device: torch.device) -> Iterator[None]:
     """Eager and without gradients. Afterwards torch's generators and all modules are as before.
 
-    That covers a module's attributes, and what its lists and dicts hold, such as its buffers and
-    the sums of a metric. It does not cover parameters, or objects outside of the model.
+    That covers a module's attributes, and what its lists and dicts hold, such as its buffers, the
+    sums of a metric, or parameters that are a moving average. It does not cover other objects.
     """
     attributes = [vars(module) for module in model.modules()]
     inner = [value for table in attributes for value in table.values()]
     tables = [*attributes, *(value for value in inner if type(value) in _TABLES)]
     contents = [(table, table.copy()) for table in tables]
     items = (item for x in tables for item in (x.values() if isinstance(x, dict) else x))
-    tensors = [(item, item.clone()) for item in items if type(item) is Tensor]
+    tensors = [(item, item.detach().to("cpu", copy=True)) for item in items if _is_plain(item)]
     forked = torch.random.fork_rng([device] if is_gpu(device) else [], device_type=device.type)
     try:
         with forked, torch.no_grad(), torch.compiler.set_stance("force_eager"):
@@ -89,8 +89,14 @@ def leaving_no_trace(model: nn.Module, device: torch.device) -> Iterator[None]:
         for table, old in contents:
             _refill(table, old)
         for live, values in tensors:
-            if live.layout is torch.strided and not live.equal(values):  # some are read-only views
+            if not live.cpu().equal(values):  # some are read-only views
                 live.data.copy_(values)
+
+
+def _is_plain(item: Any) -> bool:
+    """Whether it is an ordinary dense tensor that has values."""
+    is_tensor = type(item) in (Tensor, nn.Parameter)
+    return is_tensor and item.layout is torch.strided and not item.is_meta
 
 
 def _refill(table: Any, old: Any) -> None:

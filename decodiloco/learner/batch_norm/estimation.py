@@ -91,12 +91,15 @@ class StatisticsEstimator:
         if obstacle or self._kept_calls < CALLS_MIN or not self._updated:
             return []
         self._announce()
-        self._hooks.detach()
+        was_paused = self._hooks.is_paused
+        self._hooks.is_paused = True
         try:
             estimates = self._repeat_calls()
         except Exception as error:  # of the user's code, which must not fail for our sake
             self._warn(f"repeating one of its training calls raised {error!r:.200}")
             return []
+        finally:
+            self._hooks.is_paused = was_paused
         old = [(live, live.clone()) for live, _ in estimates]
         for live, values in estimates:
             live.data.copy_(values)

@@ -1,8 +1,7 @@
-"""Forward hooks on a user's model, which are in place only while it trains on a batch.
+"""Forward hooks on a user's model, which leave no trace in what is made from it.
 
-A script may pickle, copy or export its model. The result must work without decodiloco, and
-TorchScript would try to compile a hook. So ours are taken out between two steps, and a copy that is
-made within a step leaves them out.
+A script may pickle, copy or export its model at any time. The result must work without decodiloco,
+and TorchScript would try to compile a hook. So a module's table of hooks hides ours from them.
 """
 
 from __future__ import annotations
@@ -14,94 +13,64 @@ from typing import Any
 import torch
 from torch import nn
 
-# In a module's table of hooks. Torch's own keys count up from 0, and a new one in each step would
-# make it compile the model again.
-KEY = -1
+KEY = -1  # in a module's table of hooks; torch's own keys count up from 0
 
 
 class ModelHooks:
     """At most one hook before and one after the forward pass of each module; they run first."""
 
     def __init__(self) -> None:
-        self._before: dict[nn.Module, Callable[..., Any]] = {}
-        self._after: dict[nn.Module, Callable[..., Any]] = {}
-        self._is_attached = True
-        self._has_batch = False  # whether `begin_batch` was called in this step
+        self.is_paused = False  # during an evaluation
+        self._modules: set[nn.Module] = set()
 
     def before_forward(self, module: nn.Module, function: Callable[..., Any]) -> None:
         """Calls `function(module, args, kwargs)` before each forward pass."""
-        self._before[module] = _unless_compiled(function)
-        self._attach_to(module)
+        _put_first(module._forward_pre_hooks, self._hook_for(module, function))
+        module._forward_pre_hooks_with_kwargs[KEY] = True
 
     def after_forward(self, module: nn.Module, function: Callable[..., Any]) -> None:
         """Calls `function(module, args, output)` after each forward pass, for a new output."""
-        self._after[module] = _unless_compiled(function)
-        self._attach_to(module)
+        _put_first(module._forward_hooks, self._hook_for(module, function))
 
     def remove_before(self, module: nn.Module) -> None:
         """Undoes `before_forward`, if it was called."""
-        self._before.pop(module, None)
-        module._forward_pre_hooks.pop(KEY, None)
+        _take_out(module._forward_pre_hooks)
         module._forward_pre_hooks_with_kwargs.pop(KEY, None)
 
-    def begin_batch(self) -> None:
-        """Call it when the script gets a batch to train on."""
-        self._has_batch = True
-        self._attach()
-
-    def end_step(self) -> None:
-        """Takes the hooks out. A loop that does not say when its batches begin keeps them."""
-        if self._has_batch:
-            self.detach()
-        else:
-            self._attach()
-        self._has_batch = False
-
-    def detach(self) -> None:
-        """Takes the hooks out until the next batch."""
-        self._is_attached = False
-        for module in self._before:
-            module._forward_pre_hooks.pop(KEY, None)
-            module._forward_pre_hooks_with_kwargs.pop(KEY, None)
-        for module in self._after:
-            module._forward_hooks.pop(KEY, None)
-
     def close(self) -> None:
-        """Takes the hooks out for good."""
-        self.detach()
-        self._before.clear()
-        self._after.clear()
+        """Takes all hooks out."""
+        while self._modules:
+            module = self._modules.pop()
+            self.remove_before(module)
+            _take_out(module._forward_hooks)
 
-    def _attach(self) -> None:
-        if not self._is_attached:
-            self._is_attached = True
-            for module in (*self._before, *self._after):
-                self._attach_to(module)
+    def _hook_for(self, module: nn.Module, function: Callable[..., Any]) -> Callable[..., Any]:
+        """It leaves compiled code alone, and DataParallel's replicas, which share the tables."""
 
-    def _attach_to(self, module: nn.Module) -> None:
-        if module in self._before:
-            _put_first(module._forward_pre_hooks, self._before[module])
-            module._forward_pre_hooks_with_kwargs[KEY] = True
-        if module in self._after:
-            _put_first(module._forward_hooks, self._after[module])
+        def hook(called: nn.Module, *arguments: Any) -> Any:
+            if torch.compiler.is_compiling() or self.is_paused or called is not module:
+                return None
+            return function(module, *arguments)
 
-
-def _unless_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Code that `torch.compile` traces stays as it is."""
-
-    def hook(*arguments: Any) -> Any:
-        return None if torch.compiler.is_compiling() else function(*arguments)
-
-    return hook
+        self._modules.add(module)
+        return hook
 
 
 def _put_first(table: Any, hook: Callable[..., Any]) -> None:
-    """Puts our hook into a module's table, and makes `pickle` and `copy` leave it out."""
+    """Puts our hook into a module's table, so that only its `items`, which a call reads, has it."""
+
+    def theirs() -> dict[int, Any]:
+        return {key: other for key, other in table.items() if key != KEY}
 
     def reduce(_protocol: int) -> tuple[Any, ...]:
-        theirs = [(key, other) for key, other in table.items() if key != KEY]
-        return OrderedDict, (), None, None, iter(theirs)
+        return OrderedDict, (), None, None, iter(theirs().items())
 
     table[KEY] = hook
     table.move_to_end(KEY, last=False)
-    vars(table).setdefault("__reduce_ex__", reduce)
+    table.__reduce_ex__ = reduce  # for `pickle` and `copy`
+    table.values = lambda: theirs().values()  # for TorchScript
+
+
+def _take_out(table: Any) -> None:
+    if table.pop(KEY, None):
+        del table.__reduce_ex__, table.values

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from decodiloco.config import RunConfig
 from decodiloco.config.recipe import with_chosen_step, with_preset
+from decodiloco.config.settings import WARMUP_STEP
 from decodiloco.errors import ConfigInvalid
 from decodiloco.merge.outer_steps import isotropic, nesterov, warmup
 from decodiloco.merge.outer_steps.interface import OuterStep
@@ -46,7 +47,7 @@ def with_chosen_outer(run: RunConfig) -> RunConfig:
     start = given.options.get("warmup_start", 0)
     end = (options | given.options).get("warmup_end", 0)
     is_start_chosen = start != options.get("warmup_start")  # a fork states the default too
-    if is_start_chosen and start > end:
+    if given.method == WARMUP_STEP and is_start_chosen and start > end:
         raise ConfigInvalid("run.outer.options.warmup_start is after warmup_end; set both")
     if given.momentum != "auto":
         momentum = given.momentum

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from decodiloco.config.settings import DEFAULT_STEP
+from decodiloco.config.settings import WARMUP_STEP
 from decodiloco.merge.outer_steps.interface import OuterStep, TensorUpdate
 from decodiloco.merge.outer_steps.isotropic import ISOTROPIC
 
@@ -32,7 +32,7 @@ def _apply(update: TensorUpdate) -> None:
 
 
 ISOTROPIC_WARMUP = OuterStep(
-    name=DEFAULT_STEP,
+    name=WARMUP_STEP,
     apply=_apply,
     settings={**ISOTROPIC.settings, "warmup_start": 150.0, "warmup_end": 450.0},
     known_answer="dcfc11f7c0b71838236a4f03790fa686",

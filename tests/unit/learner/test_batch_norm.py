@@ -158,6 +158,32 @@ def test_the_statistics_fit_the_new_weights_and_nothing_else_changes():
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
+def test_parameters_that_the_forward_pass_writes_are_restored():
+    model = net()
+    model.follower = nn.Parameter(torch.zeros(3), requires_grad=False)  # as MoCo's key encoder
+
+    def follow(*_):
+        model.follower.data = model.follower.data + 1
+
+    model.register_forward_hook(follow)
+    estimator, _ = trained(model)
+
+    assert estimator.estimate()
+    assert model.follower.tolist() == [CALLS_MAX] * 3
+
+
+def test_replicas_of_data_parallel_are_left_alone():
+    model, hooks, rows = net(), ModelHooks(), torch.randn(8, 3)
+    pooled = PooledNorms(model, hooks, lambda: 1 / 4)
+    StatisticsEstimator(model, hooks, 1)
+    replica, layer = (each._replicate_for_data_parallel() for each in (model, model[1]))
+    replica._modules = {"1": layer}
+    layer.weight, layer.bias = model[1].weight.data, model[1].bias.data
+
+    torch.testing.assert_close(replica(rows).mean(0), layer.bias)
+    assert pooled.layers is None
+
+
 def test_a_frozen_layer_keeps_its_statistics():
     model = net()
     model[1].eval()
@@ -277,16 +303,15 @@ def test_without_an_estimate_the_statistics_stay_and_it_warns_once(is_strict, ra
 
 
 @pytest.mark.long
-def test_hooks_that_come_and_go_do_not_compile_the_model_again():
+def test_a_pause_of_the_hooks_does_not_compile_the_model_again():
     model, hooks, graphs = net(), ModelHooks(), []
     compiled = torch.compile(model, backend=lambda graph, _: graphs.append(graph) or graph)
     PooledNorms(model, hooks, lambda: 1 / 4)
     StatisticsEstimator(model, hooks, 1)
 
-    for _ in range(3):
-        hooks.begin_batch()
+    for is_paused in (False, True, False):
+        hooks.is_paused = is_paused
         compiled(torch.randn(8, 3))
-        hooks.end_step()
 
     assert len(graphs) == 1
 
