@@ -15,7 +15,7 @@ import random
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
-from math import sqrt
+from math import inf, sqrt
 from pydoc_data.topics import topics
 
 import torch
@@ -30,7 +30,7 @@ INNER_LR = 0.003  # of AdamW. Vary it when you compare outer steps: each has its
 STEP_TIMES = (1.0, 1.0, 1.25, 2.5)  # ξ_step of each of the M learners; the last is a straggler
 SYNC_TIME = 1.0  # ξ_sync: to merge a fragment and download it
 GAMMA = 0.8  # γ: how much of its slack a round may spend on waiting
-WARMUP = 150, 450  # the inner steps between which our outer momentum rises from 0
+WARMUP = 50, 250  # the inner steps between which our outer momentum rises from 0
 
 Tensors = dict[str, Tensor]
 
@@ -130,7 +130,8 @@ class Window:
     version: int  # the one that this step makes, from 1
     participation: float  # the fraction of all learners' throughput that is in this merge
     work: float  # 1 if all learners submitted H steps, 0.5 if half of them did
-    steps_before: int  # the inner steps of all earlier merges of this fragment
+    steps_before: float = inf  # the inner steps of all earlier merges of this fragment
+    relative_step: float = 0  # the length of an inner step over that of Θ, for a random walk
 
 
 # An outer step gets one tensor's outer gradient Δ (also called the pseudo-gradient) and its state,
@@ -153,6 +154,7 @@ def isotropic(gradient: Tensor, state: Tensors, window: Window) -> Tensor:
     """
     # Momentum doubles a steady step, which a short run at a tuned learning rate cannot take.
     warmed = min(1, max(0, (window.steps_before - WARMUP[0]) / (WARMUP[1] - WARMUP[0])))
+    warmed *= min(1, max(0, 2 - 32 * window.relative_step))  # nor can large, noisy steps
     lr, mu, plain = 1.25, 0.5 * warmed, 1 - 0.4 * warmed
     momentum = state["momentum"]
     g = flatten(gradient, momentum, window.version, plain) if window.is_hidden else plain * gradient
@@ -199,7 +201,8 @@ class Syncer:
     def merge(self, p: int, deltas: list[Delta], participation: float) -> None:
         w = torch.tensor([token_weight(each, self.versions[p], self.paper) for each in deltas])
         w /= w.sum()
-        work = participation * float(w @ torch.tensor([each.steps / H for each in deltas]))
+        mean_steps = float(w @ torch.tensor([float(each.steps) for each in deltas]))
+        work = participation * mean_steps / H
         self.versions[p] += 1
         for name in deltas[0].tensors:
             stacked = torch.stack([each.tensors[name] for each in deltas])
@@ -208,6 +211,8 @@ class Syncer:
             gradient = mean if takes_mean else radial_directional(stacked, w, self.paper)
             is_hidden = name in self.hidden
             window = Window(mean, is_hidden, self.versions[p], participation, work, self.steps[p])
+            size = self.theta[name].norm().clamp(min=1e-30)
+            window.relative_step = float(gradient.norm() / size) / sqrt(mean_steps)
             self.theta[name] -= self.outer_step(gradient, self.state[name], window)
         steps = sum(x.steps * x.tokens for x in deltas) / sum(x.tokens for x in deltas)
         self.steps[p] += round(participation * steps)

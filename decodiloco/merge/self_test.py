@@ -59,7 +59,7 @@ def check_outer_step(step: OuterStep, has_kernels: bool) -> None:
         results = [_test_values(size, 1, 118).copy() for _ in range(1 + len(step.state))]
         update = TensorUpdate(
             tensor=tensor,
-            window=MergeWindow(2, contributions, attendance=0.75, usual_steps=20, steps_before=250),
+            window=MergeWindow(2, contributions, attendance=0.75, usual_steps=20, steps_before=150),
             settings=step.settings,
             parameter=split_tiles(_test_values(size, 7, 122)),
             state={name: split_tiles(np.abs(_test_values(size, 8, 110))) for name in step.state},

@@ -43,6 +43,7 @@ from replay.invariants.reference_merge import (
     fades_min,
     find_outlier,
     positive_median,
+    relative_step,
     remember,
     stepped_gradient,
 )
@@ -137,14 +138,12 @@ class MergeMatchesDeltas(Invariant):
         self.require(not fault, fault, position)
         tensors, bound = ledger.opening.layout.tensors_of(event.fragment), config.merge.norm_clip
         clips = window.clip(tensors, math.inf if bound == "none" else bound, before.parameters)
-        held = event.attendance * float(np.dot(shares, steps))
+        mean_steps = float(np.dot(shares, steps))
+        held = event.attendance * mean_steps
         usual = max(event.cycle_steps, positive_median(history.window_steps))
         work = 1.0 if config.outer.method == "nesterov" else held / usual
         remember(history.window_steps, held)
-        outer = after_warmup(config.outer, ledger.inner_steps_merged[event.fragment])
-        lr, mu = outer.lr_and_momentum
-        if outer.method == "isotropic":
-            lr *= float(np.dot(shares, [offer.cooldown for offer in offers]))
+        cooldown = float(np.dot(shares, [offer.cooldown for offer in offers]))
         fades = fades_min(deltas) if event.cycle_steps else 1.0
         for tensor, reported in zip(tensors, report.tensors, strict=True):
             name = tensor.name
@@ -160,6 +159,12 @@ class MergeMatchesDeltas(Invariant):
                 tensor.rule, list(says / says.sum()), clipped, ledger.rules, bool(event.cycle_steps)
             )
             velocity = before.momentum[name].astype(np.float64)
+            weights = before.parameters[name].astype(np.float64)
+            relative = relative_step(mean, weights, mean_steps)
+            outer = after_warmup(config.outer, ledger.inner_steps_merged[event.fragment], relative)
+            lr, mu = outer.lr_and_momentum
+            if outer.method == "isotropic":
+                lr *= cooldown
             if outer.method not in ("nesterov", "isotropic"):
                 self.unchecked = f"the outer step {config.outer.method} is not built in"
                 continue
@@ -167,7 +172,7 @@ class MergeMatchesDeltas(Invariant):
                 outer, tensor, event.version, mean, velocity, reported.factor or 1.0
             )
             step, velocity = by_work(gradient, plain, velocity, mu, event.attendance, work)
-            expected = [before.parameters[name].astype(np.float64) - lr * step, velocity]
+            expected = [weights - lr * step, velocity]
             # A residual is rounded to bf16.
             slack = 2.0**-8 * float(np.abs(after.residual[name]).max()) if event.patch else 0.0
             slacks = {"values": slack + lr * (1 + mu) * rounding, "momentum": rounding}

@@ -310,18 +310,31 @@ ROBUST_RULES: dict[str, Callable[[Sequence[Float64s], Sequence[float]], Float64s
 }
 
 
-def after_warmup(outer: OuterConfig, steps: int) -> OuterConfig:
-    """The `isotropic` step that `isotropic-warmup` is after so many inner steps; or any other."""
+def relative_step(gradient: Float64s, weights: Float64s, inner_steps: float) -> float:
+    """The length of one inner step relative to the weights, if `gradient` is a random walk."""
+    walked = float(np.linalg.norm(_sample(gradient)))
+    size = float(np.linalg.norm(_sample(weights))) * inner_steps**0.5
+    return walked / size if size else math.inf
+
+
+def after_warmup(outer: OuterConfig, steps: int, relative: float) -> OuterConfig:
+    """The `isotropic` step that `isotropic-warmup` is for a tensor; or any other step.
+
+    `steps` are the inner steps that were merged before, and `relative` is the `relative_step`.
+    """
     if outer.method != "isotropic-warmup":
         return outer
     start, end = outer.options["warmup_start"], outer.options["warmup_end"]
-    cold, warm = (0.0, 1.0), (outer.lr_and_momentum[1], outer.options["plain_scale"])
-    if start < steps < end:
-        momentum, scale = np.average([cold, warm], 0, [end - steps, steps - start]).tolist()
-    else:
-        momentum, scale = warm if steps >= end else cold
-    options = {"plain_scale": scale}
+    warm = float(np.interp(steps, (start, end), (0, 1)) if start < end else steps >= end)
+    warm *= float(np.interp(relative, (2**-5, 2**-4), (1, 0)))
+    options = {"plain_scale": warm * outer.options["plain_scale"] + (1 - warm)}
+    momentum = warm * outer.lr_and_momentum[1]
     return OuterConfig(method="isotropic", lr=outer.lr, momentum=momentum, options=options)
+
+
+def _sample(values: Float64s) -> Float64s:
+    """The elements from which a merge estimates a tensor's norms and cosines."""
+    return values.ravel()[: 2**18 : min(values.size, 2**18) // 2**15 * 2 + 1]
 
 
 def stepped_gradient(
@@ -344,8 +357,7 @@ def stepped_gradient(
         return plain
     count = max(1, rows // (4096 if columns < 128 else 64))
     borders = np.arange(1, count) * rows // count
-    sample = slice(0, 2**18, min(gradient.size, 2**18) // 2**15 * 2 + 1)
-    now, before = gradient.ravel()[sample], momentum.ravel()[sample]
+    now, before = _sample(gradient), _sample(momentum)
     cosine = float(now @ before / (np.linalg.norm(now) * np.linalg.norm(before) or 1))
     strips = [
         factor * _flattened(strip / factor, version, cosine, scale)  # it is rounded before that

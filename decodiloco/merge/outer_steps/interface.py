@@ -78,9 +78,14 @@ class MergeWindow:
     """The inner steps of all earlier merges of this fragment; always 0 before rules 7."""
 
     @cached_property
+    def mean_steps(self) -> float:
+        """The weighted mean of the deltas' inner steps."""
+        return self._mean([delta.inner_steps for delta in self.contributions])
+
+    @property
     def steps(self) -> float:
         """The mean steps of all learners; one that is absent counts with none."""
-        return self.attendance * self._mean([delta.inner_steps for delta in self.contributions])
+        return self.attendance * self.mean_steps
 
     @property
     def work(self) -> float:

@@ -159,10 +159,15 @@ def _mean_of_product(left: Doubles, right: Doubles) -> float:
     return tree_sum((left * right).reshape(-1)) / len(left)
 
 
+def sample_of(values: Floats) -> Doubles:
+    """About one block of evenly spaced elements."""
+    stride = len(values) // BLOCK_ELEMENTS | 1  # odd, to meet every column of a power of two
+    return values[::stride].astype(np.float64)
+
+
 def _sampled_cosine(first: Floats, second: Floats) -> float:
-    """The cosine of two vectors, estimated from about one block of evenly spaced elements."""
-    stride = len(first) // BLOCK_ELEMENTS | 1  # odd, to meet every column of a power of two
-    left, right = first[::stride].astype(np.float64), second[::stride].astype(np.float64)
+    """The cosine of two vectors, estimated from a sample."""
+    left, right = sample_of(first), sample_of(second)
     norms = math.sqrt(tree_sum(left * left) * tree_sum(right * right))
     return tree_sum(left * right) / norms if norms else 0.0
 

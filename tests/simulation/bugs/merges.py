@@ -7,6 +7,7 @@ import numpy as np
 
 from decodiloco.merge import direction, gates, merge_pass, tensor_compiled
 from decodiloco.merge.order import MergedFragment
+from decodiloco.merge.outer_steps import warmup
 from decodiloco.merger import request as merge_request
 from decodiloco.merger import service as jobs
 from decodiloco.protocol import commands, draft_events, machine, merge_input, rounds
@@ -36,6 +37,12 @@ def no_momentum():
 def warmup_never_ends():
     """The steps of earlier merges are not counted."""
     yield constant(rounds, "_merged_steps_after", {})
+
+
+@bug(WRONG_RESULT)
+def momentum_at_any_step():
+    """The momentum comes although the steps are large for the weights."""
+    yield constant(warmup, "_calm_fraction", 1.0)
 
 
 @bug("no machine stumbles")

@@ -2,14 +2,19 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
+from decodiloco.merge.order import Contribution
+from decodiloco.merge.outer_steps.interface import MOMENTUM, MergeWindow, TensorUpdate
+from decodiloco.merge.outer_steps.warmup import ISOTROPIC_WARMUP
 from decodiloco.merge.recipe import decode_recipe
+from decodiloco.merge.tensor_buffer import ArrayBuffer
 from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.operate import set_settings
 from decodiloco.protocol.merge_input import merge_order
 from decodiloco.protocol.snapshot import decode_state, encode_state
-from tests.support.merge_orders import isotropic_merge, report_of
+from tests.support.merge_orders import isotropic_merge, manifest_of, numbers, report_of, tensor
 from tests.support.syncer_driver import SyncerDriver
 
 
@@ -39,6 +44,41 @@ def test_it_is_the_isotropic_step_with_a_momentum_that_rises(steps, end, momentu
     expected = bench.merge(replace(order, settings=settings))
     assert merged.parameters.manifest == expected.parameters.manifest
     assert merged.momentum.manifest == expected.momentum.manifest
+
+
+@pytest.mark.parametrize(("relative", "warmed"), [(0, 1), (1 / 32, 1), (3 / 64, 0.5), (1 / 16, 0)])
+@pytest.mark.parametrize("steps", [4, 256])
+def test_the_momentum_fades_as_steps_grow_large_for_the_weights(relative, warmed, steps):
+    weights = numbers(100, seed=1)
+    gradient = weights * np.float32(relative * steps**0.5)
+
+    moved = default_step(weights, gradient, steps)
+
+    expected = 1.25 * (1 + 0.5 * warmed) * (1 - 0.4 * warmed) * gradient
+    np.testing.assert_allclose(moved, expected, rtol=1e-5)
+
+
+def test_weights_of_zero_get_no_momentum():
+    gradient = numbers(100, seed=1)
+
+    np.testing.assert_allclose(default_step(0 * gradient, gradient, 24), 1.25 * gradient)
+
+
+def default_step(weights, gradient, steps):
+    """What it subtracts from a vector after the warm-up."""
+    result = np.empty_like(weights)
+    delta = Contribution(1, "a", 100, steps, "", manifest_of(b"delta"))
+    update = TensorUpdate(
+        tensor=tensor("bias", weights.shape),
+        window=MergeWindow(1, [delta], steps_before=1000),
+        settings=ISOTROPIC_WARMUP.settings,
+        parameter=iter([weights]),
+        state={MOMENTUM: None},
+        new_parameter=ArrayBuffer(result),
+        new_state={MOMENTUM: ArrayBuffer(gradient.copy())},
+    )
+    ISOTROPIC_WARMUP.apply(update)
+    return weights - result
 
 
 def test_a_merger_and_a_recipe_get_the_count():
