@@ -40,6 +40,7 @@ from replay.invariants.reference_merge import (
     Tensors,
     after_warmup,
     by_work,
+    cooled_rates,
     fades_min,
     find_outlier,
     positive_median,
@@ -143,13 +144,11 @@ class MergeMatchesDeltas(Invariant):
         usual = max(event.cycle_steps, positive_median(history.window_steps))
         work = 1.0 if config.outer.method == "nesterov" else held / usual
         remember(history.window_steps, held)
-        cooldown = float(np.dot(shares, [offer.cooldown for offer in offers]))
         fades = fades_min(deltas) if event.cycle_steps else 1.0
         for tensor, reported in zip(tensors, report.tensors, strict=True):
             name = tensor.name
             merged = [stepped[name], after.momentum[name]]
-            is_finite = all(bool(np.isfinite(array).all()) for array in merged)
-            self.require(is_finite, f"{name} is not finite", position)
+            self.require(bool(np.isfinite(merged).all()), f"{name} is not finite", position)
             clipped = [
                 c * d[name].astype(np.float64) for c, d in zip(clips[name], deltas, strict=True)
             ]
@@ -162,9 +161,7 @@ class MergeMatchesDeltas(Invariant):
             weights = before.parameters[name].astype(np.float64)
             relative = relative_step(mean, weights, mean_steps)
             outer = after_warmup(config.outer, ledger.inner_steps_merged[event.fragment], relative)
-            lr, mu = outer.lr_and_momentum
-            if outer.method == "isotropic":
-                lr *= cooldown
+            lr, mu = cooled_rates(outer, shares, [offer.cooldown for offer in offers])
             if outer.method not in ("nesterov", "isotropic"):
                 self.unchecked = f"the outer step {config.outer.method} is not built in"
                 continue

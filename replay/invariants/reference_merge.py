@@ -332,6 +332,15 @@ def after_warmup(outer: OuterConfig, steps: int, relative: float) -> OuterConfig
     return OuterConfig(method="isotropic", lr=outer.lr, momentum=momentum, options=options)
 
 
+def cooled_rates(
+    outer: OuterConfig, shares: Sequence[float], cooldowns: Sequence[float]
+) -> tuple[float, float]:
+    """The learning rate and the momentum; `isotropic` takes the deltas' mean cooldown."""
+    lr, momentum = outer.lr_and_momentum
+    cooldown = float(np.dot(shares, cooldowns)) if outer.method == "isotropic" else 1.0
+    return lr * cooldown, momentum
+
+
 def _sample(values: Float64s) -> Float64s:
     """The elements from which a merge estimates a tensor's norms and cosines."""
     return values.ravel()[: 2**18 : min(values.size, 2**18) // 2**15 * 2 + 1]
