@@ -41,6 +41,11 @@ def optimizer_factors(kind: OptimizerKind, fraction: float) -> OptimizerFactors:
     )
 
 
+def for_sparse_adam(factors: OptimizerFactors) -> OptimizerFactors:
+    """Its momentum decays only in steps that touch the row, and a learner has f times as many."""
+    return factors._replace(momentum_power=factors.momentum_power**2)
+
+
 def factors_without_warmup(kind: OptimizerKind, fraction: float) -> OptimizerFactors:
     """The factors under every other outer step. Runs of 0.5 and 0.6 are retrained with them."""
     if not kind:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from decodiloco.session.optimizer_factors import OptimizerFactors
+from decodiloco.session.optimizer_factors import OptimizerFactors, for_sparse_adam
 
 Group = dict[str, Any]
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -77,6 +77,8 @@ class ScaledSteps:
         factors = self._scaling()
         if factors == OptimizerFactors():
             return
+        if isinstance(self._optimizer, torch.optim.SparseAdam):
+            factors = for_sparse_adam(factors)
         for group in self._optimizer.param_groups:
             for key, value in _scaled(group, factors).items():
                 self._changes.append((group, key, group[key], value))
