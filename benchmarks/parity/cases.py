@@ -55,7 +55,7 @@ SCRIPTS = {
     "train": Script("`train.py`, 1,407 × 64", "example", "train", 1e-2, 10, disturbed=(KILLED,)),
     "minilm": Script("MiniLM, 150 × 32", "pretrained", "minilm", 1e-3, 2, (4,), disturbed=(FAR,)),
     "minilm-long": Script(
-        "MiniLM, 1,000 × 32", "pretrained", "minilm", 2.5e-4, 2, (4,), ("--steps=1000",)
+        "MiniLM, 1,000 × 32", "pretrained", "minilm", 5e-4, 2, (4,), ("--steps=1000",)
     ),
     "smollm": Script("SmolLM2 with LoRA, 100 × 8", "pretrained", "smollm", 4e-3, 2, (4,)),
     "resnet": Script("ResNet-18 with SGD, 400 × 64", "pretrained", "resnet", 0.1, 2, (4,)),
