@@ -68,8 +68,8 @@ def running_statistics(model: nn.Module) -> dict[str, torch.Tensor]:
     return {
         prefix + name: local_tensor(buffer)
         for prefix, module in unwrapped_modules(model)
-        for name in _RUNNING_STATISTICS
-        if (buffer := module._buffers.get(name)) is not None and not is_lazy(buffer)
+        for name, buffer in module._buffers.items()
+        if name in _RUNNING_STATISTICS and buffer is not None and not is_lazy(buffer)
     }
 
 
@@ -244,7 +244,7 @@ def _whole(parts: Sequence[UntrainedTensor]) -> UntrainedTensor:
 
 def quantization_of(layer: Any, weight: torch.Tensor) -> str:
     """The record of a layer's parameter, as JSON; empty unless it is quantized."""
-    if weight is not layer._parameters.get("weight"):
+    if weight is not dict(layer._parameters.items()).get("weight"):
         return ""
     if state := getattr(weight, "quant_state", None) or getattr(layer, "quant_state", None):
         if getattr(state, "packing_format_for_cpu", False):

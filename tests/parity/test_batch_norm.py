@@ -24,6 +24,7 @@ def script(process, reads_ahead):
     torch.manual_seed(0)
     rows = torch.randn(32 * 40, 4)
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4, momentum=0.01), nn.Linear(4, 4))
+    model[2].unused = torch.jit.script(nn.Linear(4, 4).requires_grad_(False))  # has other tables
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     loader = DataLoader(TensorDataset(rows), 32, shuffle=True)
     session = decodiloco.join(

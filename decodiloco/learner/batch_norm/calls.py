@@ -81,6 +81,7 @@ def leaving_no_trace(model: nn.Module, device: torch.device) -> Iterator[None]:
     contents = [(table, table.copy()) for table in tables]
     items = (item for x in tables for item in (x.values() if isinstance(x, dict) else x))
     tensors = [(item, item.detach().to("cpu", copy=True)) for item in items if _is_plain(item)]
+    modes = {module: module.training for module in model.modules()}  # TorchScript's are not in vars
     forked = torch.random.fork_rng([device] if is_gpu(device) else [], device_type=device.type)
     try:
         with forked, torch.no_grad(), torch.compiler.set_stance("force_eager"):
@@ -88,6 +89,8 @@ def leaving_no_trace(model: nn.Module, device: torch.device) -> Iterator[None]:
     finally:
         for table, old in contents:
             _refill(table, old)
+        for module, is_training in modes.items():
+            module.training = is_training
         for live, values in tensors:
             if not live.cpu().equal(values):  # some are read-only views
                 live.data.copy_(values)
@@ -125,5 +128,5 @@ def _obstacle_in(leaf: object) -> str:
     if not isinstance(leaf, Tensor):
         return f"it is called with a {type(leaf).__name__}, which cannot be kept"
     if leaf.grad_fn is not None:  # the merged weights would give other values
-        return "a part of it is called with another part's output"
+        return "one of its arguments has a gradient history, as another part's output has"
     return ""

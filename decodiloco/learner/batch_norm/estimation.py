@@ -2,15 +2,13 @@
 
 A learner's statistics belong to its own weights, and with the merged ones they can give many times
 the true validation loss. So the learner keeps the last training calls of its model, and repeats
-them on the merged weights. Each layer then normalizes by the mean and the variance of all that it
-has seen in them so far, as it will in an evaluation.
+them on the merged weights.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import deque
-from functools import partial
 from typing import Any
 
 import torch
@@ -26,6 +24,7 @@ from decodiloco.learner.batch_norm.calls import (
     repeat_call,
 )
 from decodiloco.learner.batch_norm.hooks import ModelHooks
+from decodiloco.learner.batch_norm.moments import FittedStatistics
 from decodiloco.learner.device_link import is_capturing
 
 # A layer's own statistics are a mean over about 19 calls. An estimate from 16 is worse than those
@@ -52,28 +51,29 @@ class StatisticsEstimator:
         self._hooks = hooks
         self._layers = _layers_in(model)
         self._calls: deque[Call] = deque(maxlen=CALLS_MAX)
-        self._kept_calls = 0  # ever
+        self._kept_calls = 0  # since the last that could not be kept
         self._training_steps = 0  # in which a layer has updated its statistics
-        # The layers that follow the training: in this step, and in the last that had a call.
-        self._updating: set[nn.Module] | None = None
-        self._updated: set[nn.Module] = set()
+        # The layers that this step's training calls reach, and those of them that are not frozen.
+        self._reached: set[nn.Module] = set()
+        self._updating: set[nn.Module] = set()
+        self._updated: set[Any] = set()  # in the last step that reached them
         self._obstacle = "the learner has several ranks" if ranks > 1 else ""
         self._has_warned = False
         self._has_announced = False
         # Which module the script calls shows only when it does: a ModuleList is never called, and
         # a LightningModule may call its parts. So all are hooked, until `_choose` knows.
-        holders = [module for module in model.modules() if module not in self._layers]
-        self._inner = {module: layers for module in holders if (layers := _layers_in(module))}
+        others = [module for module in model.modules() if module not in self._layers]
+        self._layers_of = {module: layers for module in others if (layers := _layers_in(module))}
         self._chosen: set[nn.Module] = set()
-        for module in self._inner if ranks == 1 else ():
-            hooks.before_forward(module, self._keep)
+        for module in self._layers_of if ranks == 1 else ():
+            hooks.before_forward(module, self._on_call)
 
     def after_step(self) -> None:
         """Notes which layers the step has updated."""
         self._training_steps += any(map(_is_updating, self._layers))
-        if self._updating is not None:
-            self._updated = self._updating
-        self._updating = None
+        self._updated = (self._updated - self._reached) | self._updating
+        self._reached.clear()
+        self._updating.clear()
 
     def close(self) -> None:
         """Frees the calls."""
@@ -105,24 +105,31 @@ class StatisticsEstimator:
             live.data.copy_(values)
         return old
 
-    def _keep(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Keeps a copy of this call, if it updates the statistics of a layer."""
-        layers = [*filter(_is_updating, self._inner[module])]
+    def _on_call(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Keeps this call, if it updates the statistics of a layer."""
+        layers = [*filter(_is_updating, self._layers_of[module])]
         if module.training or layers:  # otherwise it is an evaluation
-            self._updating = {*(self._updating or ()), *layers}
+            self._reached.update(self._layers_of[module])
+            self._updating.update(layers)
         if layers and module not in self._chosen:
             self._choose(module, (args, kwargs))
-        device = self._inner[module][0].running_mean.device
-        is_wanted = layers and module in self._chosen and not self._obstacle
-        if not is_wanted or is_capturing(device):
+        if layers and module in self._chosen:
+            self._keep(module, (args, kwargs), layers[0].running_mean.device)
+
+    def _keep(self, module: nn.Module, arguments: object, device: torch.device) -> None:
+        """Keeps a copy of a call. After one that cannot be kept, the count begins anew."""
+        if is_capturing(device):
             return
         try:
-            self._calls.append(keep_call(module, (args, kwargs), device))
+            self._calls.append(keep_call(module, arguments, device))
         except Unrepeatable as cause:
             self._obstacle = str(cause)
             self._calls.clear()
+            self._kept_calls = 0
             return
         self._kept_calls += 1
+        if self._kept_calls >= CALLS_MIN:
+            self._obstacle = ""
         while len(self._calls) > 1 and sum(call.nbytes for call in self._calls) > BYTES_MAX:
             self._calls.popleft()
 
@@ -132,35 +139,31 @@ class StatisticsEstimator:
         The least of the user's code runs again if that is the innermost module which has all the
         layers, and whose arguments do not depend on trained weights.
         """
-        holders = {chosen for chosen in self._chosen if module in {*chosen.modules()}}
-        if holders and not (torch.is_grad_enabled() and can_keep(arguments)):
+        around = {chosen for chosen in self._chosen if module in {*chosen.modules()}}
+        if around and not (torch.is_grad_enabled() and can_keep(arguments)):
             self._hooks.remove_before(module)
             return
-        inside = {*module.modules()} & self._inner.keys()
-        parts = {inner for inner in inside if self._inner[inner] != self._inner[module]}
-        for other in holders | parts:
+        inside = {*module.modules()} & self._layers_of.keys()
+        with_fewer_layers = {x for x in inside if self._layers_of[x] != self._layers_of[module]}
+        for other in around | with_fewer_layers:
             self._hooks.remove_before(other)
-        if holders:  # only their arguments were in the way
+        if around:  # only their arguments were in the way
             self._obstacle = ""
-        self._chosen = self._chosen - holders - inside | {module}
+        self._chosen = (self._chosen - around - inside) | {module}
         kept = [call for call in self._calls if call.module in self._chosen]
         self._calls = deque(kept, CALLS_MAX)
 
     def _repeat_calls(self) -> list[tuple[Tensor, Tensor]]:
         """The statistics of the updated layers, with their estimates."""
-        moments: dict[Any, Tensor] = {}
-        device = self._layers[0].running_mean.device
-        with leaving_no_trace(self._model, device):  # which also removes these hooks
-            for layer in self._updated:
-                layer.register_forward_pre_hook(partial(_take_in, moments), with_kwargs=True)
+        device = next(iter(self._updated)).running_mean.device
+        with leaving_no_trace(self._model, device), FittedStatistics(self._updated) as fitted:
             for call in self._calls:
                 for module in call.module.modules():
                     module.training = module in call.in_training
                 for layer in self._layers:
                     layer.training = False
                 repeat_call(call, device)
-            statistics = [live for x in moments for live in (x.running_mean, x.running_var)]
-            estimates = [(live, live.clone()) for live in statistics]
+            estimates = [(live, live.clone()) for live in fitted.statistics()]
         if not all(values.isfinite().all() for _, values in estimates):
             raise FloatingPointError("the statistics are not finite")
         return estimates
@@ -190,20 +193,3 @@ def _layers_in(module: nn.Module) -> list[Any]:
 def _is_updating(layer: Any) -> bool:
     """Whether a layer's statistics follow the training. A frozen one keeps those that it has."""
     return bool(layer.training and layer.track_running_stats and layer.momentum != 0)
-
-
-def _take_in(
-    moments: dict[Any, Tensor], layer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> None:
-    """Adds a layer's input to its count, sum and sum of squares, and sets its statistics."""
-    inputs = (*args, *kwargs.values())[0]
-    if not inputs.numel():
-        return
-    others = [0, *range(2, inputs.ndim)]
-    batch = torch.var_mean(inputs.float(), others, correction=0)
-    variance, mean = (values.cpu().double() for values in batch)
-    sums = torch.stack([torch.ones_like(mean), mean, variance + mean.square()]) * inputs.numel()
-    moments[layer] = sums + moments.get(layer, 0)
-    _, mean, square = moments[layer] / moments[layer][0]
-    layer.running_mean.copy_(mean)
-    layer.running_var.copy_((square - mean.square()).clamp(min=0))

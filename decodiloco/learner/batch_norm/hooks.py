@@ -20,7 +20,7 @@ class ModelHooks:
     """At most one hook before and one after the forward pass of each module; they run first."""
 
     def __init__(self) -> None:
-        self.is_paused = False  # during an evaluation
+        self.is_paused = False  # while the script evaluates, or its calls are repeated
         self._modules: set[nn.Module] = set()
 
     def before_forward(self, module: nn.Module, function: Callable[..., Any]) -> None:
@@ -45,15 +45,19 @@ class ModelHooks:
             _take_out(module._forward_hooks)
 
     def _hook_for(self, module: nn.Module, function: Callable[..., Any]) -> Callable[..., Any]:
-        """It leaves compiled code alone, and DataParallel's replicas, which share the tables."""
+        """It leaves traced code alone, and DataParallel's replicas, which share the tables."""
 
         def hook(called: nn.Module, *arguments: Any) -> Any:
-            if torch.compiler.is_compiling() or self.is_paused or called is not module:
+            if _is_traced() or self.is_paused or called is not module:
                 return None
             return function(module, *arguments)
 
         self._modules.add(module)
         return hook
+
+
+def _is_traced() -> bool:
+    return bool(torch.compiler.is_compiling() or torch.jit.is_tracing())
 
 
 def _put_first(table: Any, hook: Callable[..., Any]) -> None:

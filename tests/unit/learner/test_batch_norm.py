@@ -3,6 +3,7 @@
 import copy
 import warnings
 from collections import UserDict
+from itertools import cycle
 
 import pytest
 import torch
@@ -75,7 +76,10 @@ def test_the_calls_of_one_step_keep_their_own_statistics():
     layer = nn.BatchNorm1d(3)
     pooled = PooledNorms(layer, ModelHooks(), lambda: 1 / 4)
 
-    for _ in range(8):
+    for step in range(8):
+        if step == 6:
+            with torch.no_grad():
+                layer(torch.randn(64, 3))
         real, fake = layer(torch.randn(64, 3) + 100), layer(torch.randn(64, 3) - 100)
         pooled.end_step()
 
@@ -97,6 +101,27 @@ def test_activation_checkpointing_changes_no_gradient(use_reentrant):
         gradients.append(layer.weight.grad)
 
     assert gradients[0].equal(gradients[1])
+
+
+@pytest.mark.parametrize("use_reentrant", [False, True])
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_each_call_is_recomputed_as_it_ran_also_after_an_extra_one(use_reentrant, has_gradients):
+    layer, outputs = nn.BatchNorm1d(3), []
+    pooled = PooledNorms(layer, ModelHooks(), lambda: 1 / 4)
+
+    def block(rows):
+        outputs.append(layer(rows))
+        return outputs[-1].exp()
+
+    for step, pair in enumerate(torch.randn(3, 2, 8, 3, requires_grad=True)):
+        if step == 1:
+            with torch.set_grad_enabled(has_gradients):
+                layer(torch.randn(8, 3) + 5)
+        sum(checkpoint(block, x, use_reentrant=use_reentrant).sum() for x in pair).backward()
+        pooled.end_step()
+
+    first, second, second_again, first_again = outputs[-4:]
+    assert first.equal(first_again) and second.equal(second_again)
 
 
 def test_an_overflow_spoils_only_its_own_step():
@@ -201,6 +226,68 @@ def test_the_parts_of_a_model_that_is_never_called_are_repeated():
 
     for part in model.values():
         torch.testing.assert_close(part[1].running_mean, part[0](rows).mean(0), atol=0.1, rtol=0)
+
+
+def test_parts_that_train_in_turns_are_both_estimated():
+    model = nn.ModuleList([net(), net()])
+    turns = cycle(model)
+    estimator, _ = trained(model, lambda x: next(turns)(x))
+
+    assert len(estimator.estimate()) == 8
+
+
+class ChannelsLast(nn.BatchNorm1d):
+    def forward(self, x):
+        return super().forward(x.mT).mT
+
+
+def test_a_layer_that_transposes_its_input_gets_the_statistics_of_its_channels():
+    model, offsets = nn.Sequential(ChannelsLast(3)), torch.arange(3.0)
+    estimator, rows = trained(model, lambda x: model((x + offsets).view(32, 1, 3)))
+
+    estimator.estimate()
+
+    torch.testing.assert_close(model[0].running_mean, rows.mean(0) + offsets)
+
+
+def test_a_layer_with_its_own_arithmetic_warns():
+    class Centering(nn.BatchNorm1d):
+        def forward(self, x):
+            return x - self.running_mean
+
+    estimator, _ = trained(nn.Sequential(Centering(3)))
+
+    with pytest.warns(RuntimeWarning, match="Centering does not call"):
+        assert estimator.estimate() == []
+
+
+def test_one_call_that_cannot_be_kept_does_not_end_the_estimates():
+    model = net()
+    estimator, rows = trained(model, steps=1)
+    model(rows + torch.zeros(3, requires_grad=True))  # as for a saliency map
+    for _ in range(CALLS_MIN):
+        model(rows)
+
+    assert len(estimator.estimate()) == 4
+
+
+def test_layers_may_lose_their_statistics_on_the_way():
+    model = net()
+    estimator, rows = trained(model)
+    torch.func.replace_all_batch_norm_modules_(model)
+    model(rows)
+    estimator.after_step()
+
+    assert estimator.estimate() == []
+
+
+def test_a_scripted_part_keeps_its_mode():
+    model = nn.Sequential(torch.jit.script(nn.Dropout()), norm())
+    estimator, _ = trained(model)
+    model.eval()
+
+    assert estimator.estimate()
+    assert not model[0].training
 
 
 def test_a_few_calls_do_not_replace_the_learners_statistics():
@@ -340,3 +427,12 @@ def test_a_copy_of_the_model_has_only_the_scripts_own_hooks():
 
     assert [*other[1]._forward_hooks.values()] == [print]
     assert not other._forward_pre_hooks
+
+
+def test_a_trace_in_training_mode_has_no_pool():
+    layer, batches = norm(), torch.randn(3, 8, 3)
+    in_steps(PooledNorms(layer, ModelHooks(), lambda: 1 / 4), layer, batches)
+
+    traced = torch.jit.trace(layer, batches[0])
+
+    assert traced(batches[1]).equal(copy.deepcopy(layer)(batches[1]))
