@@ -51,7 +51,7 @@ ISOTROPIC_WARMUP = OuterStep(
 
 
 def _warmed_fraction(steps: int, start: float, end: float) -> float:
-    """The first factor of k. The end comes first, so that `warmup_end = 0` makes it 1."""
+    """The first factor of k. The end comes first, so that this factor is 1 if `warmup_end = 0`."""
     if steps >= end:
         return 1.0
     if steps <= start:
