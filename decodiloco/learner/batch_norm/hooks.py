@@ -57,7 +57,10 @@ class ModelHooks:
 
 
 def _is_traced() -> bool:
-    return bool(torch.compiler.is_compiling() or torch.jit.is_tracing())
+    if torch.compiler.is_compiling():
+        return True
+    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+    return bool(is_tracing)
 
 
 def _put_first(table: Any, hook: Callable[..., Any]) -> None:
