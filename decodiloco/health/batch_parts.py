@@ -32,12 +32,7 @@ def part_text(part: BatchPart) -> str:
     if part.rows < part.script_rows:
         sizes.append(f"{part.rows} of {part.script_rows} rows")
     batch = " with ".join(sizes) or "the whole batch"
-    if part.lr_factor != 1:
-        batch += f" at {part.lr_factor:g} times the learning rate"
-    if part.momentum_power != 1:
-        batch += ", with less momentum"
-    if part.decay_factor != 1:
-        batch += " and weight decay"
+    batch += _optimizer_changes(part)
     if 0.85 < part.steps < 1.25:
         return f"{batch}, and all of the script's steps{_norm_cost(part)}"
     if part.steps > 1:
@@ -46,6 +41,18 @@ def part_text(part: BatchPart) -> str:
     if not part.divides_steps:
         return text + _norm_cost(part)
     return f"{text}. Fewer steps can raise the loss by several percent. {_ADVICE[part.limit]}"
+
+
+def _optimizer_changes(part: BatchPart) -> str:
+    """How the optimizer follows the part, and the setting that prevents it."""
+    text = ""
+    if part.lr_factor != 1:
+        text += f" at {part.lr_factor:g} times the learning rate"
+    if part.momentum_power != 1:
+        text += ", with less momentum"
+    if part.decay_factor != 1:
+        text += " and weight decay"
+    return f"{text} (scale_optimizer=false turns that off)" if text else ""
 
 
 def _norm_cost(part: BatchPart) -> str:

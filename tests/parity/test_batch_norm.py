@@ -63,7 +63,7 @@ def test_each_validation_has_the_statistics_of_its_weights_unless_that_is_turned
     assert [error < 0.1 for error in errors + other_errors] == [adapts] * 4
     assert model[1].running_mean.equal(other[1].running_mean)
     assert not (model._forward_pre_hooks or model[1]._forward_hooks)
-    assert capsys.readouterr().err.count("calls of the model are repeated") == 2 * adapts
+    assert capsys.readouterr().err.count("passes of the model are repeated") == 2 * adapts
     text = part_text(run.events_of(DeltaOffered)[-1].work.part)
     assert ("pooled over recent steps in 1 BatchNorm layer" in text) == adapts
     assert ("can raise the loss" in text) != adapts

@@ -111,6 +111,18 @@ def test_the_first_line_says_what_a_small_part_costs_with_batch_norm(learners, c
     assert part_text(part).partition(". ")[2].split()[:2] == cost.split()
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "learners", "is_changed"),
+    [("SGD", 2, True), ("Adam", 2, True), ("AdamW", 4, True), ("AdamW", 1, False), ("", 4, False)],
+)
+def test_the_first_line_names_the_setting_if_the_optimizer_changes(optimizer, learners, is_changed):
+    script = ScriptBatch(1, 64)._replace(optimizer=optimizer, has_warmup=True)
+
+    text = part_text(BatchDivision(script, 1 / learners, learners).part)
+
+    assert ("scale_optimizer=false" in text) == is_changed
+
+
 def test_a_fraction_of_a_batch_is_taken_in_turns():
     division = BatchDivision(ScriptBatch(3), 1 / 2, 2)
 

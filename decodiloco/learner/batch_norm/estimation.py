@@ -34,7 +34,7 @@ CALLS_MAX = 64
 BYTES_MAX = 2**30  # of host memory; fewer calls are kept if they have more
 
 NOTE = (
-    "decodiloco note: recent training calls of the model are repeated, with its hooks, to estimate "
+    "decodiloco note: recent forward passes of the model are repeated, with its hooks, to estimate "
     "BatchNorm's statistics for the merged weights; adapt_batch_norm=false turns that off"
 )
 UNSEEN = "no call of it is seen; call the very model that you pass to `join`, not its `forward`"
