@@ -59,8 +59,7 @@ class ModelHooks:
 def _is_traced() -> bool:
     if torch.compiler.is_compiling():
         return True
-    # It is public, but torch exports it implicitly and without types.
-    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+    is_tracing = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]  # implicit export, untyped
     return bool(is_tracing)
 
 
