@@ -25,12 +25,12 @@ from decodiloco.learner.step_hook import Loss, SkippedSteps
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import open_run
 from decodiloco.session.alone import AloneMember, is_alone
+from decodiloco.session.data.length import ScriptLength
+from decodiloco.session.data.loader_workers import shield_workers
 from decodiloco.session.join import join
-from decodiloco.session.length import ScriptLength
-from decodiloco.session.loader_workers import shield_workers
+from decodiloco.session.optimizer.schedules import FollowedSchedule, followable
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_script
-from decodiloco.session.schedules import FollowedSchedule, followable
 from decodiloco.session.session import Session
 
 # The first and the last minor version, as in pyproject.toml and constraints.txt.

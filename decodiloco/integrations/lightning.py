@@ -38,9 +38,9 @@ from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.process.launch import Launch
 from decodiloco.session.alone import LateLoader
-from decodiloco.session.data_order import DataSource, ResumableBatches
-from decodiloco.session.length import ScriptLength, measure_data, tokens_in
-from decodiloco.session.parts import ScriptBatch
+from decodiloco.session.data.data_order import DataSource, ResumableBatches
+from decodiloco.session.data.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.machine.parts import ScriptBatch
 from decodiloco.session.session import Session
 from streams.errors import UsageError
 

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 
 from decodiloco.errors import warn
-from decodiloco.session.data_order import foreign_cursor
-from decodiloco.session.schedules import is_replayable, load_rates, rates_of, step_count
+from decodiloco.session.data.data_order import foreign_cursor
+from decodiloco.session.optimizer.schedules import is_replayable, load_rates, rates_of, step_count
 from streams.codec import pack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX

@@ -9,7 +9,7 @@ from blake3 import blake3
 from decodiloco.errors import warn
 from decodiloco.fragments.part import local_tensor
 from decodiloco.integrations.progress import StatePart
-from decodiloco.session.outside import mark_kept
+from decodiloco.session.check.outside import mark_kept
 from decodiloco.session.policy import reseed
 from decodiloco.session.session import Session
 

@@ -22,9 +22,9 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import SessionView, StepReport
 from decodiloco.process.launch import Launch
-from decodiloco.session.handed_loader import LoaderProxy
-from decodiloco.session.length import ScriptLength
-from decodiloco.session.loop import NO_BATCH_TAKEN
+from decodiloco.session.data.length import ScriptLength
+from decodiloco.session.loops.handed_loader import LoaderProxy
+from decodiloco.session.loops.loop import NO_BATCH_TAKEN
 from streams.errors import UsageError
 
 

@@ -26,10 +26,10 @@ from decodiloco.errors import warn
 from decodiloco.learner.membership import Ending
 from decodiloco.process.signals import STOP_SIGNALS, watching_signals
 from decodiloco.session.hang_watch import Activity
-from decodiloco.session.loop import SharedLoop
+from decodiloco.session.loops.loop import SharedLoop
 from decodiloco.session.policy import SharedLength
-from decodiloco.session.shown_weights import ShownWeights
-from decodiloco.session.siblings import AFTER_EVALUATION
+from decodiloco.session.weights.shown_weights import ShownWeights
+from decodiloco.session.weights.siblings import AFTER_EVALUATION
 from streams.errors import UsageError
 
 T = TypeVar("T")

@@ -23,11 +23,11 @@ from decodiloco.learner.membership import Member
 from decodiloco.learner.tensors.user_model import (
     UserModel,
 )
-from decodiloco.session.length import (
+from decodiloco.session.data.length import (
     ScriptLength,
 )
-from decodiloco.session.optimizer_factors import OptimizerKind
-from decodiloco.session.parts import ScriptBatch
+from decodiloco.session.machine.optimizer_factors import OptimizerKind
+from decodiloco.session.machine.parts import ScriptBatch
 
 ADAMS = torch.optim.Adam, torch.optim.AdamW  # `betas` mean other things in some optimizers
 NORM_ROWS_MIN = 8  # BatchNorm's statistics of fewer are mostly noise

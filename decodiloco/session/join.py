@@ -40,22 +40,27 @@ from decodiloco.learner.tensors.user_model import (
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
 from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
-from decodiloco.session.data_order import DataSource, loader_of
-from decodiloco.session.epoch_loop import EpochLoop
-from decodiloco.session.length import (
+from decodiloco.session.data.data_order import DataSource, loader_of
+from decodiloco.session.data.length import (
     ScriptLength,
     measure_data,
     size_data,
     tokens_in,
 )
-from decodiloco.session.loader_workers import shield_workers
-from decodiloco.session.loop_schedules import Interval, LoopSchedules
-from decodiloco.session.parts import ScriptBatch
+from decodiloco.session.data.loader_workers import shield_workers
+from decodiloco.session.loops.epoch_loop import EpochLoop
+from decodiloco.session.loops.loop_schedules import Interval, LoopSchedules
+from decodiloco.session.loops.step_loop import StepLoop
+from decodiloco.session.machine.parts import ScriptBatch
+from decodiloco.session.optimizer.schedules import (
+    FollowedSchedule,
+    PlateauState,
+    followable,
+    step_count,
+)
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_member, join_script, meet_ranks
-from decodiloco.session.schedules import FollowedSchedule, PlateauState, followable, step_count
 from decodiloco.session.session import Session
-from decodiloco.session.step_loop import StepLoop
 from streams.errors import UsageError
 
 

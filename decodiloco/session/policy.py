@@ -34,18 +34,23 @@ from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST
-from decodiloco.session.clock import StepClock
-from decodiloco.session.data_order import DataShard, DataSource, ResumableBatches, ShardedBatches
+from decodiloco.session.data.data_order import (
+    DataShard,
+    DataSource,
+    ResumableBatches,
+    ShardedBatches,
+)
+from decodiloco.session.data.length import SAME_LENGTH_FRACTION, ScriptLength
+from decodiloco.session.data.loader_passes import LoaderPasses
+from decodiloco.session.data.stripes import Stripe, StripedBatches, StripeSource
 from decodiloco.session.hang_watch import HangWatch
-from decodiloco.session.length import SAME_LENGTH_FRACTION, ScriptLength
-from decodiloco.session.loader_passes import LoaderPasses
-from decodiloco.session.optimizer_factors import OptimizerFactors
-from decodiloco.session.parts import BatchDivision, ScriptBatch
-from decodiloco.session.scaling import ScaledSteps
-from decodiloco.session.schedules import MISSED_CALLS_MAX, FollowedSchedule
+from decodiloco.session.machine.clock import StepClock
+from decodiloco.session.machine.optimizer_factors import OptimizerFactors
+from decodiloco.session.machine.parts import BatchDivision, ScriptBatch
+from decodiloco.session.optimizer.scaling import ScaledSteps
+from decodiloco.session.optimizer.schedules import MISSED_CALLS_MAX, FollowedSchedule
 from decodiloco.session.stages import ScriptStages
 from decodiloco.session.step_times import SizeProbe, TimedStep
-from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
 from decodiloco.session.work_report import WorkReport
 from streams.errors import UsageError
 from streams.event_parts import ScriptWork

@@ -36,14 +36,14 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import ensure_run, open_run
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
+from decodiloco.session.check.identity import ScriptIdentity, check_first_training, check_model
+from decodiloco.session.check.outside import mark_kept
+from decodiloco.session.check.run_comparison import compare_reference, compare_with_run
+from decodiloco.session.data.length import ScriptLength
 from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.fitting import allowed_batch, fitted_run, with_resumed_epochs
 from decodiloco.session.hang_watch import HangWatch
-from decodiloco.session.identity import ScriptIdentity, check_first_training, check_model
-from decodiloco.session.length import ScriptLength
-from decodiloco.session.outside import mark_kept
 from decodiloco.session.policy import SharedLength
-from decodiloco.session.run_comparison import compare_reference, compare_with_run
 from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
 from streams.subjects import check_name

@@ -30,20 +30,20 @@ from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.launch import Launch
 from decodiloco.session import arguments, at_exit
 from decodiloco.session.alone import AloneLoop, AloneMember
-from decodiloco.session.averages import AverageHorizon
-from decodiloco.session.data_order import DataSource, ResumableBatches
+from decodiloco.session.data.data_order import DataSource, ResumableBatches
+from decodiloco.session.data.loader_passes import has_ranks
 from decodiloco.session.ending import ScriptEnd, State, is_failure
-from decodiloco.session.epoch_loop import EpochLoop
-from decodiloco.session.loader_passes import has_ranks
-from decodiloco.session.loop import SharedLoop
-from decodiloco.session.lost_best import LostBestWatch
+from decodiloco.session.loops.epoch_loop import EpochLoop
+from decodiloco.session.loops.loop import SharedLoop
+from decodiloco.session.loops.step_loop import StepLoop
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.session_clock import SessionClock
-from decodiloco.session.shown_weights import ShownWeights, evaluation_mode
-from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES
-from decodiloco.session.step_loop import StepLoop
 from decodiloco.session.stepping import StepReporter
-from decodiloco.session.validation_results import ValidationResults
+from decodiloco.session.weights.averages import AverageHorizon
+from decodiloco.session.weights.lost_best import LostBestWatch
+from decodiloco.session.weights.shown_weights import ShownWeights, evaluation_mode
+from decodiloco.session.weights.siblings import AFTER_EVALUATION, LAST_LINES
+from decodiloco.session.weights.validation_results import ValidationResults
 from streams.codec import unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX

@@ -20,7 +20,7 @@ from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Member
 from decodiloco.process.launch import Launch
 from decodiloco.process.signals import STOP_SIGNALS, WATCHED_SIGNALS, watching_signals
-from decodiloco.session.loader_workers import excuse_workers_after
+from decodiloco.session.data.loader_workers import excuse_workers_after
 from decodiloco.session.stop_signals import StopSignals
 from streams.errors import RunForked, UsageError
 

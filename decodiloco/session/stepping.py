@@ -18,10 +18,10 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.signals import watching_signals
 from decodiloco.session.alone import AloneMember
+from decodiloco.session.check.outside import OutsideWatch
 from decodiloco.session.check.trial import Trial
-from decodiloco.session.outside import OutsideWatch
 from decodiloco.session.policy import OwnLength, SharedLength
-from decodiloco.session.validation_results import ValidationResults
+from decodiloco.session.weights.validation_results import ValidationResults
 
 
 class StepReporter:

@@ -12,7 +12,7 @@ from typing import Any
 
 from decodiloco.errors import warn
 from decodiloco.learner.inner_rate import InnerRate
-from decodiloco.session.length import ScriptLength
+from decodiloco.session.data.length import ScriptLength
 from decodiloco.session.step_times import PROPORTIONAL_SPEEDUP, SizeProbe, StepTimes, TimedStep
 from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork
 

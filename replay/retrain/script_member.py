@@ -20,7 +20,7 @@ from decodiloco.learner.journal import HOLD_CALL, STEP_CALL, decode_journal, nex
 from decodiloco.learner.machine.state import LeaveReason, OthersTokens
 from decodiloco.learner.membership import Ending, HeardProgress, SessionView, StepReport
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session.loader_passes import has_ranks
+from decodiloco.session.data.loader_passes import has_ranks
 from replay.retrain.script_job import JobFolder
 from replay.retrain.script_learner import ScriptLearner
 from streams.errors import UsageError

@@ -13,13 +13,13 @@ from decodiloco.config import RunConfig
 from decodiloco.health.batch_parts import part_text
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.protocol.shares import stripe_of
-from decodiloco.session.clock import StepClock
+from decodiloco.session.data.length import ScriptLength, measure_data
+from decodiloco.session.data.stripes import Stripe, StripedBatches, StripeSource
 from decodiloco.session.fitting import allowed_batch
-from decodiloco.session.length import ScriptLength, measure_data
-from decodiloco.session.parts import BatchDivision, ScriptBatch
-from decodiloco.session.scaling import ScaledSteps
+from decodiloco.session.machine.clock import StepClock
+from decodiloco.session.machine.parts import BatchDivision, ScriptBatch
+from decodiloco.session.optimizer.scaling import ScaledSteps
 from decodiloco.session.step_times import StepTimes, TimedStep
-from decodiloco.session.stripes import Stripe, StripedBatches, StripeSource
 from decodiloco.session.work_report import WorkReport
 
 

@@ -22,9 +22,9 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.merge import kernel_loading
 from decodiloco.open_run import append_opening
 from decodiloco.process.launch import Launch
-from decodiloco.session.lost_best import LostBestWatch
-from decodiloco.session.outside import OutsideWatch
+from decodiloco.session.check.outside import OutsideWatch
 from decodiloco.session.run_entry import join_script
+from decodiloco.session.weights.lost_best import LostBestWatch
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.formats import codec_loading
 from decodiloco.syncer.service import run_syncer

@@ -21,9 +21,9 @@ from decodiloco.health.script_differences import data_difference
 from decodiloco.learner.checkpoint.registered import RegisteredState
 from decodiloco.learner.tensors.masters import RegisteredCopies
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session.averages import AverageHorizon
-from decodiloco.session.data_fingerprint import data_fingerprint
-from decodiloco.session.handed_loader import EpochBatches
+from decodiloco.session.data.data_fingerprint import data_fingerprint
+from decodiloco.session.loops.handed_loader import EpochBatches
+from decodiloco.session.weights.averages import AverageHorizon
 from streams.events import EvaluationReported
 from tests.parity.virtual import VirtualRun
 from tests.scripts.generated.comparison import warnings_of

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 import decodiloco
 from decodiloco.learner.checkpoint.registered import RegisteredState
-from decodiloco.session import released
+from decodiloco.session.loops import released
 from streams.errors import UsageError
 from streams.events import EvaluationReported, FragmentMerged, LearnerLeft, RunClosed
 from tests.parity.virtual import VirtualRun

@@ -13,7 +13,7 @@ from decodiloco.config.resolving import with_defaults
 from decodiloco.launch.command import named_files, up_advice
 from decodiloco.operate.fork import fork_settings
 from decodiloco.process.launch import Launch
-from decodiloco.session.identity import ScriptIdentity, check_first_training
+from decodiloco.session.check.identity import ScriptIdentity, check_first_training
 from streams.errors import UsageError
 from tests.support.syncer_driver import SyncerDriver
 

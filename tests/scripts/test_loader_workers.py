@@ -8,7 +8,7 @@ import pytest
 SCRIPT = """
 import shutil, socket, torch
 from multiprocessing import resource_sharer, util
-from decodiloco.session.loader_workers import shield_workers
+from decodiloco.session.data.loader_workers import shield_workers
 
 def with_address(row):
     return resource_sharer.DupFd(2)._id[0], torch.zeros(1)

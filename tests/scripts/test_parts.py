@@ -15,11 +15,11 @@ import decodiloco
 from decodiloco.launch.earlier_run import script_tables
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import share_gpus
-from decodiloco.session.clock import StepClock
-from decodiloco.session.data_order import DataShard, ShardedBatches, sharded_order
-from decodiloco.session.length import measure_data, tokens_in
-from decodiloco.session.released import RoundNumbers
-from decodiloco.session.schedules import FollowedSchedule
+from decodiloco.session.data.data_order import DataShard, ShardedBatches, sharded_order
+from decodiloco.session.data.length import measure_data, tokens_in
+from decodiloco.session.loops.released import RoundNumbers
+from decodiloco.session.machine.clock import StepClock
+from decodiloco.session.optimizer.schedules import FollowedSchedule
 from streams.errors import UsageError
 from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
 

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from decodiloco.learner.checkpoint.optimizers import GroupCounters
-from decodiloco.session.optimizer_factors import OptimizerFactors
-from decodiloco.session.scaling import ScaledSteps
-from decodiloco.session.schedules import FollowedSchedule
+from decodiloco.session.machine.optimizer_factors import OptimizerFactors
+from decodiloco.session.optimizer.scaling import ScaledSteps
+from decodiloco.session.optimizer.schedules import FollowedSchedule
 
 
 class OwnSGD(torch.optim.SGD):

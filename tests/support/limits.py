@@ -28,7 +28,7 @@ from decodiloco.operate.keys import KeyRequest, make_keys
 from decodiloco.protocol import delta_checks
 from decodiloco.protocol.admission import LEARNERS_MAX, SENDERS_MAX, Admitted, InvalidMessage
 from decodiloco.protocol.invalid_messages import INVALID_MESSAGES_SECONDS, SUBJECTS_MAX
-from decodiloco.session.data_order import STATE_BYTES_MAX
+from decodiloco.session.data.data_order import STATE_BYTES_MAX
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import KEY_BYTES_MAX, SMALL_BYTES_MAX, checked_key, read_small
 from decodiloco.store.formats.header import (

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from decodiloco.integrations.data import ResumableBatches
 from decodiloco.integrations.progress import Schedule, TrainerProgress
-from decodiloco.session.length import tokens_in
+from decodiloco.session.data.length import tokens_in
 from streams.codec import pack, unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX

@@ -17,7 +17,7 @@ from decodiloco.integrations.progress import (
     TrainerProgress,
     unpack_state,
 )
-from decodiloco.session.data_order import STATE_BYTES_MAX
+from decodiloco.session.data.data_order import STATE_BYTES_MAX
 from streams.codec import pack, unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from decodiloco.session.outside import KEPT, OutsideWatch
+from decodiloco.session.check.outside import KEPT, OutsideWatch
 
 
 class HeapWatch(OutsideWatch):

@@ -23,7 +23,7 @@ from decodiloco.learner.checkpoint.inner_state import fingerprint
 from decodiloco.learner.checkpoint.registered import BEST_NAME, address
 from decodiloco.learner.tensors.masters import sample_of
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session.outside import STEPS_FACTOR
+from decodiloco.session.check.outside import STEPS_FACTOR
 from decodiloco.session.work_report import FIRST_STEPS
 
 LOOKED_STEPS = frozenset(STEPS_FACTOR**power for power in range(9))

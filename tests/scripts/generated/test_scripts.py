@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from decodiloco.learner.checkpoint.registered import RegisteredState
-from decodiloco.session.averages import AverageHorizon
-from decodiloco.session.handed_loader import EpochBatches, LoaderProxy
-from decodiloco.session.loader_passes import LoaderPasses
-from decodiloco.session.schedules import FollowedSchedule
-from decodiloco.session.shown_weights import ShownWeights
+from decodiloco.session.data.loader_passes import LoaderPasses
+from decodiloco.session.loops.handed_loader import EpochBatches, LoaderProxy
+from decodiloco.session.optimizer.schedules import FollowedSchedule
+from decodiloco.session.weights.averages import AverageHorizon
+from decodiloco.session.weights.shown_weights import ShownWeights
 from tests.scripts.generated.comparison import compare
 from tests.scripts.generated.parts import MISTAKES, Recipe
 from tests.support.cases import sampled

@@ -11,7 +11,7 @@ from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.learner.checkpoint.inner_state import SMALL_ELEMENTS, InnerState, ModelState
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.session.check.heap import HeapWatch
-from decodiloco.session.outside import STEPS_FACTOR, mark_kept
+from decodiloco.session.check.outside import STEPS_FACTOR, mark_kept
 from decodiloco.store.backends.memory import MemoryStore
 
 

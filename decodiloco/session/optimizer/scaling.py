@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from decodiloco.session.optimizer_factors import OptimizerFactors, for_sparse_adam
+from decodiloco.session.machine.optimizer_factors import OptimizerFactors, for_sparse_adam
 
 Group = dict[str, Any]
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]

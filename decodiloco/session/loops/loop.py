@@ -20,7 +20,7 @@ import torch
 
 from decodiloco.errors import warn
 from decodiloco.learner.step_hook import with_hooks
-from decodiloco.session.loop_schedules import LoopSchedules
+from decodiloco.session.loops.loop_schedules import LoopSchedules
 from decodiloco.session.policy import SharedLength
 from streams.errors import UsageError
 

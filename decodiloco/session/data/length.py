@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from decodiloco.session.data_fingerprint import data_fingerprint
-from decodiloco.session.data_order import DataSource, loader_of
-from decodiloco.session.loader_passes import LoaderPasses, is_mosaic
-from decodiloco.session.parts import ScriptBatch
+from decodiloco.session.data.data_fingerprint import data_fingerprint
+from decodiloco.session.data.data_order import DataSource, loader_of
+from decodiloco.session.data.loader_passes import LoaderPasses, is_mosaic
+from decodiloco.session.machine.parts import ScriptBatch
 from streams.errors import UsageError
 from streams.event_parts import DataFingerprint
 

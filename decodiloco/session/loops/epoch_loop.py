@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from decodiloco.errors import warn
-from decodiloco.session.data_order import DataSource, ResumableBatches
-from decodiloco.session.handed_loader import EpochBatches
-from decodiloco.session.loop import SharedLoop
+from decodiloco.session.data.data_order import DataSource, ResumableBatches
+from decodiloco.session.loops.handed_loader import EpochBatches
+from decodiloco.session.loops.loop import SharedLoop
 from streams.codec import pack
 from streams.errors import UsageError
 

@@ -13,8 +13,13 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
-from decodiloco.session.data_order import DataCursor, DataSource, ResumableBatches, is_in_stripe
-from decodiloco.session.length import ENDLESS_BATCHES, ScriptLength
+from decodiloco.session.data.data_order import (
+    DataCursor,
+    DataSource,
+    ResumableBatches,
+    is_in_stripe,
+)
+from decodiloco.session.data.length import ENDLESS_BATCHES, ScriptLength
 from streams.errors import UsageError
 
 

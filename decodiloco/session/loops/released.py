@@ -19,7 +19,7 @@ from traceback import walk_stack
 from types import CodeType
 
 from decodiloco.errors import warn
-from decodiloco.session.clock import StepClock
+from decodiloco.session.machine.clock import StepClock
 
 SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
 ROUND_STEPS = 50  # a multiple of it, and the number before that, are *round* and never skipped

@@ -25,7 +25,7 @@ from decodiloco.learner.checkpoint.registered import Pairs
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
+from decodiloco.session.weights.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
 
 # A stale step takes its gradient at the merged weights. So many are tolerated, plus this fraction.
 STALE_STEPS_MIN = 16

@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import Subset
 
 from decodiloco.learner.checkpoint.registered import leaves
-from decodiloco.session.data_order import DataSource
-from decodiloco.session.loader_passes import LoaderPasses, has_ranks, seeded_generators
+from decodiloco.session.data.data_order import DataSource
+from decodiloco.session.data.loader_passes import LoaderPasses, has_ranks, seeded_generators
 from streams.event_parts import DataFingerprint
 
 SAMPLES = 32  # read from evenly spaced places of the dataset

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from decodiloco.errors import warn
 from decodiloco.learner.data_start import first_window
-from decodiloco.session.loader_passes import LoaderPasses, has_ranks, is_mosaic
+from decodiloco.session.data.loader_passes import LoaderPasses, has_ranks, is_mosaic
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from weakref import WeakSet
 
 from decodiloco.errors import warn
-from decodiloco.session import released
+from decodiloco.session.loops import released
 
 
 class EpochSource(Protocol):

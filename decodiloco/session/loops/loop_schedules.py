@@ -13,8 +13,8 @@ from typing import Literal
 
 from decodiloco.errors import warn
 from decodiloco.learner.inner_rate import InnerRate
+from decodiloco.session.optimizer.schedules import FollowedSchedule
 from decodiloco.session.policy import OBSERVED_STEPS, SharedLength
-from decodiloco.session.schedules import FollowedSchedule
 
 Interval = Literal["step", "epoch"]
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from decodiloco.session.loop import SharedLoop
-from decodiloco.session.parts import ScriptBatch
-from decodiloco.session.released import RoundNumbers
+from decodiloco.session.loops.loop import SharedLoop
+from decodiloco.session.loops.released import RoundNumbers
+from decodiloco.session.machine.parts import ScriptBatch
 from streams.errors import UsageError
 
 

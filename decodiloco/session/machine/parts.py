@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from decodiloco.session.optimizer_factors import (
+from decodiloco.session.machine.optimizer_factors import (
     OptimizerFactors,
     OptimizerKind,
     factors_without_warmup,

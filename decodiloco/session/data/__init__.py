@@ -1,0 +1,1 @@
+"""How long a script's data is, and which of its samples a learner reads."""

@@ -1,0 +1,1 @@
+"""Which weights the model holds when a script evaluates or saves, and what is recorded."""
