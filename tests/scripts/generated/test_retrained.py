@@ -26,8 +26,8 @@ from tests.support.cases import sampled
 pytestmark = pytest.mark.long
 
 
-def retrained(run, recipe, learners=()):
-    """The result of each incarnation. None may differ."""
+def retrained(run, script, learners=()):
+    """The result of each incarnation. None may differ. `script` takes the learner's id."""
     with tempfile.TemporaryDirectory() as name, warnings.catch_warnings(action="ignore"):
         folder, store = JobFolder(Path(name)), open_store(f"file://{name}/store")
         for key in run.blobs.keys("script/"):
@@ -35,7 +35,6 @@ def retrained(run, recipe, learners=()):
         folder.write_tape(run.records)
         history = read_history(run.records, read_opening(store, run.records[0].event))
         scope = RetrainScope(learners).on_tape("script", run.records)
-        files = Outcome()  # a script may resume from what it has saved
         for job in plan_jobs(history, scope, store, "script", None):
             incarnation = history.incarnations[job.incarnation]
             folder.write_job(job)
@@ -45,11 +44,16 @@ def retrained(run, recipe, learners=()):
                 for key, value in script_variables(incarnation, folder).items():
                     patch.setenv(key, value)
                 with suppress(SystemExit):
-                    Script(recipe, files, incarnation.learner, lambda _: None).run()
+                    script(incarnation.learner)
                 at_exit._run()  # as its process would
             outcome = folder.read_outcome()
             assert (outcome.first_difference, outcome.is_complete) == (None, True)
             yield outcome.row
+
+
+def script_of(recipe):
+    files = Outcome()  # a script may resume from what it has saved
+    return lambda learner: Script(recipe, files, learner, lambda _: None).run()
 
 
 def journal_growth(records):
@@ -69,7 +73,7 @@ def assert_reproduced(recipe, **settings):
     run_shared(recipe, run)
     handler = signal.getsignal(signal.SIGINT)
 
-    rows = [*retrained(run, recipe)]
+    rows = [*retrained(run, script_of(recipe))]
 
     assert sum(row.deltas.identical for row in rows) == len(run.events_of(DeltaOffered)) > 0
     assert 0 < journal_growth(run.records) <= 0.1
@@ -101,7 +105,7 @@ def test_a_deleted_checkpoint_of_another_learner_is_recomputed():
     for key in run.blobs.keys("script/checkpoint/"):
         run.blobs.delete(key)
 
-    lender, late = retrained(run, recipe, ["b"])
+    lender, late = retrained(run, script_of(recipe), ["b"])
 
     assert run.events_of(LearnerJoined)[1].moments.source == "borrowed"
     assert (lender.learner, late.learner) == ("a", "b") and lender.steps <= 40
