@@ -33,10 +33,10 @@ from decodiloco.integrations.lightning_counters import (
     set_steps,
     write_counters,
 )
+from decodiloco.integrations.lightning_loggers import silence_sibling_loggers
 from decodiloco.integrations.progress import Schedule, StatePart, TrainerCounters, TrainerProgress
 from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
-from decodiloco.process.launch import Launch
 from decodiloco.session.alone import LateLoader
 from decodiloco.session.data.data_order import DataSource, ResumableBatches
 from decodiloco.session.data.length import ScriptLength, measure_data, tokens_in
@@ -54,6 +54,8 @@ class _EitherCallback:
         if not any(map(sys.modules.get, PACKAGES)):
             import_module(PACKAGES[0] if find_spec("lightning") else PACKAGES[1])
         _derive_from_callbacks()
+        for package in filter(sys.modules.get, PACKAGES):
+            silence_sibling_loggers(package, _shares_length)
         return super().__new__(cls)
 
 
@@ -108,8 +110,6 @@ class LightningLearner(_EitherCallback):
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         self._trainer = trainer
-        if self._driver.is_shared and Launch.read().role == "sibling":
-            _silence_loggers(trainer)
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
         driver, callbacks = self._driver, _import(trainer, "callbacks")
@@ -503,21 +503,16 @@ def _derive_from_callbacks() -> None:
 _derive_from_callbacks()  # LightningCLI checks the class before it makes an instance
 
 
+def _shares_length(trainer: Any) -> bool:
+    """Whether the trainer is a learner of the launcher's run."""
+    learners = [each for each in trainer.callbacks if isinstance(each, LightningLearner)]
+    return any(each._driver.is_shared for each in learners)
+
+
 def _import(trainer: Any, module: str) -> Any:
     """From the trainer's own package."""
     package = next(name for name in PACKAGES if comes_from(trainer, name))
     return import_module(f"{package}.{module}")
-
-
-def _silence_loggers(trainer: Any) -> None:
-    """Only the main learner reports. The loggers stay, since they name the checkpoints' folder."""
-    for logger in trainer.loggers:
-        for method in ("log_metrics", "log_hyperparams", "log_graph"):
-            setattr(logger, method, _ignore)
-
-
-def _ignore(*args: Any, **kwargs: Any) -> None:
-    pass
 
 
 def _automatic_schedulers(trainer: Any) -> Sequence[Any]:
