@@ -135,6 +135,9 @@ class RuleSet:
     """In a window of idle deltas, each may be as long as the shortest other. Otherwise one learner
     that was merged alone with tiny deltas can make a fragment leave out all later windows."""
 
+    names_results: bool = _since(7)
+    """A script's validation loss has its name, and its other results are recorded too."""
+
     counts_merged_steps: bool = _since(7)
     """The state counts the inner steps that each fragment has merged, for the outer step."""
 

@@ -404,6 +404,7 @@ def _sender(event: type[events.EventBase]) -> str:
         return "learner (message)"
     who = {
         "EvaluationReported": "evaluator, learner",
+        "MetricReported": "learner",
         "BuffersStored": "learner",
         "HardshipInjected": "injector",
     }

@@ -26,6 +26,8 @@ Integer = Annotated[
 Duration = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Finite = Annotated[float, Field(allow_inf_nan=False)]
 Reason = Annotated[str, StringConstraints(min_length=1, max_length=200)]
+METRIC_NAME_LENGTH_MAX = 64
+MetricName = Annotated[str, StringConstraints(max_length=METRIC_NAME_LENGTH_MAX)]
 Remark = Annotated[str, StringConstraints(max_length=200)]
 Cursor = Annotated[bytes, Field(max_length=CURSOR_BYTES_MAX)]
 JournalPiece = Annotated[bytes, Field(max_length=JOURNAL_BYTES_MAX)]

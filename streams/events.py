@@ -24,6 +24,7 @@ from streams.event_parts import (
     JournalPiece,
     LeftOut,
     LineRates,
+    MetricName,
     Moments,
     Name,
     Reason,
@@ -362,7 +363,8 @@ class SettingsChanged(EventBase):
 class EvaluationReported(EventBase):
     """The validation loss of the merged model at these versions.
 
-    An evaluator reports nats per token, and a learner what its script has computed.
+    An evaluator reports nats per token, and a learner what its script has computed; a score is
+    negated. From rules 7 on, it has the `name` that the script has given it, if any.
     """
 
     kind = "evaluation_reported"
@@ -374,6 +376,23 @@ class EvaluationReported(EventBase):
     tokens: Count
     loss: Finite
     dataset_digest: Digest
+    name: MetricName = ""
+
+
+class MetricReported(EventBase):
+    """A further result of a script's evaluation of this merge, with its own sign.
+
+    It has no say in which model is the best. Never written under rules 1 to 6.
+    """
+
+    kind = "metric_reported"
+    speaker: Name
+    life: Count
+    said: Count
+    step: Count
+    tokens: Count
+    name: MetricName
+    value: Finite
 
 
 class BuffersStored(EventBase):
@@ -502,6 +521,7 @@ RunEvent = (
     | QuorumChanged
     | SettingsChanged
     | EvaluationReported
+    | MetricReported
     | BuffersStored
     | CheckpointStored
     | SnapshotStored
@@ -522,6 +542,7 @@ LearnerMessage = (
     | CheckpointStored
     | CheckpointWritten
     | EvaluationReported
+    | MetricReported
     | BuffersStored
     | HardshipInjected
     | RetentionAsked

@@ -32,6 +32,7 @@ from decodiloco.session.optimizer.schedules import FollowedSchedule, followable
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_script
 from decodiloco.session.session import Session
+from decodiloco.session.weights.validation_results import Criterion
 
 # The first and the last minor version, as in pyproject.toml and constraints.txt.
 TESTED_VERSIONS = {
@@ -87,6 +88,7 @@ class TrainerDriver:
         self.policy: SharedLength | None = None  # if it divides the batch, and keeps the steps
         self._shared: SharedLength | None = None  # also if it does not
         self._config, self._learner = config, learner
+        self._score = ""  # the metric that is recorded in place of a loss
         self._new_epoch: int | None = None  # until its first batch
         if self.phase is not Phase.ALONE:
             shield_workers()  # a trainer may start its loaders before it joins
@@ -145,8 +147,12 @@ class TrainerDriver:
         measure: Callable[[], ScriptLength],
         has_checkpoint: bool,
         defaults: Mapping[str, Any] | None = None,
+        score: str = "",
     ) -> Session:
-        """`measure` and `defaults` serve a shared length; see `join_script`."""
+        """`measure` and `defaults` serve a shared length; see `join_script`.
+
+        `score` names the greater-is-better metric by which the trainer picks its best model.
+        """
 
         def sums() -> list[float]:
             tensors = trained.module.parameters() if has_checkpoint else ()
@@ -154,8 +160,13 @@ class TrainerDriver:
 
         before = sums()
         if self._config is None:
+            if score:
+                defaults = {**(defaults or {}), "evaluates_reward": True}
             policy = join_script(None, self._learner, trained, measure(), defaults=defaults)
-            session = Session(trained, policy)
+            # A run that has begun with losses goes on with them.
+            self._score = score if policy.member.opened.evaluates_reward else ""
+            criterion = Criterion(self._score, True) if self._score else None
+            session = Session(trained, policy, criterion=criterion)
             policy.schedules = self.schedules.values()
             self._shared = policy
             keeps_numbers = policy.length.steps and policy.length.batch.is_divisible
@@ -257,13 +268,17 @@ class TrainerDriver:
         return self.session.merged_weights() if self.is_shared else nullcontext()
 
     def report_loss(self, metrics: Mapping[str, Any], usual: str) -> None:
-        """In `merged_weights`: the metric `usual`, or else the shortest name with `loss` in it."""
-        names = [name for name in metrics if "loss" in name.lower()]
-        if self.is_shared and names:
-            with self.session.merged_weights() as report:
-                report(float(metrics[usual if usual in names else min(names, key=len)]))
-        elif self.is_shared:
-            warn(f"the run gets no validation loss: the evaluation has no metric like {usual}")
+        """In `merged_weights`: the score, the metric `usual`, or the shortest named as a loss."""
+        if not self.is_shared:
+            return
+        name = self._score or usual
+        losses = [] if self._score else [each for each in metrics if "loss" in each.lower()]
+        key = name if name in metrics else min(losses, key=len, default=None)
+        if key is None:
+            warn(f"the run gets no validation loss: the evaluation has no metric like {name}")
+            return
+        with self.session.merged_weights() as report:
+            report(float(metrics[key]), name)
 
     def _move(self, call: str) -> None:
         assert self.phase in TRANSITIONS[call], f"`{call}` came in phase {self.phase.name}"

@@ -129,7 +129,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         schedule = self._schedule or self._watch_scheduler(0)  # a subclass may create it elsewhere
         driver.prepare(trainer, TrainerProgress(schedule, parts, self.not_resumed))
         measure = partial(self._measure, loader)
-        self.session = driver.join(trained, measure, bool(self._files.resumed), self._defaults)
+        is_resumed = bool(self._files.resumed)
+        self.session = driver.join(trained, measure, is_resumed, self._defaults, self._score())
         if trainer.accelerator.scaler is not None:
             driver.watch([optimizer.optimizer])
         if driver.policy:  # no hook runs before the gradient is clipped
@@ -329,10 +330,17 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             yield
             self._report_loss()
 
+    def _score(self) -> str:
+        """The greater-is-better metric that decides the best model; empty if a loss does."""
+        args = self._trainer.args
+        if self._defaults and self._defaults["evaluates_reward"]:
+            return "eval_reward"  # the loss of a policy gradient is noise around zero
+        if not (args.metric_for_best_model and args.greater_is_better):
+            return ""
+        return f"eval_{args.metric_for_best_model.removeprefix('eval_')}"
+
     def _report_loss(self) -> None:
         metrics, self._metrics = ChainMap(*self._metrics or ()), None
-        if "eval_reward" in metrics:  # the loss of a policy gradient is noise around zero
-            metrics = ChainMap({"eval_loss": -metrics["eval_reward"]})
         if metrics:
             self._driver.report_loss(metrics, "eval_loss")
 

@@ -23,6 +23,7 @@ from decodiloco.connect.backends import Backends
 from decodiloco.learner.disk import open_disk
 from decodiloco.learner.machine.state import LeaveReason
 from decodiloco.learner.membership import Ending, Member, Membership, SessionView, StepReport
+from decodiloco.learner.merged_model import Result
 from decodiloco.learner.ranks.sharding import gather_untrained, send_untrained
 from decodiloco.learner.ranks.tensors import PeerTensors, RootTensors
 from decodiloco.learner.ranks.wire import Channel, Wire, restart_warning
@@ -98,11 +99,11 @@ class RootMember:
         with self._with_peers("evaluate"):
             self._membership.hide_merged()
 
-    def report_loss(self, loss: float) -> None:
-        self._membership.report_loss(loss)
+    def report_result(self, result: Result) -> None:
+        self._membership.report_result(result)
 
-    def conclude(self, loss: float | None) -> None:
-        self._membership.conclude(loss)
+    def conclude(self) -> None:
+        self._membership.conclude()
         self.view = self._membership.view
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
@@ -213,10 +214,11 @@ class PeerMember:
     def hide_merged(self) -> None:
         self._call("evaluate", None)
 
-    def conclude(self, loss: float | None) -> None:
-        """Does nothing: only rank 0 reports losses, and stays in the run for the final one."""
+    def conclude(self) -> None:
+        """Does nothing: only rank 0 stays in the run to report on the final model."""
 
-    report_loss = conclude
+    def report_result(self, result: Result) -> None:
+        """Does nothing: only rank 0 reports."""
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
         """Takes part in rank 0's leave and its checkpoint. A failure is only logged."""

@@ -36,7 +36,7 @@ from decodiloco.learner.leaving import leave_run
 from decodiloco.learner.machine import holds
 from decodiloco.learner.machine.local_events import CaptureTimed, TrainingEnded
 from decodiloco.learner.machine.state import LearnerState, LeaveReason, OthersTokens
-from decodiloco.learner.merged_model import MergedView
+from decodiloco.learner.merged_model import MergedView, Result
 from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.waiting import Hold, Idle
@@ -140,13 +140,13 @@ class Member(Protocol):
 
     def show_merged(self) -> None: ...
 
-    def report_loss(self, loss: float) -> None:
-        """Reports the validation loss of the merge that is shown. This is not a collective."""
+    def report_result(self, result: Result) -> None:
+        """Reports a result of the shown merge, or of the final model. This is not a collective."""
 
     def hide_merged(self) -> None: ...
 
-    def conclude(self, loss: float | None) -> None:
-        """Reports the final loss and leaves.
+    def conclude(self) -> None:
+        """Leaves, if the learner has stayed to evaluate the final model.
 
         Call it after the session's end, without the other ranks.
         """
@@ -326,8 +326,11 @@ class Membership:
         self._check_run()
         self._merged.show()
 
-    def report_loss(self, loss: float) -> None:
-        self._merged.report(loss)
+    def report_result(self, result: Result) -> None:
+        if self._unsent_digest:
+            self._merged.report_final(result)
+        elif not self._ended:
+            self._merged.report(result)
 
     def hide_merged(self) -> None:
         """Gives the model its own weights back. The evaluation does not count as step time."""
@@ -335,13 +338,13 @@ class Membership:
         self._update_progress()
         self._stepped_seconds = self._runtime.host.monotonic()
 
-    def conclude(self, loss: float | None) -> None:
-        """Reports the final loss and leaves, if the learner has stayed for an evaluation."""
+    def conclude(self) -> None:
+        """Leaves, if the learner has stayed for an evaluation."""
         digest = self._unsent_digest
         self._unsent_digest = b""
         if not digest:
             return
-        self._merged.report_final(loss)
+        self._merged.warn_if_final_is_unevaluated()
         self._merged.flush(REPORT_SECONDS_MAX)
         if not self._runtime.orphaned_reason:  # else the syncer has given up waiting
             self._core.request_leave("finished", digest)

@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from blake3 import blake3
 
@@ -29,7 +29,7 @@ from decodiloco.store.formats.codecs import LOSSLESS
 from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_buffers
 from streams.errors import Failure, PermissionDenied, TransientError
-from streams.events import BuffersStored, EvaluationReported, RunClosing
+from streams.events import BuffersStored, EvaluationReported, MetricReported, RunClosing
 
 T = TypeVar("T")
 
@@ -39,6 +39,14 @@ DOWNLOAD_SECONDS_MIN = 5.0  # for the merge of a frequent evaluation; then: it u
 OWN_EVALUATIONS_TOLERATED = 3  # fewer come about at the start, or around the end of an epoch
 # A script's validation data is unknown here, so all scripts record this digest on the tape.
 SCRIPT_DATASET = blake3(b"the held-out data of a script").digest()
+
+
+class Result(NamedTuple):
+    """One number from a script's evaluation. The one that `decides` the best model is a loss."""
+
+    name: str  # empty if the script has given it none
+    value: float
+    decides: bool
 
 
 class MergedView:
@@ -58,6 +66,8 @@ class MergedView:
         # The time limit of one message or transfer.
         self._seconds_max = REPORT_SECONDS_MAX + elements // SLOW_ELEMENTS_PER_SECOND
         self._reported_step = -1  # the last merge whose loss was reported
+        self._named_steps: dict[str, int] = {}  # the same for each other result, by name
+        self._statistics_step = -1  # the last merge whose running statistics were sent
         # The learner's step, and the newest merge, at its last evaluation or its join.
         self._evaluated_step = self._core.state.learner_step
         self._evaluated_merge = self._core.state.clock.step
@@ -136,15 +146,20 @@ class MergedView:
 
     def ask_to_close(self) -> None:
         """Makes the run's next merges its last."""
-        message = RunClosing(**self._next_message_id(), reason="asked")
-        send = partial(self._runtime.inbox.send, message)
-        self._sending = self._runtime.submit(self._call_or_warn("closing the run", send))
+        self._send("closing the run", RunClosing(**self._next_message_id(), reason="asked"))
 
-    def report(self, loss: float) -> None:
-        """Reports the validation loss of the merge that is shown, once for each merge."""
-        if self._shown is not None and self._shown[0].step > self._reported_step:
-            self._send_statistics(self._shown[0].step)
-            self._send_loss(*self._shown, loss)
+    def report(self, result: Result) -> None:
+        """Reports a result of the merge that is shown, with its running statistics."""
+        if self._shown is None:
+            return
+        clock, versions = self._shown
+        if clock.step > self._statistics_step:
+            self._statistics_step = clock.step
+            self._send_statistics(clock.step)
+        if not result.decides:
+            self._send_metric(clock, result)
+        elif clock.step > self._reported_step:
+            self._send_loss(clock, versions, result)
 
     def hide(self) -> None:
         """Gives the model its own parameters back."""
@@ -157,13 +172,21 @@ class MergedView:
                 self._core.apply_after_pause()
                 self._runtime.notify()
 
-    def report_final(self, loss: float | None) -> None:
-        """Reports the final model's loss; without one, warns if an older merge was evaluated."""
+    def report_final(self, result: Result) -> None:
+        """Reports a result of the final model."""
         closed = self._core.state.closed
         assert closed is not None
-        if loss is not None:
-            self._send_loss(RunClock(closed.step, closed.tokens), closed.versions, loss)
-        elif 0 <= self._reported_step < closed.step and not self.has_stopped_early:
+        clock = RunClock(closed.step, closed.tokens)
+        if result.decides:
+            self._send_loss(clock, closed.versions, result)
+        else:
+            self._send_metric(clock, result)
+
+    def warn_if_final_is_unevaluated(self) -> None:
+        """Warns if the script's last evaluation was of an older merge."""
+        closed = self._core.state.closed
+        assert closed is not None
+        if 0 <= self._reported_step < closed.step and not self.has_stopped_early:
             self._runtime.log.warning(
                 f"the script last evaluated merge {self._reported_step}, not the final model of "
                 f"merge {closed.step}; evaluate, and save, once more after the loop"
@@ -216,9 +239,10 @@ class MergedView:
         if self._sending is not None:
             self._runtime.host.wait(self._sending, seconds)
 
-    def _send_loss(self, clock: RunClock, versions: tuple[int, ...], loss: float) -> None:
+    def _send_loss(self, clock: RunClock, versions: tuple[int, ...], result: Result) -> None:
         """Sends a merge's validation loss in the background, or logs why it is not recorded."""
         self._reported_step = clock.step
+        loss = result.value
         what = f"the validation loss of merge {clock.step}"
         if self._core.run.model.files:
             self._runtime.log.info(f"{what} is not recorded: the run has its own validation data")
@@ -232,9 +256,33 @@ class MergedView:
                 tokens=clock.tokens,
                 loss=loss,
                 dataset_digest=SCRIPT_DATASET,
+                name=result.name if rules_of(self._core.state.rules).names_results else "",
             )
-            send = partial(self._runtime.inbox.send, message)
-            self._sending = self._runtime.submit(self._call_or_warn(f"reporting {what}", send))
+            self._send(f"reporting {what}", message)
+
+    def _send_metric(self, clock: RunClock, result: Result) -> None:
+        """Sends a result that does not decide, once for each merge, if the run records such."""
+        is_new = clock.step > self._named_steps.get(result.name, -1)
+        if not (is_new and rules_of(self._core.state.rules).names_results):
+            return
+        self._named_steps[result.name] = clock.step
+        what = f"`{result.name}` of merge {clock.step}"
+        if not math.isfinite(result.value):
+            self._runtime.log.warning(f"{what} is {result.value}, and is not recorded")
+            return
+        message = MetricReported(
+            **self._next_message_id(),
+            step=clock.step,
+            tokens=clock.tokens,
+            name=result.name,
+            value=result.value,
+        )
+        self._send(f"reporting {what}", message)
+
+    def _send(self, what: str, message: EvaluationReported | MetricReported | RunClosing) -> None:
+        """Sends a message in the background. `what` is for the warning if that fails."""
+        send = partial(self._runtime.inbox.send, message)
+        self._sending = self._runtime.submit(self._call_or_warn(what, send))
 
     def _send_statistics(self, step: int) -> bool:
         """Uploads the running statistics in the background; returns whether there are any."""

@@ -22,6 +22,7 @@ HELD_POLL_SECONDS = 0.02  # for the planned return of a learner that is down; th
 GPU_MARK = "gpu:"
 ARGUMENTS_MARK = "arguments:"
 PID_MARK = "pid:"
+WEIGHTS_MARK = "weights:"
 # Has a script print its stack, even while a call holds the GIL. Other programs ignore it.
 STACK_SIGNAL = signal.SIGURG
 
@@ -37,6 +38,7 @@ Stage = Literal[
     "stopped",
     "kept",
     "replaced",
+    "restored",
     "left",
     "repeated",
     "checked",
@@ -47,10 +49,11 @@ Stage = Literal[
 """`steady` is after H steps or all that the run needs, `finished` with the final model, `refused`
 for a usage error, and `debugged` when the user has quit a debugger. `stopped` is for a script that
 exits before its last step without an exception or a signal: only its exit code tells whether it
-meant to. At its exit, a script has `kept` the final weights, or has `replaced` them. `repeated`
-is for a further process of the command that was refused as a second training. `checked` ends the
-trial of `up --check`. From `watched` to `unwatched`, a script looks for its own hangs, and touches
-the stage file. It has `hung` if it was ended for one."""
+meant to. At its exit, a script has `kept` the final weights, or has `replaced` them; it has also
+`restored` them if it may have evaluated the new ones before, as its best. `repeated` is for a
+further process of the command that was refused as a second training. `checked` ends the trial of
+`up --check`. From `watched` to `unwatched`, a script looks for its own hangs, and touches the stage
+file. It has `hung` if it was ended for one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +106,10 @@ class Launch:
     def mark_pid(self) -> None:
         """Tells the launcher which processes of its command have joined."""
         self._append(f"{PID_MARK}{os.getpid()}")
+
+    def mark_weights(self, digest: str) -> None:
+        """Tells the launcher what this rank has replaced the final weights with."""
+        self._append(WEIGHTS_MARK + digest)
 
     def touch(self) -> None:
         """Shows the launcher that this process still runs Python code."""

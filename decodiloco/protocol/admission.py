@@ -37,6 +37,7 @@ from streams.events import (
     LearnerJoined,
     LearnerLeft,
     LearnerMessage,
+    MetricReported,
     RetentionAsked,
     RunClosing,
     SettingsChanged,
@@ -203,6 +204,13 @@ def _admit_non_learner_message(
         return InvalidMessage(subject, "a run that closes keeps what it has")
     if isinstance(message, EvaluationReported) and not _could_have_existed(state, message):
         return InvalidMessage(subject, "evaluates versions that never stood")
+    is_named = isinstance(message, MetricReported) or (
+        isinstance(message, EvaluationReported) and message.name
+    )
+    if is_named and not rules_of(state.rules).names_results:
+        return InvalidMessage(subject, f"a message that rules {state.rules} do not have")
+    if isinstance(message, MetricReported) and message.step > state.step:
+        return InvalidMessage(subject, "a result of a merge that has not happened")
     if isinstance(message, BuffersStored):
         if not rules_of(state.rules).keeps_buffers:
             return InvalidMessage(subject, f"a message that rules {state.rules} do not have")

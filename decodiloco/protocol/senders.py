@@ -17,6 +17,7 @@ from streams.events import (
     BuffersStored,
     EvaluationReported,
     HardshipInjected,
+    MetricReported,
     RetentionAsked,
     RunClosing,
     SettingsChanged,
@@ -25,6 +26,7 @@ from streams.value import replace
 
 NonLearnerMessage = (
     EvaluationReported
+    | MetricReported
     | BuffersStored
     | HardshipInjected
     | RetentionAsked

@@ -84,7 +84,7 @@ class AloneMember:
     def _ignore(self, *_: object) -> None:
         """Does nothing: there is no run to wait for or report to, and no other merged weights."""
 
-    hold = end_training = show_merged = report_loss = hide_merged = conclude = fail = _ignore
+    hold = end_training = show_merged = report_result = hide_merged = conclude = fail = _ignore
 
 
 class AloneLoop:

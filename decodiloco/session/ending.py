@@ -109,7 +109,7 @@ class ScriptEnd:
                     self._weights.set_aside()
             elif self.state is State.FINISHED:
                 with suppress(RuntimeError):
-                    self._weights.restore_averages()
+                    self._weights.restore_statistics()
             raise
         if self._is_over or not self._is_interrupted:  # it may have cut its epochs short
             self._wait("last step")

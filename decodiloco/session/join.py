@@ -61,6 +61,7 @@ from decodiloco.session.optimizer.schedules import (
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_member, join_script, meet_ranks
 from decodiloco.session.session import Session
+from decodiloco.session.weights.validation_results import Criterion, check_name
 from streams.errors import UsageError
 
 
@@ -86,6 +87,7 @@ def join(
     scheduler_interval: Interval | None = None,
     accumulation_steps: int = 1,
     averages: Collection[str] | None = None,
+    monitor: str | None = None,
 ) -> Session:
     """Joins a run as a learner, and overwrites the model with the run's newest weights.
 
@@ -105,7 +107,9 @@ def join(
     - `split_batches`: lets the learners split the rows of each batch and keep the number of steps.
     - `state`: a dict of what else must survive a restart, such as an EMA or the best loss so far.
     - `averages`: the keys of `state` that follow the weights, such as an EMA; by default by shape.
-    - `greater_is_better`: set it if your evaluation returns a score, such as an accuracy.
+    - `monitor`: the name of the result that decides the best model. By default it is the one
+      without a name, or `val_loss`, `eval_loss`, `val` or `loss`.
+    - `greater_is_better`: set it if that result is a score, such as an accuracy.
     - `config`: a run's TOML file, an invitation, or the result of `load_config`.
     - `learner`: this learner's id; by default the launcher's, the invitation's or `here.id`. A
       later join with the same id ends this session.
@@ -123,8 +127,11 @@ def join(
     _check_length(data, scheduler or split_batches, **numbers)
     stepping = _Stepping(scheduler, scheduler_interval, accumulation_steps)
     trained = _user_model(model, optimizer, masters or {}, on_adopt, state, averages)
+    if monitor is not None:
+        check_name("decodiloco.join: monitor", monitor)
+    criterion = Criterion(monitor, greater_is_better)
     if config is not None and not (epochs or steps):
-        return _own_session(as_config(config), learner, trained, places, group, greater_is_better)
+        return _own_session(as_config(config), learner, trained, places, group, criterion)
     length = _stated_length(steps, tokens_per_step, split_batches)
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
@@ -133,7 +140,7 @@ def join(
         length = _length_over(measure_data(data, count_tokens, split_batches), epochs, steps)
     enter = partial(join_script, config, learner, trained, stepping.of(length), places, group)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
-    return _shared_session(trained, enter, data, count, stepping, greater_is_better)
+    return _shared_session(trained, enter, data, count, stepping, criterion)
 
 
 @dataclass(frozen=True)
@@ -186,7 +193,7 @@ def _own_session(
     trained: UserModel,
     places: Backends | None,
     group: dist.ProcessGroup | None,
-    is_score: bool,
+    criterion: Criterion,
 ) -> Session:
     """Joins an existing run for a loop that keeps its own length, schedule and data."""
     if Launch.read().member:
@@ -195,7 +202,7 @@ def _own_session(
     learner, ranks = meet_ranks(config, learner, trained, places, group)
     member = join_member(config, learner, trained, places, ranks)
     host = REAL_HOST if places is None else places.host
-    return Session(trained, OwnLength(member), None, host, is_score)
+    return Session(trained, OwnLength(member), None, host, criterion)
 
 
 def _shared_session(
@@ -204,7 +211,7 @@ def _shared_session(
     data: DataSource | None,
     count_tokens: Callable[[Any], int],
     stepping: _Stepping,
-    is_score: bool,
+    criterion: Criterion,
 ) -> Session:
     """Joins by calling `enter`, for a script whose length the learners divide; builds its loop."""
     scheduler = stepping.scheduler
@@ -215,18 +222,19 @@ def _shared_session(
     followed = followable(given)
     passed = None if scheduler is None else [*map(FollowedSchedule, followed)]
     counts = [*map(step_count, followed)]
+    is_score = criterion.greater_is_better
     policy = enter(defaults={"script.schedules": counts, "evaluates_reward": is_score})
     if not policy.length.batches:  # a launched loop that counts its own tokens, until the run's end
-        return Session(trained, policy, greater_is_better=is_score)
+        return Session(trained, policy, criterion=criterion)
     if policy.member.view.is_restart and not policy.stages.launch.member:
         _warn_of_restart(trained)
     schedules = LoopSchedules(policy, passed, stepping.interval)
     if data is None:
         policy.report.draws_batches = True
         numbers = StepLoop(policy, count_tokens, schedules)
-        return Session(trained, policy, numbers, greater_is_better=is_score)
+        return Session(trained, policy, numbers, criterion=criterion)
     loop = EpochLoop(policy, count_tokens, schedules)
-    session = Session(trained, policy, loop, greater_is_better=is_score)
+    session = Session(trained, policy, loop, criterion=criterion)
     loop.open(data, session.cursor)  # only now, so that the session leaves if this is refused
     return session
 

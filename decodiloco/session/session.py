@@ -32,7 +32,7 @@ from decodiloco.session import arguments, at_exit
 from decodiloco.session.alone import AloneLoop, AloneMember
 from decodiloco.session.data.data_order import DataSource, ResumableBatches
 from decodiloco.session.data.loader_passes import has_ranks
-from decodiloco.session.ending import ScriptEnd, State, is_failure
+from decodiloco.session.ending import ScriptEnd, is_failure
 from decodiloco.session.loops.epoch_loop import EpochLoop
 from decodiloco.session.loops.loop import SharedLoop
 from decodiloco.session.loops.step_loop import StepLoop
@@ -40,10 +40,15 @@ from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.session_clock import SessionClock
 from decodiloco.session.stepping import StepReporter
 from decodiloco.session.weights.averages import AverageHorizon
-from decodiloco.session.weights.lost_best import LostBestWatch
-from decodiloco.session.weights.shown_weights import ShownWeights, evaluation_mode
+from decodiloco.session.weights.evaluations import Evaluations, Report
+from decodiloco.session.weights.shown_weights import ShownWeights
 from decodiloco.session.weights.siblings import AFTER_EVALUATION, LAST_LINES
-from decodiloco.session.weights.validation_results import ValidationResults
+from decodiloco.session.weights.validation_results import (
+    Call,
+    Criterion,
+    ValidationResults,
+    check_name,
+)
 from streams.codec import unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
@@ -69,34 +74,29 @@ class Session:
         policy: OwnLength,
         loop: EpochLoop | StepLoop | AloneLoop | None = None,
         host: Host = REAL_HOST,
-        greater_is_better: bool = False,
+        criterion: Criterion | None = None,
     ) -> None:
         self.length = policy.length
-        self._model = trained.module
         self._policy = policy
         self._shared = policy if isinstance(policy, SharedLength) else None  # if divided
-        self._host = host
         self._member = policy.member
         self._loop = loop  # hands out batches or steps; None if the caller draws its own
         self._is_alone = isinstance(self._member, AloneMember)
-        self._results = ValidationResults(greater_is_better, policy.progress)
-        self._reporter = StepReporter(trained, policy, host, self._results)
+        results = ValidationResults(criterion or Criterion(), policy.progress)
+        self._reporter = StepReporter(trained, policy, host, results)
         self._weights = ShownWeights(trained, self._member)
         self._averages = AverageHorizon(trained)  # corrects an EMA for the steps of other learners
-        stage_file = self._weights.turns.stage_file
-        # Warns if a restart has forgotten the best loss, so that a worse model may be saved.
-        self._best = LostBestWatch(trained.state, stage_file, self._member.view.is_restart)
         self._hook: StepHook | None = None  # after `attach`
-        self._report: Callable[[float], None] | None = None  # records a loss; set while evaluating
         self._end: ScriptEnd | None = None  # only with `_shared`
         shared_loop = loop if isinstance(loop, SharedLoop) else None
         if shared_loop is not None:
             shared_loop.on_resume = self.resume_training
-            shared_loop.is_evaluating = lambda: self._report is not None
+            shared_loop.is_evaluating = lambda: self._evaluations.is_running
         # A script with a shared length may evaluate after its loop, and needs no `with`.
         if self._shared is not None:
             self._stay_for_final_evaluation()
             self._end = ScriptEnd(self._shared, self._weights, shared_loop)
+        self._evaluations = Evaluations(trained, policy, self._weights, results, loop, self._end)
         if self.finished:
             self._on_finished()
 
@@ -109,8 +109,8 @@ class Session:
         if not has_ranks():  # a script may ask on one of them only
             self._finish_if_due()
         turns = self._weights.turns
-        turns.is_guarded = True  # only the main learner saves, so none needs a turn for that
-        self._best.may_save = turns.is_main
+        turns.note_guarded()
+        self._evaluations.best.may_save = turns.is_main
         return turns.is_main
 
     @property
@@ -229,7 +229,7 @@ class Session:
         model. After a `break`, `evaluate`, `merged_weights`, `is_main` and `close` call it too. It
         does nothing after a signal or `leave=`, or while an exception is handled.
         """
-        if self._report is not None:
+        if self._evaluations.is_running:
             raise UsageError("session.finish: call it after the evaluation")
         if self._end is not None:
             self._exit_if_trial()
@@ -246,7 +246,7 @@ class Session:
         arguments.check_count("batch_size", whole)
         if self._loop is None or self._loop.has_data:
             raise UsageError("session.batch_size: pass `steps` and `tokens_per_step` to join")
-        is_training = self._report is None and not self._member.view.has_ended
+        is_training = not (self._evaluations.is_running or self._member.view.has_ended)
         if is_training and isinstance(self._loop, StepLoop):
             return self._loop.batch_size(int(whole))
         return whole
@@ -280,7 +280,7 @@ class Session:
         """
         if loss is None:
             raise UsageError("session.step: pass the loss, as in session.step(loss=loss)")
-        is_training = self._report is None and not self.has_left_early
+        is_training = not (self._evaluations.is_running or self.has_left_early)
         if isinstance(self._loop, SharedLoop) and is_training and self._loop.is_extra_step():
             self._weights.hide(has_stepped=True)
             if self.finished:
@@ -297,69 +297,35 @@ class Session:
         self._step(int(tokens), loss, arguments.pack_cursor("step", cursor), leave)
 
     def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-        """Calls `function` while the model holds the merged weights, and records its loss.
+        """Calls `function` while the model holds the merged weights, and records its result.
 
-        The validation loss is its result, the first item of a tuple, or `val_loss`, `eval_loss`,
-        `val` or `loss` of a dict; under several ranks, that of rank 0. It runs in evaluation mode
-        and without gradients. Meanwhile the host holds a copy of the learner's own weights.
+        That is a number, the first item of a tuple, or each number of a dict under its key; under
+        several ranks, that of rank 0. `join` says which one decides the best model. In a run, the
+        function runs in evaluation mode and without gradients, and the host holds a copy of the
+        learner's own weights meanwhile. Alone it is just called, so let it set the mode itself.
 
         In `epochs` or `steps`, the merged weights stay until training goes on, to be saved. If no
         merge has come since the last evaluation, it measures this learner's own weights, and if the
         script has loaded weights, those. Neither result is recorded.
         """
-        if self._is_alone:
-            return function(*args, **kwargs)
-        self._finish_if_due()
-        with evaluation_mode(self._model), self.merged_weights() as report, torch.no_grad():
-            result = function(*args, **kwargs)
-            name = getattr(function, "__name__", "the evaluation")
-            value = self._results.read(result, name, self.finished)
-            if value is not None:
-                report(value)
-        return result
+        self._before_evaluation()
+        return self._evaluations.evaluate("", Call(function, args, kwargs))
+
+    def evaluate_as(self, name: str, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        """Like `evaluate`, but records the result as `name`, and those of a dict as `name/key`."""
+        check_name("session.evaluate_as", name)
+        self._before_evaluation()
+        return self._evaluations.evaluate(name, Call(function, args, kwargs))
 
     @contextmanager
-    def merged_weights(self) -> Iterator[Callable[[float], None]]:
+    def merged_weights(self) -> Iterator[Report]:
         """In this block the model holds the weights of a recent merge, to save or evaluate them.
 
-        It yields a function that records their validation loss. Only the first loss that a
-        learner has for a merge is recorded.
+        It yields `report(value, name="")`, which records a learner's first result of each name.
         """
-        if self._is_alone:
-            yield _ignore
-            return
-        if self._report is not None:  # within another such block
-            yield self._report
-            return
-        self._finish_if_due()
-        if self.has_left_early and self._shared and self._shared.stages.was_stopped:
-            warn("this learner has left the run after a signal, so the model has its own weights")
-            yield _ignore  # the script may evaluate or save in its `except KeyboardInterrupt`
-            return
-        if self.has_left_early:
-            raise UsageError("this learner has left the run, and has no merged weights")
-        # Whether the script has put weights of its own into the model.
-        is_loaded = bool(self._weights.changed()) if self.finished else self._weights.are_loaded
-        is_shown = not (self.finished or is_loaded)
-        if is_shown:
-            self._stay_for_final_evaluation()
-            self._weights.show()
-        elif self._end and self._end.state is State.TRAINING:
-            warn("the script has replaced the weights, so those are evaluated, but not recorded")
-        self._reporter.has_paused = True  # the evaluation may change `state`, such as a best loss
-        self._report = _ignore if is_loaded else self._report_loss
-        try:
-            yield self._report
-        finally:
-            self._report = None
-            if not self.length.batches:  # no stated length: it cannot tell when training goes on
-                self._weights.hide()
-            elif is_shown:
-                # The merged weights stay until training goes on, so that the script can save them.
-                self._weights.keep(bool(self._loop and self._loop.has_batch))
-                # A plain loop may save next, so it waits for its turn at the script's files.
-                if self._loop is not None:  # trainers have folders of their own
-                    self._weights.turns.take(AFTER_EVALUATION)
+        self._before_evaluation()
+        with self._evaluations.merged_weights() as report:
+            yield report
 
     def attach(self, optimizer: torch.optim.Optimizer | Iterable[torch.optim.Optimizer]) -> None:
         """Makes `optimizer.step()` do the work of `step`, and raise its errors. See `record`.
@@ -411,9 +377,9 @@ class Session:
             if not self._member.view.has_ended:
                 self._member.leave(reason, within_seconds)
             elif self._reporter.stays:
-                self._member.conclude(None)
+                self._member.conclude()
         self._weights.turns.end(AFTER_EVALUATION)
-        self._best.warn_if_replaced(self._results.sign)
+        self._evaluations.close()
         if not (self.finished and Launch.read().stage_file):  # otherwise see `_on_exit`
             at_exit.unregister(self._on_exit)
         return self._member.view.has_left
@@ -434,7 +400,7 @@ class Session:
         # Prepares the next batch or epoch: the learner gets its own weights back, and its averages
         # what the others' steps add.
         if self.finished:
-            self._weights.restore_averages()
+            self._weights.restore_statistics()
         elif self._shared and self._end:
             self._end.resume()
             self._shared.recover_rates()
@@ -490,23 +456,18 @@ class Session:
         """Raises UsageError if `step` or `record` is not allowed now, or has a bad argument."""
         if self._member.view.has_ended:
             raise UsageError("this session has ended; stop when `session.finished`, or rejoin")
-        if self._report is not None:
+        if self._evaluations.is_running:
             raise UsageError(f"session.{call}: the merged weights must not be trained")
         arguments.check_report(call, tokens, leave)
 
-    def _report_loss(self, value: float) -> None:
-        """Records the result of an evaluation of the merged or the final weights."""
-        loss = self._results.sign * float(value)
-        self._best.note(loss)
-        if not self.finished:
-            self._member.report_loss(loss)
-        elif self._reporter.stays:
-            self._member.conclude(loss)
-        else:
-            self._host.logger("learner").warning(
-                "this learner has left the run, so the loss is not recorded; a learner stays for "
-                "the final evaluation if it has evaluated before"
-            )
+    def _before_evaluation(self) -> None:
+        """Gets the final model if it is due. A learner that evaluates stays to evaluate that."""
+        if self._is_alone:
+            return
+        self._finish_if_due()
+        self._reporter.has_paused = True  # the evaluation may change `state`, such as a best loss
+        if not self._member.view.has_ended:
+            self._stay_for_final_evaluation()
 
     def _stay_for_final_evaluation(self) -> None:
         """Keeps the learner in the run after its end, until its last evaluation or its exit."""
@@ -521,7 +482,7 @@ class Session:
             self._end.finish(is_exiting=True)
         self.__exit__(None if error is None else type(error), error, None)
         if self.finished:
-            Launch.read().mark("replaced" if self._weights.changed() else "kept")
+            self._weights.tell_launcher()
         self._weights.turns.end(LAST_LINES)  # Python and torch take a while to exit
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
@@ -554,7 +515,7 @@ class Session:
 
     def _finish_if_due(self) -> None:
         """Calls `finish` if the script has made its last step or left its loop."""
-        if self._end and self._report is None and self._end.is_due:
+        if self._end and not self._evaluations.is_running and self._end.is_due:
             self.finish()
 
     def _on_finished(self) -> None:
@@ -591,7 +552,3 @@ class Session:
         if self._hook is not None:
             self._hook.remove()
             self._hook = None
-
-
-def _ignore(loss: float) -> None:
-    """Stands in for `_report_loss` where a loss is not recorded."""

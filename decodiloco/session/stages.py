@@ -24,6 +24,13 @@ from decodiloco.session.data.loader_workers import excuse_workers_after
 from decodiloco.session.stop_signals import StopSignals
 from streams.errors import RunForked, UsageError
 
+# Added to an error of a script's first evaluation that a restart would only repeat.
+EVALUATION_NOTE = (
+    "decodiloco: in a run, session.evaluate calls this function in evaluation mode and without "
+    "gradients. If it works alone, begin it with `model.train()`, or put `@torch.enable_grad()` "
+    "above its `def`"
+)
+
 
 class ScriptStages:
     """The stages and signals of one session. Its constructor marks the join."""
@@ -94,7 +101,8 @@ class ScriptStages:
 
         A restart helps neither after a usage error nor when the user has quit the debugger.
         """
-        if isinstance(error, UsageError | BdbQuit):
+        has_note = EVALUATION_NOTE in getattr(error, "__notes__", ())
+        if has_note or isinstance(error, UsageError | BdbQuit):
             self.launch.mark("debugged" if isinstance(error, BdbQuit) else "refused")
 
 

@@ -19,6 +19,7 @@ from streams.events import (
     LearnerLeft,
     LearnerLost,
     MessageRefused,
+    MetricReported,
     RunClosing,
     RunOpened,
     SyncerTookOver,
@@ -109,9 +110,13 @@ class LearnerMessagesOnce(Invariant):
                 | CheckpointWritten()
             ):
                 sender, number = (event.learner, event.incarnation), event.said
-            case EvaluationReported() | BuffersStored() | HardshipInjected() | RunClosing() if (
-                event.said
-            ):
+            case (
+                EvaluationReported()
+                | MetricReported()
+                | BuffersStored()
+                | HardshipInjected()
+                | RunClosing()
+            ) if event.said:
                 sender, number = (event.speaker, event.life), event.said
             case _:
                 return

@@ -104,10 +104,10 @@ class RetrainedMember:
             with self._reading_store():
                 self._learner.adopt(self._entry.adopted.__contains__)
 
-    def conclude(self, loss: float | None) -> None:
-        """Does nothing: the tape has the losses already."""
+    def conclude(self, *_: object) -> None:
+        """Does nothing: the tape has the results already."""
 
-    report_loss = conclude
+    report_result = conclude
 
     def leave(self, reason: LeaveReason, seconds: float) -> None:
         """A leaving learner makes its checkpoint only now, after further lines of the script."""

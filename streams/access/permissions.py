@@ -22,6 +22,7 @@ from streams.events import (
     EventBase,
     LearnerJoined,
     LearnerLeft,
+    MetricReported,
 )
 from streams.subjects import (
     check_name,
@@ -49,6 +50,7 @@ MESSAGES_OF: dict[Role, tuple[type[EventBase], ...]] = {
         CheckpointStored,
         CheckpointWritten,
         EvaluationReported,
+        MetricReported,
         BuffersStored,
     ),
     "evaluator": (EvaluationReported,),

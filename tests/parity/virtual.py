@@ -91,7 +91,7 @@ class VirtualRun:
             patch.setattr(Launch, "read", partial(self._launch, Launch.read))
             patch.setattr("decodiloco.session.at_exit._CALLS", {})
             watch = partial(self._watch_best, stack.enter_context(TemporaryDirectory()))
-            patch.setattr("decodiloco.session.session.LostBestWatch", watch)
+            patch.setattr("decodiloco.session.weights.evaluations.LostBestWatch", watch)
             stack.callback(settrace, settrace(self._switch_generators))
             stack.enter_context(torch.enable_grad())  # scripts leave `no_grad` in any order
             stack.callback(self._kill_all)

@@ -287,6 +287,12 @@ def swept(position: int = 8) -> events.StoreSwept:
     return events.StoreSwept(position=position, blobs=3, bytes=12288)
 
 
+def metric_reported(step: int = 0) -> events.MetricReported:
+    return events.MetricReported(
+        speaker="a", life=10, said=1, step=step, tokens=0, name="accuracy", value=0.75
+    )
+
+
 def buffers_stored(step: int = 0) -> events.BuffersStored:
     return events.BuffersStored(speaker="a", life=9, said=1, step=step, manifest=manifest())
 
@@ -377,6 +383,7 @@ def one_of_each() -> tuple[Event, ...]:
         swept(),
         retention(),
         buffers_stored(),
+        metric_reported(),
         given_up(),
         fault_injected(),
         lost(),

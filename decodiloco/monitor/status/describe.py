@@ -28,6 +28,7 @@ from streams.events import (
     LearnerLost,
     MergeAbandoned,
     MessageRefused,
+    MetricReported,
     QuorumChanged,
     RetentionAsked,
     RoundOpened,
@@ -64,8 +65,18 @@ class Description(NamedTuple):
         return f"learner {self.learner}: {self.text}" if self.learner else self.text
 
 
-def describe(event: Event) -> Description:
-    """The description of one event, from the event alone. `r3 f2 v5`: round, fragment, version."""
+def validation_text(loss: float, is_score: bool, digits: int = 4) -> str:
+    """A recorded validation loss, or the score that it is the negative of."""
+    return (
+        f"validation score {-loss:.{digits}f}" if is_score else f"validation loss {loss:.{digits}f}"
+    )
+
+
+def describe(event: Event, is_score: bool = False) -> Description:
+    """The description of one event. `r3 f2 v5`: round, fragment, version.
+
+    `is_score` is the run's `evaluates_reward`.
+    """
     match event:
         case LearnerJoined() | LearnerLeft() | LearnerLost():
             return _describe_membership(event)
@@ -98,7 +109,10 @@ def describe(event: Event) -> Description:
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")
         case EvaluationReported():
-            return Description(f"validation loss {event.loss:.4f} at merge {event.step}", "notice")
+            text = f"{validation_text(event.loss, is_score)} at merge {event.step}"
+            return Description(text, "notice")
+        case MetricReported():
+            return Description(f"{sanitize(event.name)} {event.value:.4f} at merge {event.step}")
         case BuffersStored():
             return Description(f"running statistics of {event.speaker} at merge {event.step}")
         case SyncerTookOver():

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
+from blake3 import blake3
 
 from decodiloco.errors import warn
 from decodiloco.fragments.part import local_tensor
@@ -25,6 +26,7 @@ from decodiloco.learner.checkpoint.registered import Pairs
 from decodiloco.learner.membership import Member
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.learner.tensors.user_model import UserModel
+from decodiloco.process.launch import Launch
 from decodiloco.session.weights.siblings import AFTER_EVALUATION, LAST_LINES, FileTurns
 
 # A stale step takes its gradient at the merged weights. So many are tolerated, plus this fraction.
@@ -42,6 +44,7 @@ class ShownWeights:
         self._member = member
         self._is_shown = False  # whether the model holds the merged weights
         self._marked: list[object] = []  # fingerprints, as the script got the weights
+        self._evaluated: set[str] = set()  # digests of the weights of all evaluations
         self._copies: Pairs = []  # live tensors and their values, if the script may train them
         self._own: Pairs = []  # the parameters and their values when the script left its loop
         # Torch's count of writes to each parameter, as the script got them.
@@ -128,6 +131,7 @@ class ShownWeights:
             return
         parameters = self._parameters()
         self._marked = [*map(fingerprint, parameters)]
+        self._evaluated.add(_digest_of(self._marked))
         self._copies = _copies_of(parameters if has_batch else [])
         self.mark(is_training=has_batch)
 
@@ -191,13 +195,29 @@ class ShownWeights:
         for live, (_, values) in zip(final, self._copies, strict=False):
             live.data.copy_(values)
 
-    def restore_averages(self) -> None:
-        """Undoes the update that a loop gives its averages after its last step.
+    def restore_statistics(self) -> None:
+        """Undoes what batches after the last step have done to the running statistics.
 
-        If the script has loaded weights since, those keep their own averages.
+        Weights that the script has loaded since keep their own. The averages stay as the script
+        has updated them: all learners do that from the same average and the same final weights.
         """
         if not self.changed():
-            self.restore_final()
+            statistics = running_statistics(self._trained.module).values()
+            for live, (_, values) in zip(statistics, self._copies, strict=False):
+                live.data.copy_(values)
+
+    def tell_launcher(self) -> None:
+        """Marks whether the script exits with the final weights, or else with which."""
+        launch = Launch.read()
+        if not self.changed():
+            launch.mark("kept")
+            return
+        launch.mark("replaced")
+        digest = _digest_of([*map(fingerprint, self._parameters())])
+        launch.mark_weights(digest)
+        # After a restart, the best weights may be those that an earlier start has evaluated.
+        if digest in self._evaluated or self._member.view.is_restart:
+            launch.mark("restored")
 
     @property
     def _are_overwritten(self) -> bool:
@@ -216,16 +236,9 @@ class ShownWeights:
         return [*map(local_tensor, self._trained.state.trained)]
 
 
-@contextmanager
-def evaluation_mode(model: torch.nn.Module) -> Iterator[None]:
-    """In this block the model is in evaluation mode. Then each module gets its own mode back."""
-    modes = {module: module.training for module in model.modules()}
-    try:
-        model.eval()
-        yield
-    finally:
-        for module, mode in modes.items():
-            module.training = mode
+def _digest_of(fingerprints: list[object]) -> str:
+    """A word that is the same in all processes with these weights."""
+    return blake3(repr(fingerprints).encode()).hexdigest(8)
 
 
 def _copies_of(tensors: list[torch.Tensor]) -> Pairs:

@@ -21,6 +21,7 @@ import torch.distributed as dist
 from decodiloco.errors import warn
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
+from decodiloco.session.weights.overwrites import OverwriteWatch
 
 LAST_LINES_SECONDS_MAX = 300.0  # for another script of this machine to end; then: a warning
 SAVE_SECONDS_MAX = 10.0  # for another script of this machine to save; then: both go on
@@ -40,19 +41,33 @@ class FileTurns:
         launch = Launch.read()
         is_first_rank = not (dist.is_available() and dist.is_initialized() and dist.get_rank())
         self.is_main = is_first_rank and launch.role != "sibling"
-        self.is_guarded = False  # the script asks for `is_main`, and so needs no turns to save
+        self._is_guarded = False  # the script asks for `is_main`, and so needs no turns to save
         path = Path(launch.stage_file).parent / "turns.lock"
         # A script in a container may not have the launcher's folder.
         has_turns = launch.stage_file and is_first_rank and os.access(path.parent, os.W_OK)
         # The launcher's, if this process takes turns.
         self.stage_file = launch.stage_file if has_turns else ""
         self._file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644) if has_turns else None
+        has_siblings = has_turns and launch.learners not in ("", "1")
+        self._overwrites = OverwriteWatch(path.parent) if has_siblings else None
         if self.is_main:
             self.take(LAST_LINES)
 
+    def note_guarded(self) -> None:
+        """Notes that only the main learner saves, so that none needs a turn for that."""
+        self._is_guarded = True
+        if self._overwrites is not None:
+            self._overwrites.stop()
+
+    def take_after_evaluation(self) -> None:
+        """Waits for the turn to save the evaluated weights, and watches what is saved in it."""
+        self.take(AFTER_EVALUATION)
+        if self._overwrites is not None:
+            self._overwrites.begin_turn()
+
     def take(self, turn: int) -> None:
         """Waits for a turn. After a time limit it goes on without it."""
-        if turn == AFTER_EVALUATION and self.is_guarded:
+        if turn == AFTER_EVALUATION and self._is_guarded:
             return
         seconds = LAST_LINES_SECONDS_MAX if turn == LAST_LINES else SAVE_SECONDS_MAX
         for look in range(int(seconds / TURN_POLL_SECONDS)):
@@ -71,6 +86,8 @@ class FileTurns:
 
     def end(self, turn: int) -> None:
         """Gives up a turn, if this process has it."""
+        if turn == AFTER_EVALUATION and self._overwrites is not None:
+            self._overwrites.end_turn()
         self._lock(fcntl.LOCK_UN, turn)
 
     def _lock(self, command: int, turn: int) -> None:

@@ -46,6 +46,7 @@ def test_a_learner_sends_its_own_messages_and_uses_its_own_consumers():
         "in.r1.far.a.checkpoint_stored",
         "in.r1.far.a.checkpoint_written",
         "in.r1.far.a.evaluation_reported",
+        "in.r1.far.a.metric_reported",
         "in.r1.far.a.buffers_stored",
         "pulse.r1.learner.a",
     )

@@ -41,6 +41,7 @@ from tests.support.builders import (
     joined,
     left,
     manifest,
+    metric_reported,
     offered,
     retention,
     settings_changed,
@@ -75,6 +76,7 @@ def messages_for(driver: SyncerDriver) -> dict[str, LearnerMessage]:
         "evaluation_reported": evaluated(
             versions=driver.state.versions, step=driver.state.step, tokens=driver.state.tokens
         ),
+        "metric_reported": metric_reported(driver.state.step),
         "buffers_stored": buffers_stored(driver.state.step),
         "hardship_injected": fault_injected(),
         "retention_asked": retention(3),
@@ -110,6 +112,7 @@ KINDS = (
     "checkpoint_written",
     "delta_offered",
     "evaluation_reported",
+    "metric_reported",
     "buffers_stored",
     "hardship_injected",
     "retention_asked",
@@ -118,8 +121,8 @@ KINDS = (
 )
 EVENT, IGNORED, UNREADABLE = "event", "ignored", "unreadable"
 REFUSED = "refused"
-OTHERS = (EVENT,) * 5  # evaluation, buffers, injected fault, retention request, change of settings
-CLOSING = (EVENT, EVENT, EVENT, UNREADABLE, UNREADABLE)  # nothing can change while closing
+OTHERS = (EVENT,) * 6  # evaluation, metric, buffers, injected fault, retention request, settings
+CLOSING = (*[EVENT] * 4, UNREADABLE, UNREADABLE)  # nothing can change while closing
 LEARNER = (EVENT, EVENT, EVENT, EVENT)  # a live learner may rejoin, leave and checkpoint
 GONE = (EVENT, IGNORED, IGNORED, IGNORED)
 ACCEPTS_OFFERS = (*LEARNER, EVENT, *OTHERS, EVENT)
