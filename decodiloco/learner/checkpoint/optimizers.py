@@ -328,7 +328,7 @@ class InnerOptimizer:
             initial = {"sum": defaults.get("initial_accumulator_value", 0)}
             initial |= dict.fromkeys(("mu_product", "mu"), 1)
             for group in self._optimizer.param_groups:
-                initial |= dict.fromkeys(("eta", "step_size"), group["lr"])
+                initial |= dict.fromkeys(("eta", "step_size"), group.get("lr", 0.0))
                 for held in group["params"]:
                     for key, value in self.state.get(held, {}).items():
                         if isinstance(value, torch.Tensor):
