@@ -66,7 +66,7 @@ def exported_model(
 
 
 def save_state(state: StateAt, path: Path, like: str | None, note: Notify) -> None:
-    """`replay state -o`: a checkpoint if the transformers model is known, else the parameters."""
+    """`replay state -o`: a checkpoint if the transformers model is known, else a state dict."""
     is_stored = bool(state.opening.run.model.files) and not state.opening.adapter
     if like is not None or (is_stored and find_spec("transformers")):
         model = exported_model(state, like, note)
@@ -74,7 +74,9 @@ def save_state(state: StateAt, path: Path, like: str | None, note: Notify) -> No
         tied = [replace(kept[to], name=name) for name, to in model.tied.items() if to in kept]
         save_weights(path, [*model.tensors, *tied], state.origin)
         return
-    state.save(path)
+    state.save(path, note)
+    if not (is_stored or state.opening.adapter):
+        _note_untrained(state, "the file", note)
     if is_stored:
         note(f"wrote the parameters only; for checkpoint names and buffers, {_INSTALL}")
     elif any(
@@ -189,23 +191,30 @@ def best_evaluation(source: TapeSource, note: Notify) -> EvaluationReported:
         note("the run was evaluated on several data sets; only losses on the last one are compared")
     if best == best_kept:
         return best
+    is_score = opening.run.evaluates_reward
+    sign, kind, extreme = (-1, "score", "highest") if is_score else (1, "loss", "lowest")
     advice = (
-        f"The best kept one is --merge {best_kept.step}, with loss {best_kept.loss:.4f}"
+        f"The best kept one is --merge {best_kept.step}, with {kind} {sign * best_kept.loss:.4f}"
         if best_kept
         else f"No evaluated state is kept; choose one with --merge ({kept.describe()})"
     )
     raise BeyondHorizon(
-        f"run {run}: merge {best.step} has the lowest validation loss, {best.loss:.4f}, but "
-        f"retention deleted its state. {advice}"
+        f"run {run}: merge {best.step} has the {extreme} validation {kind}, "
+        f"{sign * best.loss:.4f}, but retention deleted its state. {advice}"
     )
 
 
 def state_dict_of(state: StateAt, note: Notify) -> ExportedModel:
     """For a model whose class only the script has: trained tensors, and learners' statistics."""
-    untrained, name = state.opening.untrained, state.opening.model_name
-    if untrained:
+    _note_untrained(state, "the export", note)
+    tensors = [*state.lazy_parameters(), *state.lazy_statistics(note)]
+    return ExportedModel(state.opening.model_name, {}, {}, tensors)
+
+
+def _note_untrained(state: StateAt, what: str, note: Notify) -> None:
+    """Names the tensors of the script's state dict that a run does not store."""
+    if untrained := state.opening.untrained:
         note(
-            f"the export omits {len(untrained)} frozen parameters or constant buffers, such as "
+            f"{what} omits {len(untrained)} frozen parameters or constant buffers, such as "
             f"{untrained[0].name}; build the model as your script does, and load with strict=False"
         )
-    return ExportedModel(name, {}, {}, [*state.lazy_parameters(), *state.lazy_statistics(note)])

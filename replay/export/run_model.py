@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.process.progress import Notify
-from decodiloco.training.export.model import ADAPTER_CONFIG, CONFIG, ExportedModel
+from decodiloco.training.export.model import ADAPTER_CONFIG, CONFIG, ExportedModel, LazyTensor
 from decodiloco.training.export.template import CAUSAL, Template, named_template, stored_template
 from decodiloco.training.export.transformers_model import Trained, transformers_model
 from decodiloco.training.lora import base_folder
 from decodiloco.training.text.hf_source import fetch_folder
 from replay.errors import NotExportable
 from replay.state.rebuild import StateAt
+
+PEFT_PREFIX = "base_model.model."  # before the names of the base model
 
 
 def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> ExportedModel:
@@ -26,7 +28,9 @@ def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> E
     if state.opening.adapter or (
         named and ADAPTER_CONFIG in named.files and CONFIG not in named.files
     ):
-        return _adapter(state, named, trained, note, merged)
+        model = _adapter(state, named, trained, note, merged)
+        is_scripted = state.opening.run.is_scripted
+        return _with_statistics(model, state.lazy_statistics(note), note) if is_scripted else model
     if state.opening.run.is_scripted:
         statistics = state.lazy_statistics(note)
         names += [(each.name,) for each in statistics]
@@ -39,6 +43,20 @@ def run_model(state: StateAt, like: str | None, note: Notify, merged: bool) -> E
     # A loop may have loaded only the language model of a model that also has a vision encoder.
     is_nested = "text_config" in named.read_json(CONFIG)
     return transformers_model(named, trained, [None, CAUSAL] if is_nested else [None], note)
+
+
+def _with_statistics(
+    model: ExportedModel, statistics: list[LazyTensor], note: Notify
+) -> ExportedModel:
+    """Gives a base with a merged adapter the running statistics that it was trained with."""
+    by_name = {each.name.removeprefix(PEFT_PREFIX): each for each in statistics}
+    tensors = [replace(by_name.pop(each.name, each), name=each.name) for each in model.tensors]
+    if by_name:
+        note(
+            f"the export omits {len(by_name)} running statistics that training has changed, such "
+            f"as {min(by_name)}; `replay state -o FILE` writes them"
+        )
+    return replace(model, tensors=tensors)
 
 
 def _script_template(state: StateAt) -> Template:

@@ -267,7 +267,10 @@ class StateAt:
         """The running statistics as a state dict has them."""
         step, arrays = self.running_statistics()
         if arrays and step != self.step:
-            note(f"the running statistics are those of merge {step}, the nearest that has any")
+            note(
+                f"the running statistics are those of merge {step}, the nearest that has any, and "
+                "may not fit these weights"
+            )
         tensors = []
         for name, flat in arrays.items():
             is_count = name.endswith("num_batches_tracked")
@@ -275,9 +278,17 @@ class StateAt:
             tensors.append(LazyTensor(name, array.shape, partial(list, [array]), str(array.dtype)))
         return tensors
 
-    def save(self, path: Path) -> None:
-        """Writes the parameters to a safetensors file, atomically; a tied one under each name."""
-        save_weights(path, self.lazy_parameters(), self.origin)
+    def save(self, path: Path, note: Notify = lambda _: None) -> None:
+        """Writes the parameters and running statistics to a safetensors file, atomically.
+
+        A tied tensor is written under each name. `note` hears of another merge's statistics.
+        """
+        state = self._state
+        # Looking for statistics reads the whole tape, and the built-in trainer stores none.
+        has_evaluating_learner = bool(state.speakers.keys() & state.learners.keys())
+        may_have_any = state.config.is_scripted or state.opening.buffers or has_evaluating_learner
+        statistics = self.lazy_statistics(note) if may_have_any else []
+        save_weights(path, [*self.lazy_parameters(), *statistics], self.origin)
 
     def close(self) -> None:
         """Closes the store."""
