@@ -136,7 +136,8 @@ class RuleSet:
     that was merged alone with tiny deltas can make a fragment leave out all later windows."""
 
     names_results: bool = _since(7)
-    """A script's validation loss has its name, and its other results are recorded too."""
+    """A script's validation loss has its name and says if it is a negated score, and the
+    script's other results are recorded too."""
 
     counts_merged_steps: bool = _since(7)
     """The state counts the inner steps that each fragment has merged, for the outer step."""

@@ -364,7 +364,7 @@ class EvaluationReported(EventBase):
     """The validation loss of the merged model at these versions.
 
     An evaluator reports nats per token, and a learner what its script has computed; a score is
-    negated. From rules 7 on, it has the `name` that the script has given it, if any.
+    negated. From rules 7 on, `is_score` says so, and `name` is what the script has called it.
     """
 
     kind = "evaluation_reported"
@@ -377,6 +377,7 @@ class EvaluationReported(EventBase):
     loss: Finite
     dataset_digest: Digest
     name: MetricName = ""
+    is_score: bool = False
 
 
 class MetricReported(EventBase):

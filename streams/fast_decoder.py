@@ -150,6 +150,7 @@ def _resolve_refs(schema: Any, definitions: Mapping[str, Any]) -> Any:
 
 
 _SUPPORTED_KEYS = {
+    "bool": set(),
     "int": {"ge", "le"},
     "float": {"ge", "le", "allow_inf_nan"},
     "str": {"pattern", "min_length", "max_length"},
@@ -192,7 +193,7 @@ def _field_type(schema: Mapping[str, Any]) -> Any:
             limits = {name: schema.get(name) for name in ("min_length", "max_length")}
             limits["pattern"] = _anchored_pattern(schema.get("pattern"))
         case _:
-            base = {"int": int, "bytes": bytes}[kind]
+            base = {"bool": bool, "int": int, "bytes": bytes}[kind]
             limits = {name: schema.get(name) for name in _SUPPORTED_KEYS[kind]}
     return Annotated[base, msgspec.Meta(**limits)]
 

@@ -100,7 +100,9 @@ class ScriptDifferences:
         first, loss = self.losses.setdefault(report.step, (report.speaker, report.loss))
         limit = LOSS_SHARE * min(abs(loss), abs(report.loss)) + LOSS_SLACK
         if abs(loss - report.loss) > limit and not self.is_sampled:
-            values = f"{report.loss:.4g} for merge {report.step}, and {first} got {loss:.4g}"
+            sign = -1 if report.is_score else 1
+            own = f"{sign * report.loss:.4g} for merge {report.step}"
+            values = f"{own}, and {first} got {sign * loss:.4g}"
             self._note(report.speaker, "has validated", f"{values}; {SAME_DATA}")
 
     def _note(self, learner: str, subject: str, rest: str) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from decodiloco.health.problems import explained, format_time_left
 from decodiloco.health.relay import FINAL_EVALUATION
-from decodiloco.monitor.status.describe import change_text, describe, shown_values
+from decodiloco.monitor.status.describe import change_text, describe, shown_values, validation_text
 from decodiloco.monitor.status.report import StatusReport
 from streams.events import (
     STALE_REFUSAL,
@@ -52,8 +52,8 @@ def event_text(event: Event, is_reward: bool = False) -> str:
             seconds = f"{event.silent_seconds:.0f} s"
             return f"learner {learner} was silent for {seconds}; merges no longer wait for it"
         case EvaluationReported(loss=loss):
-            value = f"score {-loss:.4f}" if is_reward else f"loss {loss:.4f}"
-            return f"validation {value} at merge {event.step}, from learner {event.speaker}"
+            text = validation_text(loss, is_reward)
+            return f"{text} at merge {event.step}, from learner {event.speaker}"
         case DeltaRefused(reason=reason) if reason.startswith(STALE_REFUSAL):
             return ""  # usual after an evaluation; the diagnosis reports it if it repeats
         case DeltaRefused(learner=learner) if described.level == "alarm":
@@ -78,9 +78,7 @@ def status_line(report: StatusReport, is_reward: bool = False) -> str:
     parts = [f"merge {report['step']}" if done is None else f"{done} % done"]
     parts[0] += format_time_left(report["seconds_left"]) if report["step"] else ""
     if (loss := report["loss_last"]) is not None:
-        parts.append(
-            f"validation score {-loss:.3f}" if is_reward else f"validation loss {loss:.3f}"
-        )
+        parts.append(validation_text(loss, is_reward, digits=3))
     parts += [_learner_text(each, report["awaited"]) for each in report["learners"]]
     if not report["learners"]:
         parts.append("no learner has joined yet")

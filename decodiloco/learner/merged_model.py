@@ -153,9 +153,7 @@ class MergedView:
         if self._shown is None:
             return
         clock, versions = self._shown
-        if clock.step > self._statistics_step:
-            self._statistics_step = clock.step
-            self._send_statistics(clock.step)
+        self._keep_statistics(clock.step)
         if not result.decides:
             self._send_metric(clock, result)
         elif clock.step > self._reported_step:
@@ -167,6 +165,10 @@ class MergedView:
         shown = self._shown
         self._shown = None
         if shown is not None:
+            # An evaluation without a result has estimated them too. Those of a closing run would
+            # bring this learner's averages, which may then be taken as the final ones.
+            if not self._core.state.closing:
+                self._keep_statistics(shown[0].step)
             self._core.tensors.show_own()
             if shown[0].step == self._reported_step:
                 self._core.apply_after_pause()
@@ -249,6 +251,7 @@ class MergedView:
         elif not math.isfinite(loss):
             self._runtime.log.warning(f"{what} is {loss}, and is not recorded")
         else:
+            is_named = rules_of(self._core.state.rules).names_results
             message = EvaluationReported(
                 **self._next_message_id(),
                 step=clock.step,
@@ -256,7 +259,8 @@ class MergedView:
                 tokens=clock.tokens,
                 loss=loss,
                 dataset_digest=SCRIPT_DATASET,
-                name=result.name if rules_of(self._core.state.rules).names_results else "",
+                name=result.name if is_named else "",
+                is_score=is_named and self._core.run.evaluates_reward,
             )
             self._send(f"reporting {what}", message)
 
@@ -283,6 +287,12 @@ class MergedView:
         """Sends a message in the background. `what` is for the warning if that fails."""
         send = partial(self._runtime.inbox.send, message)
         self._sending = self._runtime.submit(self._call_or_warn(what, send))
+
+    def _keep_statistics(self, step: int) -> None:
+        """Uploads the running statistics of the merge that is shown, once."""
+        if step > self._statistics_step:
+            self._statistics_step = step
+            self._send_statistics(step)
 
     def _send_statistics(self, step: int) -> bool:
         """Uploads the running statistics in the background; returns whether there are any."""

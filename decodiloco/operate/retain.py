@@ -12,12 +12,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from decodiloco.config.changes import as_text
 from decodiloco.connect.close import SENDER, random_incarnation, send_and_wait
 from decodiloco.connect.run_connection import RunAddress, RunConnection, connect_run, read_events
 from decodiloco.launch.replay_tools import ReplayTools
+from decodiloco.monitor.status.describe import validation_text
 from decodiloco.operate.last_writer import LastWriter, finished_config, with_last_writer
 from decodiloco.operate.set_settings import change_settings, with_budget_values
 from decodiloco.protocol.horizon import FILE_BYTES, HISTORY_MB, horizon_position
@@ -56,6 +57,7 @@ class BestMerge(TypedDict):
     step: int
     loss: float
     kept: bool
+    score: NotRequired[float]  # if the loss is a negated one
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +105,8 @@ class RetentionPlan:
         yield f"pins: {_format_pins(self.pins)}"
         if best := self.best:
             fate = "kept" if best["kept"] else "deleted"
-            yield f"best: merge {best['step']}, validation loss {best['loss']:.4f}, {fate}"
+            result = validation_text(best["loss"], is_score="score" in best)
+            yield f"best: merge {best['step']}, {result}, {fate}"
         yield (
             f"a state takes up to {_format_size(self.state_bytes)}; older ones without a pin "
             f"take at most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
@@ -303,7 +306,7 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
         going_bytes=sum(each.bytes for each in deletable),
         states=run.inventory.states.ranges(),
         pins=sorted(state.config.retention.pins),
-        best=_best_merge(run.inventory),
+        best=_best_merge(run.inventory, state.config.evaluates_reward),
         state_bytes=state_bytes,
         states_bytes_max=older_states_bytes_max(wanted_retention(state), state_bytes),
         finished=state.closing is not None,
@@ -313,11 +316,16 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
     )
 
 
-def _best_merge(inventory: Inventory) -> BestMerge | None:
+def _best_merge(inventory: Inventory, is_score: bool) -> BestMerge | None:
     best = inventory.best()
     if best.overall is None:
         return None
-    return BestMerge(step=best.overall.step, loss=best.overall.loss, kept=best.kept == best.overall)
+    merge = BestMerge(
+        step=best.overall.step, loss=best.overall.loss, kept=best.kept == best.overall
+    )
+    if is_score:
+        merge["score"] = -best.overall.loss
+    return merge
 
 
 def _deletable(run: StoredRun, keep_merges: int) -> list[StoredBlob]:

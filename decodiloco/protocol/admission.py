@@ -205,7 +205,7 @@ def _admit_non_learner_message(
     if isinstance(message, EvaluationReported) and not _could_have_existed(state, message):
         return InvalidMessage(subject, "evaluates versions that never stood")
     is_named = isinstance(message, MetricReported) or (
-        isinstance(message, EvaluationReported) and message.name
+        isinstance(message, EvaluationReported) and (message.name or message.is_score)
     )
     if is_named and not rules_of(state.rules).names_results:
         return InvalidMessage(subject, f"a message that rules {state.rules} do not have")

@@ -55,7 +55,7 @@ def export(
     step: StepOption = None,
     position: PositionOption = None,
     best: Annotated[
-        bool, typer.Option("--best", help="The merge with the lowest validation loss.")
+        bool, typer.Option("--best", help="The merge with the best validation result.")
     ] = False,
     like: LikeOption = None,
     merged: Annotated[
@@ -76,6 +76,7 @@ def export(
     The folder has the weights, config and tokenizer. The built-in GPT is written as a GPT-2.
     A run of a PEFT adapter is written as that adapter, and a script's own module as a state dict.
     """
+    from decodiloco.monitor.status.describe import validation_text
     from replay.export.choice import best_evaluation, exported_model
     from replay.export.folder import staged_folder, write_model
     from replay.state.moment import Moment, parse_moment
@@ -103,20 +104,23 @@ def export(
     elif not any(re.search("token|vocab|processor", name) for name in files):
         print_note(f"the run has no tokenizer or processor; if you use one, save it into {output}")
     size_bytes = sum(tensor.size_bytes for tensor in model.tensors)
+    is_score = state.opening.run.evaluates_reward
     if as_json:
         fields = {"dir": str(output), "architecture": model.architecture, "dtype": dtype.value}
         contents = {"adapter": model.is_adapter, "bytes": size_bytes, "files": files}
-        print_json(
-            {**state.origin, **fields, **contents, **({"loss": lowest.loss} if lowest else {})}
-        )
+        result = _result_values(lowest.loss, is_score) if lowest else {}
+        print_json({**state.origin, **fields, **contents, **result})
         return
-    loss = f", lowest validation loss {lowest.loss:.4f}" if lowest else ""
-    if lowest and state.opening.run.evaluates_reward:
-        loss = f", highest validation score {-lowest.loss:.4f}"
+    extreme = "highest" if is_score else "lowest"
+    loss = f", {extreme} {validation_text(lowest.loss, is_score)}" if lowest else ""
     work = f"{state.tokens:,} {state.opening.run.work_unit}"
     print(f"run {state.run} at merge {state.step}, {work} trained{loss}")
     what = f"adapter for {model.architecture}" if model.is_adapter else model.architecture
     print(f"{what} written to {output}: {size_bytes / 1e6:,.1f} MB in {dtype.value}")
+
+
+def _result_values(loss: float, is_score: bool) -> dict[str, float]:
+    return {"loss": loss, "score": -loss} if is_score else {"loss": loss}
 
 
 def _parse_size(text: str) -> int:

@@ -76,6 +76,8 @@ def side_by_side(one: Mapping[str, str], other: Mapping[str, str]) -> Iterator[s
 
 def _format_side(side: ComparedTape) -> str:
     loss = "" if side.loss is None else f", loss {side.loss:.4f}"
+    if side.loss is not None and side.opening and side.opening.run.evaluates_reward:
+        loss = f", score {-side.loss:.4f}"
     closed = ", closed" if side.closed else ""
     return (
         f"run {side.run}, {_format_event_count(side.event_count)}, merge {side.step}{loss}{closed}"

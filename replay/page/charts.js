@@ -1,5 +1,6 @@
 // The drawings. `draw` paints a Plot and returns its legend. `series` lists [name, value of each
-// column, format] for table and tooltip; `tables` has what is not in columns.
+// column, format] for table and tooltip; `tables` has what is not in columns. A chart with `isFor`
+// is shown only for some runs.
 import { markColour, shape, table } from "./dom.js";
 import { bytes, compact, elapsed, percent, real, seconds, sentence, whole } from "./format.js";
 import { box, polyline } from "./plot.js";
@@ -73,16 +74,34 @@ function laneTables({ lanes, marks }, position) {
   ];
 }
 
+/** The validation results as the script has them: the tape has a score as a negative loss. */
+function validationOf({ evaluations, parent_losses: inherited, is_score: isScore }) {
+  const sign = isScore ? -1 : 1;
+  return {
+    title: isScore ? "Validation score" : "Validation loss",
+    own: evaluations.map(([position, step, loss, dataset]) => [position, step, sign * loss, dataset]),
+    inherited: inherited.map(([step, loss]) => [step, sign * loss]),
+  };
+}
+
+const valuesOf = ({ own, inherited }) => [
+  ...own.map((each) => each[2]),
+  ...inherited.map((each) => each[1]),
+];
+
+/** A score has its own chart, since it has another unit and direction than the training loss. */
+function drawScore(plot, timeline) {
+  const y = plot.scale(200, valuesOf(validationOf(timeline)), real);
+  for (const [share, time] of plot.axis.ticks(plot.width / 70)) plot.tick(share, elapsed(time));
+  return drawValidation(plot, timeline, y);
+}
+
 function drawLoss(plot, timeline) {
   const lanes = learnerLanes(timeline),
-    { evaluations, columns, changes, parent_losses: inherited } = timeline;
+    { columns, changes, is_score: isScore } = timeline;
   const y = plot.scale(
-    plot.width > 600 ? 340 : 260,
-    [
-      ...lanes.flatMap((lane) => lane.losses),
-      ...evaluations.map((each) => each[2]),
-      ...inherited.map((each) => each[1]),
-    ],
+    plot.width > 600 && !isScore ? 340 : 260,
+    [...lanes.flatMap((lane) => lane.losses), ...(isScore ? [] : valuesOf(validationOf(timeline)))],
     real,
     true,
   );
@@ -99,12 +118,29 @@ function drawLoss(plot, timeline) {
     );
     plot.add(`line thin ${laneColour(timeline, row)}`, lines);
   });
-  plot.marks = evaluations.map(([position, step, loss, dataset]) => ({
+  const validation = isScore ? [] : drawValidation(plot, timeline, y);
+  for (const [position, text] of changes) {
+    const x = plot.x(position);
+    plot.add("line thin dashed ink", [`M${x} 0V${plot.height}`]);
+    plot.add("mark change amber", [shape("change", x, 4)]);
+    plot.marks.push({ position, x, y: 4, text: sentence(text) });
+  }
+  const names = hasColours(timeline) ? lanes.map(shortName) : ["learners"];
+  return [
+    ...validation,
+    ...(changes.length ? [["settings changed", "amber", "change"]] : []),
+    ...names.map((name, at) => [name, `line ${LEARNER_COLOURS[at]}`, "line"]),
+  ];
+}
+
+function drawValidation(plot, timeline, y) {
+  const { title, own, inherited } = validationOf(timeline);
+  plot.marks = own.map(([position, step, value, dataset]) => ({
     position,
     dataset,
     x: plot.x(position),
-    y: y(loss),
-    text: `Validation loss ${real(loss)} at merge ${step}`,
+    y: y(value),
+    text: `${title} ${real(value)} at merge ${step}`,
   }));
   // Losses on different validation data are not comparable, so no line joins them.
   plot.add(
@@ -114,34 +150,27 @@ function drawLoss(plot, timeline) {
         `${each.dataset === plot.marks[at - 1]?.dataset ? "L" : "M"}${each.x} ${each.y}`,
     ),
   );
-  if (evaluations.length < 64)
+  if (own.length < 64)
     plot.add(
       "ink",
       plot.marks.map((each) => shape("notice", each.x, each.y)),
     );
   if (inherited.length) drawParent(plot, timeline, y);
-  for (const [position, text] of changes) {
-    const x = plot.x(position);
-    plot.add("line thin dashed ink", [`M${x} 0V${plot.height}`]);
-    plot.add("mark change amber", [shape("change", x, 4)]);
-    plot.marks.push({ position, x, y: 4, text: sentence(text) });
-  }
-  const names = hasColours(timeline) ? lanes.map(shortName) : ["learners"];
   return [
     ["merged model, validation", "ink", "notice"],
     ...(inherited.length ? [[`parent ${timeline.parent}`, "line quiet", "line"]] : []),
-    ...(changes.length ? [["settings changed", "amber", "change"]] : []),
-    ...names.map((name, at) => [name, `line ${LEARNER_COLOURS[at]}`, "line"]),
   ];
 }
 
 /** The parent's times are unknown, so its losses lie by merge, and lead to the fork's first. */
-function drawParent(plot, { parent_losses: losses, first_step: last }, y) {
-  const marks = losses.map(([step, loss]) => ({
+function drawParent(plot, timeline, y) {
+  const { title, inherited } = validationOf(timeline),
+    last = timeline.first_step;
+  const marks = inherited.map(([step, value]) => ({
     position: 1,
     x: (plot.x(1) * step) / (last || 1),
-    y: y(loss),
-    text: `Validation loss ${real(loss)} at merge ${step}, before the fork`,
+    y: y(value),
+    text: `${title} ${real(value)} at merge ${step}, before the fork`,
   }));
   const points = [...marks, ...plot.marks.slice(0, 1)].map((each) => [each.x, each.y]);
   plot.add("line parent quiet", [polyline(points)]);
@@ -150,14 +179,17 @@ function drawParent(plot, { parent_losses: losses, first_step: last }, y) {
   plot.marks.push(...marks);
 }
 
-function lossTables({ evaluations, changes, parent_losses: inherited }, position) {
-  const rows = evaluations
-    .filter(([at]) => at <= position)
-    .map(([, step, loss]) => [whole(step), real(loss)]);
-  const before = inherited.map(([step, loss]) => [`${whole(step)} (parent)`, real(loss)]);
-  const made = changes.filter(([at]) => at <= position).map(([at, text]) => [text, whole(at)]);
+function validationTables(timeline, position) {
+  const { title, own, inherited } = validationOf(timeline);
+  const rows = own.filter(([at]) => at <= position).map(([, step, value]) => [whole(step), real(value)]);
+  const before = inherited.map(([step, value]) => [`${whole(step)} (parent)`, real(value)]);
+  return [table(title, ["merge", "merged model"], [...before, ...rows])];
+}
+
+function lossTables(timeline, position) {
+  const made = timeline.changes.filter(([at]) => at <= position).map(([at, text]) => [text, whole(at)]);
   return [
-    table("Validation loss", ["merge", "merged model"], [...before, ...rows]),
+    ...(timeline.is_score ? [] : validationTables(timeline, position)),
     ...(made.length ? [table("Changes", ["change", "position"], made)] : []),
   ];
 }
@@ -255,6 +287,14 @@ function gauge(title, format, key, second) {
 }
 
 export const CHARTS = [
+  {
+    id: "chart-score",
+    title: "Validation score",
+    isFor: (timeline) => timeline.is_score,
+    draw: drawScore,
+    tables: validationTables,
+    series: () => [],
+  },
   {
     id: "chart-loss",
     title: "Loss",

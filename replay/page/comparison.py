@@ -66,6 +66,11 @@ class RunCurves:
         seconds, tokens = (a + share * (b - a) for a, b in zip(before, column.trained, strict=True))
         return Point(start.seconds + seconds, tokens, loss, step)
 
+    @property
+    def is_score(self) -> bool:
+        """Whether its validation losses are negated scores."""
+        return self.history.view.state.config.evaluates_reward
+
     def held_out(self) -> list[Point]:
         """Each evaluation lies at its merge, however late it was reported."""
         points, dataset = self.history.index.evaluations.points, self.dataset
@@ -109,6 +114,7 @@ def compare_runs(runs: Sequence[PlacedRun]) -> Plain:
     results, curves = [], {}
     for number, other in enumerate(others, 1):
         is_held_out = first.dataset is not None and first.dataset == other.dataset
+        is_held_out &= first.is_score == other.is_score
         kind = "held-out" if is_held_out else "training"
         ours, theirs = (run.held_out() if is_held_out else run.training() for run in (first, other))
         result = _race(first, other, ours, theirs, kind)
@@ -120,6 +126,8 @@ def compare_runs(runs: Sequence[PlacedRun]) -> Plain:
         for index, run, points in ((0, first, ours), (number, other, theirs)):
             plain = [[rounded(value, 5) for value in each[:3]] for each in points]
             curves[index, kind] = {"index": index, "run": run.label, "loss": kind, "points": plain}
+            if is_held_out and run.is_score:
+                curves[index, kind]["is_score"] = True
     return {"results": results, "curves": [curves[key] for key in sorted(curves)]}
 
 
@@ -128,6 +136,10 @@ def _race(
 ) -> Plain:
     """Both are timed to their first loss at or below the target, so a plateau flatters neither."""
     result: Plain = {"other": other.label, "loss": kind, **dict.fromkeys(FIGURES), "notes": []}
+    is_score = kind == "held-out" and run.is_score
+    sign, noun, worse = (-1, "score", "fallen") if is_score else (1, "loss", "risen")
+    if is_score:
+        result["is_score"] = True
     start = _starting_point(run, other)
     if start:
         ours, theirs = ([p for p in each if p.step >= start.step] for each in (ours, theirs))
@@ -135,44 +147,46 @@ def _race(
         return result | {"text": f"Run {(other if ours else run).label} has no loss to compare."}
     target, state = theirs[-1].loss, other.history.view.state
     which = "final" if state.closed and theirs[-1].step == state.step else "latest"
-    goal = f"the {which} {kind.replace('held-out', 'validation')} loss of run {other.label}"
+    goal = f"the {which} {kind.replace('held-out', 'validation')} {noun} of run {other.label}"
     hit, their_hit = (next((p for p in each if p.loss <= target), None) for each in (ours, theirs))
     assert their_hit is not None
     result.update(target=target, reached=hit is not None)
     if hit is None:
         verb = "did not reach" if run.history.view.state.closed else "has not yet reached"
-        best = f"its best is {min(each.loss for each in ours):.4g}"
-        return result | {"text": f"Run {run.label} {verb} {goal}, {target:.4g}; {best}."}
+        best = f"its best is {sign * min(each.loss for each in ours):.4g}"
+        return result | {"text": f"Run {run.label} {verb} {goal}, {sign * target:.4g}; {best}."}
     text = f"Run {run.label} reached {goal}"
     if start is None:
         return result | {"text": f"{text}, but a fork gave them different starting points."}
     seconds, other_seconds = hit.seconds - start.seconds, their_hit.seconds - start.seconds
     if other_seconds <= 0 or (len(theirs) > 1 and their_hit is theirs[0]):
-        return result | {"text": f"{text}, which did not improve on its first loss."}
+        return result | {"text": f"{text}, which did not improve on its first {noun}."}
     if seconds <= 0:
         when = "by the time of the fork" if start.step else "before it had trained"
         return result | {"text": f"{text} {when}."}
     tokens, other_tokens = (round(each.tokens - start.tokens) for each in (hit, their_hit))
-    result["notes"] += [*_gap(run, ours, hit, start), *_gap(other, theirs, their_hit, start)]
+    result["notes"] += _gap(run, ours, hit, start, noun)
+    result["notes"] += _gap(other, theirs, their_hit, start, noun)
     if ours[-1].loss > target:
-        result["notes"].append(f"The loss of {run.label} has since risen to {ours[-1].loss:.4g}.")
+        latest = sign * ours[-1].loss
+        result["notes"].append(f"The {noun} of {run.label} has since {worse} to {latest:.4g}.")
     result.update(seconds=seconds, other_seconds=other_seconds)
     result.update(tokens=tokens, other_tokens=other_tokens, times_sooner=other_seconds / seconds)
     unit = state.config.work_unit
     return result | {
-        "text": f"{text} {_factor(other_seconds / seconds)}: {target:.4g} in {_duration(seconds)} "
-        f"against {_duration(other_seconds)}, with {tokens:,} {unit} against {other_tokens:,}"
-        + (f", since the fork at merge {start.step}." if start.step else ".")
+        "text": f"{text} {_factor(other_seconds / seconds)}: {sign * target:.4g} in "
+        f"{_duration(seconds)} against {_duration(other_seconds)}, with {tokens:,} {unit} against "
+        f"{other_tokens:,}" + (f", since the fork at merge {start.step}." if start.step else ".")
     }
 
 
-def _gap(run: RunCurves, points: list[Point], hit: Point, start: Point) -> Iterator[str]:
+def _gap(run: RunCurves, points: list[Point], hit: Point, start: Point, noun: str) -> Iterator[str]:
     before = max(each.seconds for each in (start, *points[: points.index(hit)]))
     if hit.seconds - before > SPARSE_SHARE * (hit.seconds - start.seconds):
         since = _duration(before - start.seconds)
         yield (
             f"Run {run.label} was evaluated rarely, so this comparison is approximate: it may "
-            f"have reached that loss at any time after {since}."
+            f"have reached that {noun} at any time after {since}."
         )
 
 

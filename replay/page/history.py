@@ -338,6 +338,7 @@ class RunHistory:
             "knots": [(at, round(x, 3), round(time - began_seconds, 3)) for at, x, time in knots],
             "marks": [asdict(each) for each in index.lanes.marks.values()],
             "evaluations": [tuple(map(rounded, each)) for each in index.evaluations.points],
+            "is_score": state.config.evaluates_reward,  # its validation losses are negated ones
             "learners": len(state.learners),
             "lanes": [
                 {

@@ -23,6 +23,7 @@ const PLAY_FRAMES = 200,
 
 const server = new Server();
 const plots = CHARTS.map((chart) => new Plot(chart, goTo));
+const shownPlots = () => plots.filter((plot) => !plot.element.hidden);
 let source = server,
   timeline,
   axis;
@@ -101,7 +102,8 @@ function drawTimeline() {
   const letters = Math.max(...timeline.lanes.map((lane) => shortName(lane).length));
   byId("main").style.setProperty("--gutter", `${10 + 7 * letters}px`);
   showComparison(timeline.comparison);
-  for (const plot of plots) plot.draw(timeline, axis);
+  for (const plot of plots) plot.element.hidden = !(plot.chart.isFor?.(timeline) ?? true);
+  for (const plot of shownPlots()) plot.draw(timeline, axis);
   const width = byId("track").clientWidth;
   fill(byId("ruler"), [
     path(
@@ -146,7 +148,7 @@ function showMoment(moment) {
   showCommands(moment, timeline, latest.arguments);
   showLearners(moment, axis);
   showEvents(moment, timeline, axis);
-  for (const plot of plots) plot.show(past ? position : timeline.position);
+  for (const plot of shownPlots()) plot.show(past ? position : timeline.position);
   if (!slider.matches(":active")) slider.value = past ? axis.share(position) : 1;
   slider.ariaValueText = `position ${position}, merge ${moment.step}`;
   if (document.activeElement !== byId("position")) byId("position").value = position;
@@ -265,7 +267,7 @@ for (const text of ["export", "command", "fork"])
 addEventListener("keydown", onKey);
 addEventListener("hashchange", followAddress);
 new ResizeObserver(() => {
-  if (!timeline || plots[0].width === plots[0].area.clientWidth) return;
+  if (!timeline || shownPlots().every((plot) => plot.width === plot.area.clientWidth)) return;
   drawTimeline();
   refresh();
 }).observe(byId("track"));

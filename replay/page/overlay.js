@@ -10,6 +10,15 @@ const RUN_COLOURS = ["blue", "amber", "green", "pink", "sky", "ink"];
 class Overlay extends Plot {
   draw({ curves, results }) {
     const { part, format, stepOf } = this.chart;
+    // A score is recorded as a negative loss.
+    const shown = (value, isScore) => (isScore ? -value : value);
+    this.kind = curves.some((each) => each.is_score) ? "score" : "loss";
+    this.title = this.kind === "score" ? this.chart.title.replace("Loss", "Score") : this.chart.title;
+    this.element.querySelector("h2").textContent = this.title;
+    curves = curves.map((curve) => ({
+      ...curve,
+      points: curve.points.map(([time, tokens, loss]) => [time, tokens, shown(loss, curve.is_score)]),
+    }));
     Object.assign(this, { width: this.area.clientWidth, marks: [] });
     this.image.replaceChildren();
     // The first losses would flatten the ends, where runs differ: they may lie above the drawing.
@@ -18,9 +27,9 @@ class Overlay extends Plot {
     const end = Math.max(1, ...later.map((point) => point[part])),
       step = stepOf(Math.max(1, (70 * end) / this.width));
     for (let tick = 0; tick <= end; tick += step) this.tick(tick / end, format(tick));
-    results.forEach(({ target }, at) => {
+    results.forEach(({ target, is_score: isScore }, at) => {
       if (target === null) return;
-      this.add(`line dashed ${RUN_COLOURS[at + 1]}`, [`M0 ${y(target)}H${this.width}`]);
+      this.add(`line dashed ${RUN_COLOURS[at + 1]}`, [`M0 ${y(shown(target, isScore))}H${this.width}`]);
     });
     const entries = curves.map(({ index, run, loss, points }) => {
       const name = `${run}, ${loss.replace("held-out", "validation")}`,
@@ -36,7 +45,7 @@ class Overlay extends Plot {
       this.marks.push(...marks);
       return isDotted ? [name, colour, "notice"] : [name, `line ${colour}`, "line"];
     });
-    fill(this.legend, legend([...entries, ["loss to reach", "line dashed quiet", "line"]]));
+    fill(this.legend, legend([...entries, [`${this.kind} to reach`, "line dashed quiet", "line"]]));
     this.area.style.height = `${this.height}px`;
     this.show();
   }
@@ -44,7 +53,7 @@ class Overlay extends Plot {
   show() {
     const rows = this.values.hidden ? [] : this.marks.map((each) => each.cells);
     this.veil.hidden = true;
-    fill(this.values, [table(this.chart.title, ["run", "after", "loss"], rows)]);
+    fill(this.values, [table(this.title, ["run", "after", this.kind], rows)]);
   }
 
   pointedAt({ offsetX: x, offsetY: y }) {

@@ -52,7 +52,7 @@ export function showFigures(moment, timeline, isStale) {
   fill(byId("figures"), [
     figure("done", "Progress", percent(done && Math.floor(100 * done) / 100), merges),
     figure("left", ...timeFigure(moment, timeline, isMoving)),
-    figure("loss", ...lossFigure(moment)),
+    figure("loss", ...lossFigure(moment, timeline)),
     figure("lr", "Learning rate", rateText(lr), lr ? "now" : "shown while learners train"),
     figure("rate", "Throughput", compact(rate), trained),
     figure("goodput", "Goodput", percent(moment.goodput), merged),
@@ -68,7 +68,8 @@ function timeFigure({ phase, seconds_left: left, end_steps, end_tokens }, timeli
   return ["Time left", duration(left), "at the current throughput"];
 }
 
-function lossFigure({ loss_first: first, loss_last: last, learners }) {
+function lossFigure({ loss_first: first, loss_last: last, learners }, { is_score: isScore }) {
+  if (last !== null && isScore) return ["Validation score", precise(-last), `from ${precise(-first)}`];
   if (last !== null) return ["Validation loss", precise(last), `from ${precise(first)}`];
   const current = learners.filter(({ state, why }) => AT_WORK.includes(state) || why === "finished");
   const losses = current.map((each) => each.loss).filter(Number.isFinite);

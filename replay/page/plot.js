@@ -71,9 +71,10 @@ export class Plot {
         whole(columns.step[at]),
         ...this.series.map(([, values, format]) => format(values[at])),
       ]);
+    const names = this.series.map(([name]) => name);
     fill(this.values, [
       ...(this.chart.tables?.(this.timeline, position) ?? []),
-      table(this.chart.title, ["merge", ...this.series.map(([name]) => name)], rows),
+      ...(this.series.length ? [table(this.chart.title, ["merge", ...names], rows)] : []),
     ]);
   }
 

@@ -97,6 +97,7 @@ class EvaluationRow(NamedTuple):
     tokens: int
     loss: float
     dataset_digest: str
+    score: float | None  # if the loss is a negated one
 
 
 def merge_rows(envelopes: Iterable[Envelope]) -> Iterator[MergeRow]:
@@ -218,4 +219,5 @@ def evaluation_rows(envelopes: Iterable[Envelope]) -> Iterator[EvaluationRow]:
                 tokens=event.tokens,
                 loss=event.loss,
                 dataset_digest=event.dataset_digest.hex(),
+                score=-event.loss if event.is_score else None,
             )

@@ -169,6 +169,8 @@ class TraceTimeline:
                 yield self._run.counter("tokens", now, "trained", event.tokens)
             case FragmentMerged():
                 yield self._run.counter("merge", now, "contributions", len(event.contributions))
+            case EvaluationReported(is_score=True):
+                yield self._run.counter("held-out", now, "score", -event.loss)
             case EvaluationReported():
                 yield self._run.counter("held-out", now, "loss", event.loss)
             case WindowClosed() | DeltaRefused():

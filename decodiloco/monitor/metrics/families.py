@@ -107,6 +107,9 @@ FAMILIES: tuple[Family, ...] = (
     # Learning
     _gauge("loss", "The learner's last training loss, in nats per token.", "learner"),
     _gauge("evaluation_loss", "Validation loss of the merged model, in nats per token."),
+    _gauge(
+        "evaluation_score", "Its validation score, if the run has one; the loss is its negative."
+    ),
     _gauge("evaluation_loss_best", "The lowest validation loss so far, on the newest data."),
     _gauge("outer_gradient_norm", "Norm of the fragment's last outer gradient.", "fragment"),
     # Tape and streams

@@ -236,6 +236,7 @@ def _run_values(
         "closed": state.closed is not None,
         "connected": observed.connected,
         "evaluation_loss": report["loss_last"],
+        "evaluation_score": -losses[-1] if losses and state.config.evaluates_reward else None,
         "evaluation_loss_best": min(losses, default=None),
         "goodput_ratio": report["goodput"],
         "last_merge_timestamp_seconds": counters.last_merge_seconds,

@@ -72,11 +72,8 @@ def validation_text(loss: float, is_score: bool, digits: int = 4) -> str:
     )
 
 
-def describe(event: Event, is_score: bool = False) -> Description:
-    """The description of one event. `r3 f2 v5`: round, fragment, version.
-
-    `is_score` is the run's `evaluates_reward`.
-    """
+def describe(event: Event) -> Description:
+    """The description of one event, from the event alone. `r3 f2 v5`: round, fragment, version."""
     match event:
         case LearnerJoined() | LearnerLeft() | LearnerLost():
             return _describe_membership(event)
@@ -109,7 +106,7 @@ def describe(event: Event, is_score: bool = False) -> Description:
             text = f"messages refused from {event.source} ({event.count}): {event.reason}"
             return Description(text, "alarm")
         case EvaluationReported():
-            text = f"{validation_text(event.loss, is_score)} at merge {event.step}"
+            text = f"{validation_text(event.loss, event.is_score)} at merge {event.step}"
             return Description(text, "notice")
         case MetricReported():
             return Description(f"{sanitize(event.name)} {event.value:.4f} at merge {event.step}")

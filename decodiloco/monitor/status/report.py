@@ -48,7 +48,7 @@ NEEDS_STATE = (
     ),
     *("quorum_configured", "learners_needed", "share_merged", "goodput"),
     *("loss_first", "loss_last", "loss_step", "dataset_digest", "seconds_left", "settings"),
-    *("parent", "changes", "incidents", "spikes", "end_tokens", "unit"),
+    *("parent", "changes", "incidents", "spikes", "end_tokens", "unit", "evaluates_reward"),
 )
 
 
@@ -103,6 +103,7 @@ def status_report(
         "quorum_configured": quorum.configured,
         "share_merged": share,
         "goodput": _goodput(view, share, now_seconds),
+        "evaluates_reward": view.state.config.evaluates_reward,
         "loss_first": losses[0].loss if losses else None,
         "loss_last": losses[-1].loss if losses else None,
         "loss_step": losses[-1].step if losses else None,

@@ -25,7 +25,10 @@ def rollback_report(view: RunView, source: ForkSource) -> dict[str, Any]:
     report: dict[str, Any] = {"incidents": [], "spikes": []}
     for incident in find_incidents(view.learner_spikes, view.loss_spikes.spikes):
         fork = _fork_report(view, incident, source)
-        report["incidents"].append(_incident_report(incident, fork["fork_step"]) | fork)
+        described = _incident_report(
+            incident, fork["fork_step"], view.state.config.evaluates_reward
+        )
+        report["incidents"].append(described | fork)
         report["spikes"].extend(_spike_report(each) | fork for each in incident.validation)
     return report
 
@@ -39,8 +42,8 @@ def incident_problems(incidents: Sequence[dict[str, Any]]) -> list[Problem]:
     ]
 
 
-def _incident_report(incident: Incident, fork_step: int) -> dict[str, Any]:
-    text = _cause_text(incident)
+def _incident_report(incident: Incident, fork_step: int, is_score: bool) -> dict[str, Any]:
+    text = _cause_text(incident, is_score)
     if fork_step < incident.clean_step:
         text += f"; the nearest kept state is at merge {fork_step}"
     if incident.recovered_step is not None:
@@ -60,12 +63,14 @@ def _problem_kind(incident: Incident) -> str | None:
     return "training_loss_spike" if incident.recovered_step is None else None
 
 
-def _cause_text(incident: Incident) -> str:
+def _cause_text(incident: Incident, is_score: bool) -> str:
+    sign = -1 if is_score else 1
     if not incident.learners:
         [spike] = incident.validation
+        subject = "its score fell from " if is_score else ""
         return (
-            f"{spike.good_loss:.4g} at merge {spike.good_step}, the last good one, to "
-            f"{spike.peak_loss:.4g} at merge {spike.peak_step}"
+            f"{subject}{sign * spike.good_loss:.4g} at merge {spike.good_step}, the last good "
+            f"one, to {sign * spike.peak_loss:.4g} at merge {spike.peak_step}"
         )
     learner, *others = incident.learners
     first = incident.learners[learner]
@@ -78,7 +83,10 @@ def _cause_text(incident: Incident) -> str:
     if incident.validation:
         peak_loss = max(each.peak_loss for each in incident.validation)
         good_loss = incident.validation[0].good_loss
-        text += f", and the validation loss from {good_loss:.3g} to {peak_loss:.3g}"
+        change = "score fell" if is_score else "loss"
+        text += (
+            f", and the validation {change} from {sign * good_loss:.3g} to {sign * peak_loss:.3g}"
+        )
     return f"{text}; the last clean merge is {incident.clean_step}"
 
 

@@ -97,7 +97,7 @@ def format_report(report: StatusReport) -> list[str]:
         f"{report['unit']:<11}{report['tokens']:,}, {report['tokens_per_second']:,.0f} a second; "
         f"merged {_format_percent(report['share_merged'])}; "
         f"goodput {_format_percent(report['goodput'])}",
-        f"loss       {_loss_text(report)}",
+        f"{'score' if report['evaluates_reward'] else 'loss':<11}{_loss_text(report)}",
         *([f"lr         {report['lr']:.3g}"] if report["lr"] else []),
         *_recovered_spike_lines(report["incidents"]),
         f"versions   {_versions_text(report['versions'])}",
@@ -307,6 +307,7 @@ def _format_percent(share: float | None) -> str:
 def _loss_text(report: StatusReport) -> str:
     if report["loss_last"] is None:
         return "not evaluated yet"
-    first, last, step = report["loss_first"], report["loss_last"], report["loss_step"]
+    sign = -1 if report["evaluates_reward"] else 1
+    first, last = sign * report["loss_first"], sign * report["loss_last"]
     before = "" if first == last else f"{first:.3f} -> "
-    return f"{before}{last:.3f} at merge {step} (validation)"
+    return f"{before}{last:.3f} at merge {report['loss_step']} (validation)"

@@ -48,6 +48,8 @@ class PointFold:
         if isinstance(event, EvaluationReported):
             self.evaluated_step = max(event.step, self.evaluated_step or 0)
             values = {f"held_out_loss/{event.speaker}": event.loss}
+            if self.state.config.evaluates_reward:
+                values[f"held_out_score/{event.speaker}"] = -event.loss
             return TrackedPoint(envelope.position, event.step, now, values)
         return None
 
