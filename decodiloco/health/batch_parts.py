@@ -8,6 +8,11 @@ from collections.abc import Mapping
 from streams.event_parts import BatchPart, PartLimit
 
 NORM_ROWS_ENOUGH = 32  # see docs/explanation/global-batch.md
+DIVIDED_AVERAGE = (
+    "a learner with fewer steps also updates an EMA less often, so an EMA lags behind and differs "
+    "between learners unless it is in `state`; if the script keeps one, pass "
+    'state={"ema": ema} to join'
+)
 
 _ADVICE: Mapping[PartLimit, str] = {
     "script": "If the script can train on smaller batches, pass split_batches=True to `join` or "

@@ -318,7 +318,7 @@ class Cluster:
                     self._machine.display.event(envelope.event, text, progress)
                 if notice := thinning.at(progress.state):
                     self._machine.display.note(f"WARNING: {notice}")
-                for line in progress.new_parts():
+                for line in (*progress.new_parts(), *progress.new_advice()):
                     self._machine.display.note(line)
 
     async def _follow_heartbeats(self, backends: Backends, progress: RunProgress) -> None:

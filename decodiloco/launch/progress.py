@@ -5,11 +5,12 @@ Pure: the caller passes the time of its own clock with everything that it report
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
-from decodiloco.health.batch_parts import part_lines, part_text
+from decodiloco.health.batch_parts import DIVIDED_AVERAGE, part_lines, part_text
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
@@ -25,9 +26,11 @@ from streams.events import (
     LearnerJoined,
     LearnerLeft,
     LearnerLost,
+    MetricReported,
     SyncerTookOver,
 )
 from streams.heartbeats import Heartbeat
+from streams.sanitize import sanitize
 
 SYNCERS = "the syncers"  # no learner id
 
@@ -58,7 +61,10 @@ class RunProgress:
         self.own: Sequence[str] = ()  # learners that this command runs, and whose output it shows
         self.given_up: Sequence[str] = ()  # own learners that are not restarted any more
         self.hung: Sequence[str] = ()  # own learners whose script was ended for a hang
-        self.ended_scripts: Container[str] = ()  # own learners whose script has ended well
+        # By own learner, the stages of each script that has ended well.
+        self.ended_scripts: Mapping[str, Counter[str]] = {}
+        self._has_metrics = False  # a script has results besides the one that decides
+        self._advised: set[str] = set()  # the topics of `new_advice` that were shown
         self.other_weights: Sequence[str] = ()  # own learners that replaced the final weights
         self.all_kept = False  # each own script had the final weights at its exit, on some rank
         self.has_second_training = False  # the command went on to one, which was refused
@@ -108,6 +114,8 @@ class RunProgress:
         description = describe(envelope.event)
         text = None if description.level == "detail" else str(description)
         match envelope.event:
+            case MetricReported():
+                self._has_metrics = True
             case LearnerJoined(learner=learner):
                 self._killed.discard(learner)
                 self.starting.discard(learner)
@@ -139,6 +147,23 @@ class RunProgress:
                 if id_ not in shown or part_text(part) != part_text(shown[id_])
             }
         )
+
+    def new_advice(self) -> list[str]:
+        """Lines that a script's author gets once, as soon as they apply. Call `new_parts` first."""
+        advice = {}
+        is_divided = any(part.divides_steps for part in self.parts.values())
+        if is_divided and not self.state.config.script.has_average:
+            advice["average"] = DIVIDED_AVERAGE
+        if self._has_metrics and self.view.evaluations:
+            name = sanitize(self.view.evaluations[-1].name)
+            deciding = f"`{name}`" if name else "the one without a name"
+            advice["best"] = (
+                f"of the script's results, {deciding} decides which model is the best; "
+                "`monitor=` of join chooses that"
+            )
+        lines = [text for topic, text in advice.items() if topic not in self._advised]
+        self._advised.update(advice)
+        return lines
 
     def apply_heartbeat(self, heartbeat: Heartbeat, now_seconds: float) -> None:
         """Take in the heartbeat of a learner or a syncer."""

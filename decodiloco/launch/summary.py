@@ -16,6 +16,7 @@ from decodiloco.health.loss_spikes import RISE_MIN, UNSETTLED_RISE_SHARE
 from decodiloco.health.merged_share import SHARE_KEYS, share_lines
 from decodiloco.health.problems import format_size
 from decodiloco.launch.faults.costs import fault_lines, fault_values
+from decodiloco.launch.final_weights import weights_lines, weights_values
 from decodiloco.launch.folder import folder_bytes, free_name_beside
 from decodiloco.launch.progress import RunProgress
 from decodiloco.monitor.status.rollback import ForkSource, rollback_report
@@ -75,6 +76,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         **({"hung": list(progress.hung)} if progress.hung else {}),
         "other_weights": list(progress.other_weights),
         "scripts_kept_model": progress.all_kept and not progress.other_weights,
+        **weights_values(progress.ended_scripts),
         **({"second_training": True} if progress.has_second_training else {}),
         "is_script": state.config.is_scripted,
         **_script_values(progress),
@@ -321,8 +323,7 @@ def _end_lines(summary: Mapping[str, Any]) -> list[str]:
         lines.append(f"WARNING: learner {id_} kept failing and was not restarted again; see {log}")
     if summary["digests_equal"]:
         lines.append(f"{_agreement_text(summary)}: {summary['digest'][:16]}")
-    if ids := ", ".join(summary.get("other_weights", ())):
-        lines.append(f"  the script of {ids} then loaded other weights, such as its best or an EMA")
+    lines.extend(weights_lines(summary))
     if summary["digests_equal"] is not False:
         return lines
     return [*lines, "ALARM: the learners ended with different models"]

@@ -110,7 +110,7 @@ class UserScript:
             self._scripts.start_all()
         self._scripts.has_trained_earlier = bool(progress.state.step)
         self._scripts.on_failure = partial(self._on_failure, progress, inbox)
-        progress.ended_scripts = self._scripts.done.keys()  # a view, which grows
+        progress.ended_scripts = self._scripts.done  # it grows
         await self._start()
         if self._scripts.main_lock is not None:  # a host may go on serving its guests
             self._scripts.main_lock.release()

@@ -1,0 +1,48 @@
+"""Compares the weights that a machine's scripts hold at their exit, and words the result.
+
+The tape shows what learners have received. What a script then does to its model is known only from
+the stages that it marks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from decodiloco.process.launch import WEIGHTS_MARK
+
+
+def weights_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
+    """Keys of the summary. `done` has, by learner, the stages of each script that ended well."""
+    # The digests of all ranks. A script that has kept the final weights has none.
+    weights = {
+        id_: frozenset(word for word in stages if word.startswith(WEIGHTS_MARK))
+        for id_, stages in sorted(done.items())
+        if stages["kept"] or stages["replaced"]
+    }
+    # Learners evaluate different merges, so their best weights differ for a harmless reason.
+    unevaluated = [id_ for id_ in weights if weights[id_] and not done[id_]["restored"]]
+    are_apart = len({weights[id_] for id_ in unevaluated}) > 1
+    return {
+        "scripts_weights_differ": len({*weights.values()}) > 1,
+        "private_weights": unevaluated if are_apart else [],
+    }
+
+
+def weights_lines(summary: Mapping[str, Any]) -> list[str]:
+    """What the scripts did to the final model. Older summaries lack the keys."""
+    if private := ", ".join(summary.get("private_weights", ())):
+        return [
+            f"WARNING: the scripts of {private} ended with different weights. Each changed its "
+            "model after the run's end, from something that is not merged, such as its "
+            "optimizer's state or an EMA that is not in `state`. Put an EMA into `state`; "
+            "`decodiloco export` writes the merged model"
+        ]
+    ids = ", ".join(summary.get("other_weights", ()))
+    if not ids:
+        return []
+    line = f"  the script of {ids} then loaded other weights, such as its best or an EMA"
+    if summary.get("scripts_weights_differ"):
+        line += ", so the scripts ended with different weights"
+    return [line]
