@@ -13,7 +13,6 @@ import re
 import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -80,7 +79,7 @@ def events_page() -> str:
     ]
     for event in events.EVENTS:
         origin = f"Kind `{event.kind}`, from: {_sender(event)}."
-        lines += ["", f"## {event.__name__}\n", _filled(f"{_doc(event)} {origin}"), ""]
+        lines += ["", f"## {event.__name__}\n", _paragraph(f"{_doc(event)} {origin}"), ""]
         lines += _fields_table(event)
     lines += ["", "## Parts"]
     for part in (
@@ -95,7 +94,7 @@ def events_page() -> str:
         event_parts.ChangedSetting,
         Manifest,
     ):
-        lines += ["", f"### {part.__name__}\n", _filled(_doc(part)), ""]
+        lines += ["", f"### {part.__name__}\n", _paragraph(_doc(part)), ""]
         lines += _fields_table(part)
     return "\n".join(lines) + "\n"
 
@@ -397,6 +396,10 @@ def _exceptions() -> list[str]:
     ]
 
 
+def _paragraph(text: str) -> str:
+    return _filled(" ".join(text.split()))
+
+
 def _sender(event: type[events.EventBase]) -> str:
     if event not in events.LEARNER_MESSAGES:
         return "syncer"
@@ -412,12 +415,15 @@ def _sender(event: type[events.EventBase]) -> str:
 
 
 def _fields_table(model: type[BaseModel]) -> list[str]:
-    """Neighbouring fields of one type share a row."""
+    """The fields of one type share a row."""
     schema = model.model_json_schema()["properties"]
     types = {
         name: _type(schema[name], each.annotation) for name, each in model.model_fields.items()
     }
-    rows = [f"| {_listed(names)} | {kind} |" for kind, names in groupby(types, types.get)]
+    rows = [
+        f"| {_listed(name for name in types if types[name] == kind)} | {kind} |"
+        for kind in dict.fromkeys(types.values())
+    ]
     return ["| fields | type |", "|---|---|", *rows]
 
 

@@ -61,7 +61,7 @@ from decodiloco.session.optimizer.schedules import (
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_member, join_script, meet_ranks
 from decodiloco.session.session import Session
-from decodiloco.session.weights.validation_results import Criterion, check_name
+from decodiloco.session.weights.validation_results import Criterion
 from streams.errors import UsageError
 
 
@@ -107,8 +107,7 @@ def join(
     - `split_batches`: lets the learners split the rows of each batch and keep the number of steps.
     - `state`: a dict of what else must survive a restart, such as an EMA or the best loss so far.
     - `averages`: the keys of `state` that follow the weights, such as an EMA; by default by shape.
-    - `monitor`: the name of the result that decides the best model. By default it is the one
-      without a name, or `val_loss`, `eval_loss`, `val` or `loss`.
+    - `monitor`: the name of the result that decides the best model, if the script has several.
     - `greater_is_better`: set it if that result is a score, such as an accuracy.
     - `config`: a run's TOML file, an invitation, or the result of `load_config`.
     - `learner`: this learner's id; by default the launcher's, the invitation's or `here.id`. A
@@ -123,21 +122,16 @@ def join(
     Raises UsageError if the run does not exist, ConfigDiffers or LayoutDiffers if config or model
     differ from its, ModelUnfit for an unsupported model, and Orphaned after `orphan_seconds_max`.
     """
-    numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
-    _check_length(data, scheduler or split_batches, **numbers)
+    _check_length(data, scheduler or split_batches, epochs, steps, tokens_per_step)
     stepping = _Stepping(scheduler, scheduler_interval, accumulation_steps)
     trained = _user_model(model, optimizer, masters or {}, on_adopt, state, averages)
-    if monitor is not None:
-        check_name("decodiloco.join: monitor", monitor)
     criterion = Criterion(monitor, greater_is_better)
     if config is not None and not (epochs or steps):
         return _own_session(as_config(config), learner, trained, places, group, criterion)
     length = _stated_length(steps, tokens_per_step, split_batches)
     if is_alone(config) and (epochs or steps):
         return _run_alone(trained, length, data, epochs)
-    shield_workers()
-    if data is not None:
-        length = _length_over(measure_data(data, count_tokens, split_batches), epochs, steps)
+    length = _measured_length(length, data, count_tokens, epochs, split_batches)
     enter = partial(join_script, config, learner, trained, stepping.of(length), places, group)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
     return _shared_session(trained, enter, data, count, stepping, criterion)
@@ -262,8 +256,11 @@ def _run_alone(
     return Session(trained, OwnLength(member, length), AloneLoop(member, length, loader))
 
 
-def _check_length(data: DataSource | None, is_needed: object, **numbers: Any) -> None:
-    """Raises UsageError unless `numbers` state a length, or are absent and none `is_needed`."""
+def _check_length(
+    data: DataSource | None, is_needed: object, epochs: Any, steps: Any, tokens_per_step: Any
+) -> None:
+    """Raises UsageError unless the numbers state a length, or are absent and none `is_needed`."""
+    numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
     given = {name: value for name, value in numbers.items() if value is not None}
     for name, value in given.items():
         if not (isinstance(value, Real) and 0 < float(value) < math.inf):
@@ -282,6 +279,20 @@ def _stated_length(steps: int | None, tokens: int | None, split_batches: bool) -
     """Returns the length as far as the arguments of `join` tell it, without reading `data`."""
     batch = ScriptBatch(limit="rows" if split_batches else "script")
     return ScriptLength(steps or 0, batch_tokens=tokens or 0, batch=batch)
+
+
+def _measured_length(
+    stated: ScriptLength,
+    data: DataSource | None,
+    count_tokens: Callable[[Any], int],
+    epochs: float | None,
+    split_batches: bool,
+) -> ScriptLength:
+    """Returns the length of a script in a run. Reading `data` may start the first workers."""
+    shield_workers()
+    if data is None:
+        return stated
+    return _length_over(measure_data(data, count_tokens, split_batches), epochs, stated.batches)
 
 
 def _length_over(one_pass: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:

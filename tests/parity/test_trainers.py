@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
+from streams.events import EvaluationReported
 from tests.parity.virtual import VirtualRun
 
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("error:decodiloco")]
@@ -182,3 +183,59 @@ def test_the_main_trainer_alone_is_tracked_and_its_stop_ends_the_run(script, tmp
     assert a.weight.item() == b.weight.item() < 0
     assert len(a.seen["rows"]) == 20 and len(b.seen["rows"]) < 25
     assert a.seen["tracked"] and not b.seen["tracked"]
+
+
+@pytest.mark.parametrize("kind", ["CSVLogger", "TensorBoardLogger"])
+def test_a_lightning_sibling_opens_no_log_and_saves_into_its_own_folder(kind, tmp_path):
+    from lightning.pytorch import LightningModule, Trainer, loggers
+
+    from decodiloco.integrations.lightning import LightningLearner
+
+    class Module(LightningModule):
+        def training_step(self, batch, batch_idx):
+            self.log("index", float(batch_idx))
+            return self.net(**batch)
+
+        def configure_optimizers(self):
+            return self.net.optimizer()
+
+    def script(process):
+        module = Module()
+        module.net = Net(process)
+        options = {"logger": getattr(loggers, kind)(tmp_path), "enable_progress_bar": False}
+        trainer = Trainer(max_epochs=1, callbacks=[LightningLearner(split_batches=True)], **options)
+        trainer.fit(module, DataLoader(ROWS, 8))
+
+    run = VirtualRun(2)
+    run.launches["b"] = {"role": "sibling", "learner": "b"}
+
+    run.play(script)
+
+    logs = tmp_path / "lightning_logs"
+    assert sorted(each.name for each in logs.iterdir()) == ["learner-b", "version_0"]
+    assert [each.name for each in (logs / "learner-b").iterdir()] == ["checkpoints"]
+
+
+def test_a_trainers_greater_is_better_metric_decides_as_a_score(tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    from decodiloco.integrations.transformers import TransformersLearner
+
+    class Scoring(Trainer):
+        def evaluation_loop(self, *args, **kwargs):
+            output = super().evaluation_loop(*args, **kwargs)
+            output.metrics["eval_f1"] = 0.75
+            return output
+
+    def script(process):
+        model = Net(process)
+        best = {"metric_for_best_model": "f1", "eval_strategy": "epoch", "save_strategy": "no"}
+        arguments = TrainingArguments(tmp_path, report_to="none", use_cpu=True, **best)
+        data = {"train_dataset": ROWS[:320], "eval_dataset": ROWS[:1]}
+        trainer = Scoring(model, arguments, optimizers=(model.optimizer(), None), **data)
+        trainer.add_callback(TransformersLearner(trainer))
+        trainer.train()
+
+    reports = VirtualRun(1).play(script).events_of(EvaluationReported)
+
+    assert {(each.name, each.loss, each.is_score) for each in reports} == {("eval_f1", -0.75, True)}

@@ -13,7 +13,7 @@ import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from numbers import Real
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, TypeVar
 
 from decodiloco.errors import warn
 from decodiloco.learner.merged_model import Result
@@ -33,11 +33,16 @@ SERIES_MAX = 64  # evaluations that are remembered, besides the newest
 TRAINING_GAIN_MIN = 0.05  # the fraction by which the training loss must have fallen meanwhile
 
 
-class Criterion(NamedTuple):
+@dataclass(frozen=True)
+class Criterion:
     """The arguments of `join` that say what the best model is."""
 
     monitor: str | None = None
     greater_is_better: bool = False
+
+    def __post_init__(self) -> None:
+        if self.monitor is not None:
+            check_name("decodiloco.join: monitor", self.monitor)
 
 
 @dataclass(frozen=True, eq=False)
