@@ -154,6 +154,20 @@ def test_an_evaluation_that_is_repeated_after_the_loop_gets_no_warning(is_random
     assert len(run.events_of(EvaluationReported)) == EPOCHS and not said
 
 
+def test_a_test_of_the_best_weights_gets_no_warning_if_those_are_the_final_ones():
+    model = torch.nn.Linear(1, 1)
+
+    def test(session):
+        model.load_state_dict(model.state_dict())
+        session.evaluate(float, 2)
+
+    run, said = played(
+        1, partial(script, lambda x: x.evaluate(float, 1), model=model, after_loop=test)
+    )
+
+    assert (recorded(run)[0], said) == ({("", 1)}, [])
+
+
 def test_a_result_that_is_not_finite_is_left_out():
     run, said = played(1, partial(script, lambda x: x.evaluate(dict, loss=1, f1=math.nan)))
 

@@ -93,8 +93,7 @@ class Evaluations:
             self._check_stopped_by_signal()
             yield self._report  # the script may evaluate or save in its `except KeyboardInterrupt`
             return
-        # Whether the script has put weights of its own into the model.
-        is_loaded = bool(self._weights.changed()) if view.is_finished else self._weights.are_loaded
+        is_loaded = self._has_loaded_weights()
         is_shown = not (view.is_finished or is_loaded)
         if is_shown:
             self._weights.show()
@@ -114,6 +113,14 @@ class Evaluations:
         self.best.warn_if_replaced(self._results.sign)
         if self._member.view.is_finished:
             self._results.warn_if_none_decides()
+
+    def _has_loaded_weights(self) -> bool:
+        """Whether the script has put weights of its own into the model."""
+        if not self._member.view.is_finished:
+            return self._weights.are_loaded
+        # Its best weights may be the final ones. A test of them is no second validation.
+        is_reloaded = self._has_final_loss and self._weights.are_overwritten
+        return is_reloaded or bool(self._weights.changed())
 
     def _check_stopped_by_signal(self) -> None:
         """Raises UsageError, unless a signal is why this learner has left before the run's end."""

@@ -60,10 +60,10 @@ class ShownWeights:
         """Whether the model holds weights that the script has put there, such as its best."""
         if self._own:  # its best weights may be those that it has just evaluated
             has_changed = any(not live.cpu().equal(values) for live, values in self._own)
-            return has_changed or (self._is_shown and self._are_overwritten)
+            return has_changed or (self._is_shown and self.are_overwritten)
         if self._is_shown:
             return bool(self.changed())
-        return self._are_overwritten and not self._writes_between_steps
+        return self.are_overwritten and not self._writes_between_steps
 
     @property
     def are_converted(self) -> bool:
@@ -77,7 +77,7 @@ class ShownWeights:
         If the script `is_training`, writes are expected, and the counts are forgotten instead.
         """
         if is_training and self._writes:
-            self._writes_between_steps = self._are_overwritten
+            self._writes_between_steps = self.are_overwritten
         parameters = () if is_training else self._trained.state.trained
         self._writes = [parameter._version for parameter in parameters]
 
@@ -220,7 +220,7 @@ class ShownWeights:
             launch.mark("restored")
 
     @property
-    def _are_overwritten(self) -> bool:
+    def are_overwritten(self) -> bool:
         """Whether every parameter was written to since `mark`."""
         counts = zip(self._trained.state.trained, self._writes, strict=False)
         return bool(self._writes) and all(parameter._version != old for parameter, old in counts)

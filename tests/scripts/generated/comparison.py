@@ -15,6 +15,7 @@ from tests.parity.virtual import VirtualRun
 from tests.scripts.generated.parts import (
     BATCH,
     BATCHES,
+    DECAY,
     EPOCHS,
     MISTAKES,
     PEAK,
@@ -140,10 +141,18 @@ def _files(recipe, alone, shared):
 
 def _averages(recipe, alone, shared):
     first, *others = shared.averages.values()
-    if not all(all(map(torch.equal, first, each)) for each in others):
+    if not all(_is_same_average(recipe, first, each) for each in others):
         yield "average: it differs between learners"
     if first and not 0.8 < (share := math.log(first[0], alone.averages["a"][0])) < 1.25:
         yield f"average: it has had {share:.2f} of its updates"
+
+
+def _is_same_average(recipe, one, other):
+    """A learner that skips to its last step after another's stop updates its average once more."""
+    if all(map(torch.equal, one, other)):
+        return True
+    lower, higher = sorted(each[0].item() for each in (one, other))
+    return recipe.stop != "none" and math.isclose(lower, DECAY * higher, rel_tol=1e-5)
 
 
 def _numbers(recipe, alone, shared):
