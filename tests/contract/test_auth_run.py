@@ -168,7 +168,7 @@ UNUSED_PERMISSIONS = {
     *(
         f"learner_{id_}: in.auth.home.{id_}.{kind}"
         for id_ in "ab"
-        for kind in ("evaluation_reported", "buffers_stored")
+        for kind in ("evaluation_reported", "metric_reported", "buffers_stored")
     ),
     "evaluator_evaluator: api.auth.STREAM.INFO.IN_auth_home",
 }
