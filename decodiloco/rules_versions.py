@@ -135,6 +135,10 @@ class RuleSet:
     """In a window of idle deltas, each may be as long as the shortest other. Otherwise one learner
     that was merged alone with tiny deltas can make a fragment leave out all later windows."""
 
+    follows_the_script: bool = _since(7)
+    """Learners count and draw as the script does alone, and tell a later one how far they are.
+    Otherwise see `decodiloco.session.machine.rules_6`."""
+
     names_results: bool = _since(7)
     """A script's validation loss has its name and says if it is a negated score, and the
     script's other results are recorded too."""

@@ -91,6 +91,7 @@ def events_page() -> str:
         event_parts.LineRates,
         event_parts.ScriptWork,
         event_parts.BatchPart,
+        event_parts.ScriptCounts,
         event_parts.ChangedSetting,
         Manifest,
     ):
@@ -350,14 +351,14 @@ def _signature(name: str, node: Any) -> str:
     start = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}("
     end = ")" if node.name == "__init__" else f") -> {returns}"
     text = f"{start}{', '.join(parameters)}{end}"
-    if len(text) > 100:
-        rows = ["   "]
-        for parameter in parameters:
-            if parameter == "*" or len(rows[-1]) + len(parameter) > 98:
-                rows.append("   ")
-            rows[-1] += f" {parameter},"
-        text = "\n".join([start, *rows, end])
-    return f"```python\n{text}\n```\n"
+    if len(text) <= 100:
+        return f"`{text}`\n"
+    rows = ["   "]
+    for parameter in parameters:
+        if parameter == "*" or len(rows[-1]) + len(parameter) > 98:
+            rows.append("   ")
+        rows[-1] += f" {parameter},"
+    return "\n".join(["```python", start, *rows, end, "```\n"])
 
 
 def _docstring(node: Any) -> str:

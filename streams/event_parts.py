@@ -16,6 +16,7 @@ PARTS_MAX = 128  # blobs of a checkpoint besides that of rank 0
 SHARE_MAX = 10_000  # that of the fastest learner
 SPEED_MAX = 1e15  # tokens per second
 RATE_SECTIONS = 40  # of a run; see ScriptWork
+SCHEDULES_MAX = 8  # of a script, in ScriptCounts
 KEPT_MAX = 1700  # positions; more do not fit into one event
 
 Name = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9-]{0,47}$")]
@@ -37,6 +38,8 @@ Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(
 DataFingerprint = Annotated[tuple[Finite, ...], Field(max_length=8)]
 # Of a script that has made its last step, or has stopped before. 0 stands for an unknown speed.
 IDLE_SPEED, STOPPED_SPEED = 2.0**-30, 2.0**-31
+CountValues = tuple[int, int, int, tuple[float, ...]]  # the fields of ScriptCounts
+NO_COUNTS: CountValues = (0, 0, 0, ())
 PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]
 
 
@@ -104,7 +107,8 @@ class BatchPart(EventPart):
 
     Both counts of rows are 0 if batches stay whole. `limit` is why it cannot take less.
     `pooled_norms` counts the BatchNorm layers that also use the statistics of recent steps; it is
-    None if the learner cannot do that, or has no need to.
+    None if the learner cannot do that, or has no need to. A loader `is_in_order` if it does not
+    shuffle.
     """
 
     share: Annotated[float, Field(ge=1e-9, le=1)]
@@ -117,6 +121,7 @@ class BatchPart(EventPart):
     momentum_power: Finite = 1.0
     decay_factor: Finite = 1.0
     pooled_norms: Count | None = None
+    is_in_order: bool = False
 
     @property
     def steps(self) -> float:
@@ -128,6 +133,24 @@ class BatchPart(EventPart):
     def divides_steps(self) -> bool:
         """By more than rounding does."""
         return self.steps < 0.7
+
+
+class ScriptCounts(EventPart):
+    """How a plain loop has counted so far, for a learner that joins later. From rules 7 on.
+
+    Of its batches, `stepless` have made no optimizer step, and `left_out` were cut from their
+    epochs. `accumulation` is the batches of a step, if the script has declared another number.
+    `schedules` has how often the whole script steps each scheduler, or 0 for once in each epoch.
+    """
+
+    stepless: Integer = 0
+    left_out: Count = 0
+    accumulation: Count = 0
+    schedules: Annotated[tuple[Finite, ...], Field(max_length=SCHEDULES_MAX)] = ()
+
+    @property
+    def values(self) -> CountValues:
+        return self.stepless, self.left_out, self.accumulation, self.schedules
 
 
 class ScriptWork(EventPart):
@@ -153,6 +176,7 @@ class ScriptWork(EventPart):
     step: Count = 0
     epoch: Count = 0
     split_speedup: Duration = 0.0
+    counts: ScriptCounts | None = None
 
     @property
     def is_idle(self) -> bool:

@@ -29,6 +29,7 @@ from streams.event_parts import (
     Name,
     Reason,
     Remark,
+    ScriptCounts,
     ScriptWork,
     Shares,
     Traffic,
@@ -50,7 +51,8 @@ class LearnerJoined(EventBase):
     `slot` counts the learners that joined before this learner's first join; it selects the data
     shard. Admission sets it, and sets `learner_step`, `tokens_trained` and `cursor` to the values
     in the last admitted message of this learner id. In a script's run that has begun, it also sets
-    `shares` and `run_tokens`, as a RoundOpened would have them now.
+    `shares` and `run_tokens`, as a RoundOpened would have them now, and the `counts` of the learner
+    that has come furthest.
     """
 
     kind = "learner_joined"
@@ -68,6 +70,7 @@ class LearnerJoined(EventBase):
     moments: Moments
     shares: Shares = ()
     run_tokens: Count = 0
+    counts: ScriptCounts | None = None
 
 
 class LearnerLeft(EventBase):

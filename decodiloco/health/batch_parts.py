@@ -8,6 +8,10 @@ from collections.abc import Mapping
 from streams.event_parts import BatchPart, PartLimit
 
 NORM_ROWS_ENOUGH = 32  # see docs/explanation/global-batch.md
+GAPS_IN_ORDER = (
+    "the loader does not shuffle, and each learner sees only a part of its order; a state that the "
+    "script carries from one batch to the next, as of a recurrent net, is stale after each gap"
+)
 DIVIDED_AVERAGE = (
     "a learner with fewer steps also updates an EMA less often, so an EMA lags behind and differs "
     "between learners unless it is in `state`; if the script keeps one, pass "

@@ -25,9 +25,10 @@ from decodiloco.learner.step_hook import Loss, SkippedSteps
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import open_run
 from decodiloco.session.alone import AloneMember, is_alone
-from decodiloco.session.data.length import ScriptLength
 from decodiloco.session.data.loader_workers import shield_workers
 from decodiloco.session.join import join
+from decodiloco.session.machine.events import Resumed
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.optimizer.schedules import FollowedSchedule, followable
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.run_entry import join_script
@@ -85,7 +86,7 @@ class TrainerDriver:
         self.exits = ExitStack()  # undoes all that one training has started
         self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, if the length is shared
         self.leave: LeaveReason | None = None  # for the next report
-        self.policy: SharedLength | None = None  # if it divides the batch, and keeps the steps
+        self.policy: SharedLength | None = None  # if the trainer counts the script's steps
         self._shared: SharedLength | None = None  # also if it does not
         self._config, self._learner = config, learner
         self._score = ""  # the metric that is recorded in place of a loss
@@ -114,7 +115,7 @@ class TrainerDriver:
     @property
     def is_stretched(self) -> bool:
         """Whether this learner has more steps than the script, as in a run with a later end."""
-        return self._shared is not None and self._shared.clock.total > self._shared.length.steps
+        return self._shared is not None and self._shared.position.total > self._shared.length.steps
 
     def has_had_all_epochs(self, done: int) -> bool:
         """Of a shared length. It is true before the last step if the script cuts epochs short."""
@@ -162,15 +163,15 @@ class TrainerDriver:
         if self._config is None:
             if score:
                 defaults = {**(defaults or {}), "evaluates_reward": True}
-            policy = join_script(None, self._learner, trained, measure(), defaults=defaults)
+            length = measure()
+            policy = join_script(None, self._learner, trained, length, defaults=defaults)
             # A run that has begun with losses goes on with them.
             self._score = score if policy.member.opened.evaluates_reward else ""
             criterion = Criterion(self._score, True) if self._score else None
             session = Session(trained, policy, criterion=criterion)
             policy.schedules = self.schedules.values()
             self._shared = policy
-            keeps_numbers = policy.length.steps and policy.length.batch.is_divisible
-            self.policy = policy if keeps_numbers else None
+            self.policy = policy if _counts_script_steps(policy, length) else None
         else:
             open_run(self._config, trained.module, exist_ok=True)
             given = trained.module, trained.optimizers
@@ -209,10 +210,8 @@ class TrainerDriver:
         """The steps that count as done. It evaluates or saves at the multiples of `periods`."""
         if self.policy is None:
             return own
-        clock = self.policy.clock
-        clock.periods = [int(each) for each in periods if each]
-        self.policy.resume_clock()
-        return clock.done
+        marked = tuple(int(period) for period in periods if period)
+        return self.policy.tracker.send(Resumed(marked, self.policy.hear())).step
 
     def begin(self, restores: bool) -> None:
         """After the trainer's start hooks. With `restores`, what they did to state is undone."""
@@ -231,10 +230,12 @@ class TrainerDriver:
     def before_batch(self) -> None:
         self._move("before_batch")
         self.session.resume_training(self._new_epoch is not None)
+        shared = self._shared
+        is_placed = bool(shared and shared.position.total and shared.position.is_as_alone)
         for schedule in self.schedules.values():
             if self._new_epoch is not None and self.session.length.batches:
-                schedule.begin_epoch(self._new_epoch)
-            schedule.follow(self.session.progress)
+                schedule.begin_epoch(self._new_epoch, is_placed)
+            schedule.follow(None if is_placed else self.session.progress)
         self._new_epoch = None
 
     def after_batch(self) -> None:
@@ -248,8 +249,8 @@ class TrainerDriver:
     def skip_step(self) -> None:
         """A step that a gradient scaler skips counts, as it does alone."""
         if self._shared is not None:
-            self._shared.count_step()
-            if self._shared.clock.is_over:
+            self._shared.skip_step()
+            if self._shared.position.is_over:
                 self.finish()
 
     def finish(self) -> None:
@@ -283,6 +284,13 @@ class TrainerDriver:
     def _move(self, call: str) -> None:
         assert self.phase in TRANSITIONS[call], f"`{call}` came in phase {self.phase.name}"
         self.phase = TRANSITIONS[call][self.phase]
+
+
+def _counts_script_steps(policy: SharedLength, measured: ScriptLength) -> bool:
+    """Whether the trainer's steps are known, so that its `global_step` can be the script's."""
+    if not policy.is_as_script:
+        return bool(policy.length.steps) and policy.length.batch.is_divisible
+    return bool(measured.steps) and measured.batch.limit != "groups"
 
 
 def comes_from(trainer: Any, package: str) -> bool:

@@ -39,7 +39,8 @@ from decodiloco.learner.step_hook import MicroBatches
 from decodiloco.learner.tensors.user_model import UserModel, as_optimizers
 from decodiloco.session.alone import LateLoader
 from decodiloco.session.data.data_order import DataSource, ResumableBatches
-from decodiloco.session.data.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.data.length import measure_data, tokens_in
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.parts import ScriptBatch
 from decodiloco.session.session import Session
 from streams.errors import UsageError
@@ -189,7 +190,7 @@ class LightningLearner(_EitherCallback):
         if driver.reports_at_once:
             self._report()
         if has_stepped and driver.policy:
-            set_steps(trainer, driver.policy.clock.done)
+            set_steps(trainer, driver.policy.position.step)
         if has_stepped and driver.is_shared:
             if self.session.finished or self.session.is_epoch_over(trainer.current_epoch):
                 trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
@@ -415,8 +416,10 @@ class LightningLearner(_EitherCallback):
         trainer, every = self._trainer, self._trainer.check_val_every_n_epoch
         has_turn = self.session.finished or (every and (trainer.current_epoch + 1) % every == 0)
         is_owed = self._divided.take_validation() and (has_turn or not every)
+        is_wanted = self.session.finished or self._divided.is_due_by_end
+        is_owed = is_owed or (trainer.is_last_batch and has_turn and is_wanted)
         return (is_due(*args, **kwargs) and not self._divided.is_repeat) or bool(
-            trainer.enable_validation and (is_owed or (trainer.is_last_batch and has_turn))
+            trainer.enable_validation and is_owed
         )
 
     def _validate(self, validate: Callable[[], Any]) -> Any:

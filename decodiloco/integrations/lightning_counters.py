@@ -6,6 +6,7 @@ import math
 from typing import Any
 
 from decodiloco.integrations.progress import TrainerCounters
+from decodiloco.session.machine.position import Position
 from decodiloco.session.policy import SharedLength
 
 
@@ -16,6 +17,8 @@ class DividedSteps:
         self.scale = 1.0  # all batches of the current step, over those that this learner trains
         self.is_repeat = False  # in a run that is longer than the script, steps share their numbers
         self._left_out = 0  # batches that it passes over after the first of this step
+        self.is_due_by_end = True  # whether the script alone validates in the rest of this epoch
+        self._is_first = True  # this incarnation has had no batch yet
         self._reached = 0  # the most batches that it has counted
         self._owes_validation = False  # one was due after a batch of another learner
 
@@ -27,10 +30,10 @@ class DividedSteps:
         if (done := batches.current.ready) % size:
             done, self._left_out = done + self._left_out, 0
         else:
-            step = policy.clock.done
-            if length:
-                steps = math.ceil(length / size)
-                step = min(_script_step(policy) - epoch * steps, steps - 1)
+            step = _step_in_epoch(policy.position, epoch, math.ceil(length / size))
+            if not (done or policy.length.batch.is_divisible or self._is_first):
+                step = 0  # hooks test `batch_idx` for an epoch's first batch
+            self._is_first = False
             done = max(0, step) * size
             count = min(size, length - done) if length else size
             own = policy.take_batches(count)
@@ -44,18 +47,20 @@ class DividedSteps:
             before, every = max(0, self._reached - origin), trainer.val_check_batch
             self._owes_validation = bool(every) and before // every < (total - origin) // every
             self._reached = total + 1
+            if policy.is_as_script and length and every:
+                end = (epoch + 1) * length
+                self.is_due_by_end = (total - origin) // every < (end - origin) // every
 
     def take_validation(self) -> bool:
         is_owed, self._owes_validation = self._owes_validation, False
         return is_owed
 
 
-def _script_step(policy: SharedLength) -> int:
-    """The clock, scaled to the script's steps. Their last one ends the fit, so it comes once."""
-    clock, steps = policy.clock, policy.length.steps
-    if clock.done + 1 >= clock.total:
-        return steps - 1
-    return min(clock.done * steps // clock.total, steps - 2)
+def _step_in_epoch(position: Position, epoch: int, epoch_steps: int) -> int:
+    """The number of the next step within its epoch. A stream is one epoch, of 0 `epoch_steps`."""
+    if not epoch_steps:
+        return position.step
+    return min(position.script_batch - epoch * epoch_steps, epoch_steps - 1)
 
 
 def epoch_length(trainer: Any) -> int:

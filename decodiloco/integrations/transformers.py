@@ -31,7 +31,8 @@ from decodiloco.process.launch import Launch
 from decodiloco.process.signals import take_signal
 from decodiloco.session.alone import endless
 from decodiloco.session.data.data_order import DataSource, loader_of
-from decodiloco.session.data.length import ScriptLength, measure_data, tokens_in
+from decodiloco.session.data.length import measure_data, tokens_in
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.parts import ScriptBatch
 from decodiloco.session.session import Session
 from streams.errors import UsageError
@@ -72,6 +73,8 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     ) -> None:
         self._split_batches = split_batches
         self._epoch_goes_on = False  # beyond the loader's length, since the run is longer
+        self._is_within_epoch = False  # at the last end of the trainer's loop over its loader
+        self._is_repeat = False  # the last step has not raised `global_step`
         self.not_resumed: set[str] = set()
         self.state: dict[str, Any] = {}  # as for `decodiloco.join`
         self._trainer = trainer
@@ -137,6 +140,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             accelerator, backward = trainer.accelerator, trainer.accelerator.backward
             accelerator.backward = partial(self._step.backward, backward)
             driver.exits.callback(setattr, accelerator, "backward", backward)
+        if driver.policy and driver.policy.is_as_script:
+            handler.call_event = partial(self._call_event, handler.call_event)
+            driver.exits.callback(delattr, handler, "call_event")
         self._resume(args, state, loader)
         control.should_training_stop = self.session.finished or self._is_at_limit(state)
         for each in (each for each in stateful if isinstance(each, EarlyStoppingCallback)):
@@ -168,6 +174,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             self._report()
         if driver.is_shared:
             skipped = self._numbers.after_step(state)
+            self._is_repeat = skipped < 0
             if args.logging_strategy == "steps":  # also for a number that it has skipped
                 control.should_log |= state.global_step % state.logging_steps <= skipped
             control.should_epoch_stop |= self.session.is_epoch_over(self._at.epochs)
@@ -178,9 +185,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if control.should_training_stop:  # so its last evaluation and save have the final model
             self._driver.finish()
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
-            is_over = control.should_training_stop or self.session.is_epoch_over(self._at.epochs)
-            is_over |= self._at.batches != self._at.length  # a callback has ended it
-            self._epoch_goes_on = self._driver.is_stretched and not is_over
+            self._epoch_goes_on = self._needs_more_batches(control)
             self._at = self._at._replace(
                 epochs=self._at.epochs + (not self._epoch_goes_on), batches=0
             )
@@ -194,6 +199,23 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
 
     def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
         setattr(self._trainer, name, partial(wrapper, getattr(self._trainer, name)))
+
+    def _needs_more_batches(self, control: Any) -> bool:
+        """Whether the loader has ended within an epoch, since this learner has more steps."""
+        if not (self._driver.is_stretched and control.should_epoch_stop):
+            return False
+        is_over = control.should_training_stop or self.session.is_epoch_over(self._at.epochs)
+        return not is_over and self._at.batches == self._at.length  # else a callback has ended it
+
+    def _call_event(self, call: Callable[..., Any], event: str, *given: Any, **more: Any) -> Any:
+        """Keeps from the other callbacks that the trainer's loop begins anew within an epoch."""
+        control = given[2]
+        if event == "on_epoch_end":
+            self._is_within_epoch = self._needs_more_batches(control)
+        if self._is_within_epoch and event in ("on_epoch_end", "on_epoch_begin"):
+            getattr(self, event)(*given)
+            return control
+        return call(event, *given, **more)
 
     def _watch_scheduler(self, steps: int) -> Schedule:
         self._driver.follow([self._trainer.lr_scheduler])
@@ -306,6 +328,9 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         if self._epoch_goes_on:
             control.should_log = control.should_evaluate = control.should_save = False
             self._epoch_goes_on = False
+        if self._is_repeat:
+            self._is_repeat = False
+            _skip_periodic(self._trainer.args, self._trainer.state, control)
         # One merge for both, so that the best checkpoint has the weights that were the best.
         is_needed = control.should_evaluate or control.should_save
         with self._merged_weights() if is_needed else nullcontext():
@@ -357,6 +382,17 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
     def _save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
         self._report_loss()  # the run waits only so long for the final one
         self._files.save(partial(save, *args, **kwargs))
+
+
+def _skip_periodic(args: Any, state: Any, control: Any) -> None:
+    """Takes back what is due at this `global_step`, since an earlier step with it has done that."""
+
+    def is_due(strategy: str, period: int) -> bool:
+        return strategy == "steps" and state.global_step % period == 0
+
+    control.should_log &= not is_due(args.logging_strategy, state.logging_steps)
+    control.should_evaluate &= not is_due(args.eval_strategy, state.eval_steps)
+    control.should_save &= not is_due(args.save_strategy, state.save_steps)
 
 
 def _silence_trackers(trainer: Any) -> None:

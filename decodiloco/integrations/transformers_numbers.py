@@ -1,7 +1,7 @@
 """The step numbers of a `transformers.Trainer`, and the means that it computes from them.
 
-With a shared length, `epoch` follows the run, as does `global_step` if the batch can be divided.
-Otherwise that counts this learner's steps, and `max_steps` is an estimate that it reaches with the
+With a shared length, `epoch` and `global_step` follow the run. In a trainer that generates,
+`global_step` counts this learner's steps, and `max_steps` is an estimate that it reaches with the
 final model.
 """
 
@@ -40,7 +40,7 @@ class TrainerNumbers:
             self.first_step = state.global_step
 
     def after_step(self, state: Any) -> int:
-        """For a shared length. Returns how many numbers were skipped."""
+        """For a shared length. Returns how many numbers were skipped; -1 if one is repeated."""
         counted = state.global_step
         self._follow_run(state)
         skipped: int = state.global_step - counted
@@ -66,8 +66,8 @@ class TrainerNumbers:
         if policy is None:
             self._estimate_max_steps(state, session.progress)
             return
-        state.max_steps = policy.clock.total
-        state.global_step = policy.clock.done
+        state.max_steps = policy.position.end
+        state.global_step = policy.position.step
 
     def _estimate_max_steps(self, state: Any, progress: float) -> None:
         session = self._driver.session

@@ -10,7 +10,7 @@ from decodiloco.errors import warn
 from decodiloco.fragments.part import local_tensor
 from decodiloco.integrations.progress import StatePart
 from decodiloco.session.check.outside import mark_kept
-from decodiloco.session.policy import reseed
+from decodiloco.session.data.randomness import offset_of, seed_apart
 from decodiloco.session.session import Session
 
 DIGESTED_ELEMENTS = 4096  # of each tensor; training changes all of them
@@ -39,7 +39,7 @@ class Generations:
     def begin(self, session: Session) -> None:
         """Starts a whole generation, with other samples than any learner has drawn."""
         self._trainer._step, self._trainer._buffered_inputs = 0, []  # with None, TRL sets `_step`
-        reseed(session.incarnation, session.clock.step, self._args.device)
+        seed_apart(offset_of(session.incarnation, session.clock.step), self._args.device)
 
     def used(self, prompts: Any) -> int:
         """The completion tokens of the slice that was trained last."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from decodiloco.config.times import faded_seconds
-from decodiloco.health.batch_parts import DIVIDED_AVERAGE, part_lines, part_text
+from decodiloco.health.batch_parts import DIVIDED_AVERAGE, GAPS_IN_ORDER, part_lines, part_text
 from decodiloco.health.diagnosis import diagnose, quorum_sizes
 from decodiloco.health.merged_share import low_share_problems, merged_shares
 from decodiloco.health.problems import Problem
@@ -154,6 +154,8 @@ class RunProgress:
         is_divided = any(part.divides_steps for part in self.parts.values())
         if is_divided and not self.state.config.script.has_average:
             advice["average"] = DIVIDED_AVERAGE
+        if len(self.parts) > 1 and any(part.is_in_order for part in self.parts.values()):
+            advice["order"] = GAPS_IN_ORDER
         if self._has_metrics and self.view.evaluations:
             name = sanitize(self.view.evaluations[-1].name)
             deciding = f"`{name}`" if name else "the one without a name"

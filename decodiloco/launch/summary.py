@@ -228,7 +228,8 @@ def _shortfall_lines(summary: Mapping[str, Any]) -> list[str]:
         return []
     return [
         f"WARNING: the run trained on only {math.floor(100 * fraction)} % of its planned data "
-        "(end.tokens); learners were missing, or the script cut its epochs short"
+        "(end.tokens); learners were missing, or the script cut its epochs short. If it has a "
+        "limit of its own on its steps, pass that to join as `steps`"
     ]
 
 

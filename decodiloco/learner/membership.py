@@ -44,7 +44,8 @@ from decodiloco.merge.gates import EXTREME_NORM
 from decodiloco.protocol.shares import sharing_learners, stripe_of
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
-from streams.event_parts import IDLE_SPEED, STOPPED_SPEED, ScriptWork
+from streams.event_parts import IDLE_SPEED, NO_COUNTS, STOPPED_SPEED, CountValues, ScriptWork
+from streams.events import LearnerJoined
 
 Ending = Literal["last step", "stop", "stop run", "exit"]
 """Why a script trains no more. With `stop run`, the host's main learner ends the run for all."""
@@ -96,6 +97,8 @@ class SessionView(NamedTuple):
     merges_left: int | None = None  # if the run ends after a number of merges
     is_restart: bool = False
     steps_per_second: int = 0  # as last reported; a journal has it, so decisions may rest on it
+    script_counts: CountValues = NO_COUNTS  # as at the join; see `ScriptCounts`
+    rules: int = 0  # those of the run
 
 
 class HeardProgress(NamedTuple):
@@ -226,6 +229,8 @@ class Membership:
             merges_left=state.end.steps and max(0, state.end.steps - state.step),
             is_restart=bool(state.joined and state.joined.learner_step),
             steps_per_second=self._steps_per_second,
+            script_counts=counts_of(state.joined),
+            rules=state.rules,
         )
 
     def step(self, report: StepReport) -> None:
@@ -491,6 +496,11 @@ class Membership:
         self._runtime.close()
         if finished:
             self._core.disk.remove(self._core.run.name)
+
+
+def counts_of(joined: LearnerJoined | None) -> CountValues:
+    """What a join has told of how the script counts."""
+    return joined.counts.values if joined and joined.counts else NO_COUNTS
 
 
 def _slot_of(state: LearnerState) -> int:

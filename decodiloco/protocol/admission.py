@@ -20,7 +20,7 @@ import operator
 from typing import assert_never
 
 from decodiloco.protocol import delta_checks, senders, steering
-from decodiloco.protocol.shares import shares_of
+from decodiloco.protocol.shares import furthest_counts, shares_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
@@ -174,6 +174,7 @@ def _admit_join(
         "slot": slot,
         "shares": shares,
         "run_tokens": state.tokens if shares else 0,
+        "counts": furthest_counts(state),
         "learner_step": known.learner_step if known else 0,
         "tokens_trained": known.tokens_trained if known else 0,
         "cursor": origin.cursor if origin else b"",

@@ -15,7 +15,7 @@ from collections.abc import Collection
 from decodiloco.exact import ordered_sum
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
-from streams.event_parts import IDLE_SPEED, PARTICIPATION_MIN, SHARE_MAX, Shares
+from streams.event_parts import IDLE_SPEED, PARTICIPATION_MIN, SHARE_MAX, ScriptCounts, Shares
 
 # An absent learner counts as at most this many times as fast as the mean of those present.
 # Otherwise one wrong step time could shrink every outer step to almost nothing.
@@ -69,6 +69,13 @@ def _weights(shares: Shares, slot: int, learners: int) -> dict[int, int]:
     # A learner that was declared lost has no entry but still trains, so it assumes an average one.
     weights.setdefault(slot, sum(weights.values()) // len(weights))
     return weights
+
+
+def furthest_counts(state: RunState) -> ScriptCounts | None:
+    """The counts of the script that has come furthest, for a learner that joins."""
+    reports = (state.learners[name].work for name in sorted(state.learners))
+    furthest = max(filter(None, reports), key=lambda work: work.step, default=None)
+    return furthest.counts if furthest and rules_of(state.rules).follows_the_script else None
 
 
 def have_scripts_ended(state: RunState) -> bool:

@@ -2,13 +2,13 @@
 
 The contract that opens docs/how-to/scripts.md is kept by these modules:
 
-1. Steps and epochs only move forward: `clock`, `step_loop`, `epoch_loop`, `schedules`.
-2. A split batch keeps the steps: `parts`, `stripes`, `scaling`.
-3. An evaluation measures recent training: `shown_weights`, and `learner.merged_model`.
+1. A script counts as it does alone: `machine`, which `loops` and `policy` feed, and `optimizer`.
+2. A split batch keeps the steps: `machine.parts`, `data.stripes`, `optimizer.scaling`.
+3. An evaluation measures recent training: `weights`, and `learner.merged_model`.
 4. When the script stops, the run stops: `ending`, which has the session's states.
-5. A run belongs to one training: `identity`.
+5. A run belongs to one training: `check.identity`.
 
-Only `released` and `check` look into the calling program.
+Only `loops.released` and `check` look into the calling program.
 
 A delta begins here: `Session.step` reports each step to the `learner` package, which copies
 fragments and applies merged weights. The modules of this folder share these terms:
@@ -18,7 +18,7 @@ fragments and applies merged weights. The modules of this folder share these ter
   as Lightning's, has its own loop and comes through `decodiloco.integrations`.
 - *member*: this process's membership in the run. Its `view` is what it knows of the run, and
   `opened` has the settings with which the run was created.
-- *clock*: the step at which the script alone would be; see `clock`.
+- *position*: where the script alone would be; see `machine`.
 - *slot*: a learner's number, from 0, in the order of first joins.
 - *H*: the steps between two merges of a fragment (`inner_steps`).
 """

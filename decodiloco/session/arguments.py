@@ -10,9 +10,10 @@ from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
 
 
-def check_count(call: str, count: int) -> None:
+def check_count(call: str, count: float) -> None:
     """Raises UsageError, which names the session's `call`, unless it is a positive integer."""
-    if not hasattr(count, "__index__") or count < 1:
+    is_whole = hasattr(count, "__index__") or (isinstance(count, float) and count.is_integer())
+    if not is_whole or count < 1:
         raise UsageError(f"session.{call}: pass a whole number above 0, not {count!r}")
 
 

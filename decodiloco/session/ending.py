@@ -165,7 +165,7 @@ class ScriptEnd:
     @property
     def _is_over(self) -> bool:
         """Whether the script has had all its steps."""
-        return (self._loop or self._policy.clock).is_over
+        return (self._loop or self._policy.position).is_over
 
     @property
     def _is_interrupted(self) -> bool:

@@ -23,9 +23,7 @@ from decodiloco.learner.membership import Member
 from decodiloco.learner.tensors.user_model import (
     UserModel,
 )
-from decodiloco.session.data.length import (
-    ScriptLength,
-)
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.optimizer_factors import OptimizerKind
 from decodiloco.session.machine.parts import ScriptBatch
 

@@ -39,18 +39,15 @@ from decodiloco.learner.tensors.user_model import (
 )
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
-from decodiloco.session.alone import AloneLoop, AloneMember, is_alone
+from decodiloco.session.alone import AloneMember, is_alone
 from decodiloco.session.data.data_order import DataSource, loader_of
-from decodiloco.session.data.length import (
-    ScriptLength,
-    measure_data,
-    size_data,
-    tokens_in,
-)
+from decodiloco.session.data.length import measure_data, pass_length, tokens_in
 from decodiloco.session.data.loader_workers import shield_workers
+from decodiloco.session.loops.alone_loop import AloneLoop
 from decodiloco.session.loops.epoch_loop import EpochLoop
 from decodiloco.session.loops.loop_schedules import Interval, LoopSchedules
 from decodiloco.session.loops.step_loop import StepLoop
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.parts import ScriptBatch
 from decodiloco.session.optimizer.schedules import (
     FollowedSchedule,
@@ -122,17 +119,17 @@ def join(
     Raises UsageError if the run does not exist, ConfigDiffers or LayoutDiffers if config or model
     differ from its, ModelUnfit for an unsupported model, and Orphaned after `orphan_seconds_max`.
     """
-    _check_length(data, scheduler or split_batches, epochs, steps, tokens_per_step)
+    _check_length(config, data, scheduler or split_batches, epochs, steps, tokens_per_step)
     stepping = _Stepping(scheduler, scheduler_interval, accumulation_steps)
     trained = _user_model(model, optimizer, masters or {}, on_adopt, state, averages)
     criterion = Criterion(monitor, greater_is_better)
     if config is not None and not (epochs or steps):
         return _own_session(as_config(config), learner, trained, places, group, criterion)
-    length = _stated_length(steps, tokens_per_step, split_batches)
-    if is_alone(config) and (epochs or steps):
+    length = stepping.of(_stated_length(steps, tokens_per_step, split_batches), trained, data)
+    if is_alone(config) and (epochs, steps) != (None, None):
         return _run_alone(trained, length, data, epochs)
     length = _measured_length(length, data, count_tokens, epochs, split_batches)
-    enter = partial(join_script, config, learner, trained, stepping.of(length), places, group)
+    enter = partial(join_script, config, learner, trained, length, places, group)
     count = count_tokens if tokens_per_step is None else lambda _: tokens_per_step
     return _shared_session(trained, enter, data, count, stepping, criterion)
 
@@ -145,9 +142,13 @@ class _Stepping:
     interval: Interval | None
     accumulation_steps: int
 
-    def of(self, length: ScriptLength) -> ScriptLength:
-        """Returns `length` with the script's gradient accumulation."""
-        return length._replace(accumulation_steps=self.accumulation_steps)
+    def of(self, length: ScriptLength, trained: UserModel, data: DataSource | None) -> ScriptLength:
+        """Returns `length` with the kind of the script's loop, and with how that steps."""
+        return length._replace(
+            accumulation_steps=self.accumulation_steps,
+            optimizers=len(trained.optimizers),
+            draws_batches=data is None and bool(length.batches),
+        )
 
     def __post_init__(self) -> None:
         if self.interval not in (None, *get_args(Interval)):
@@ -213,6 +214,7 @@ def _shared_session(
     trained.state.plateaus = [
         PlateauState(plateau) for plateau in given if isinstance(plateau, ReduceLROnPlateau)
     ]
+    verdicts = [plateau.scheduler.last_epoch for plateau in trained.state.plateaus]
     followed = followable(given)
     passed = None if scheduler is None else [*map(FollowedSchedule, followed)]
     counts = [*map(step_count, followed)]
@@ -222,9 +224,9 @@ def _shared_session(
         return Session(trained, policy, criterion=criterion)
     if policy.member.view.is_restart and not policy.stages.launch.member:
         _warn_of_restart(trained)
+        _warn_of_repeated_verdict(policy, verdicts)
     schedules = LoopSchedules(policy, passed, stepping.interval)
     if data is None:
-        policy.report.draws_batches = True
         numbers = StepLoop(policy, count_tokens, schedules)
         return Session(trained, policy, numbers, criterion=criterion)
     loop = EpochLoop(policy, count_tokens, schedules)
@@ -245,25 +247,56 @@ def _warn_of_restart(trained: UserModel) -> None:
     )
 
 
+def _warn_of_repeated_verdict(policy: SharedLength, verdicts: Collection[int]) -> None:
+    """Warns if a plateau scheduler that the script has loaded is an epoch ahead of the run.
+
+    `verdicts` are the steps that each had made before the join.
+    """
+    epoch = policy.next_epoch(policy.position.origin.epoch)
+    if policy.length.has_epochs and epoch + 1 in verdicts:
+        warn(
+            "the script has loaded a ReduceLROnPlateau that has judged the epoch in which this "
+            "learner resumes, so that epoch counts twice and the rate may fall early; do not load "
+            "it from your own checkpoint, since the run restores it"
+        )
+
+
 def _run_alone(
     trained: UserModel, length: ScriptLength, data: DataSource | None, epochs: float | None
 ) -> Session:
-    """Returns a session without a run, which hands the script all of its epochs or steps."""
+    """Returns a session without a run, which hands the script all of its epochs or steps.
+
+    Its data need have no length and no batch, and may be an iterator.
+    """
     loader = None if data is None else loader_of(data, 0)
     if loader is not None:
-        length = _length_over(size_data(loader), epochs, length.batches)
+        batches = pass_length(loader) or 0
+        one_pass = ScriptLength(batches, 1, batches).in_loop_of(length)
+        if length.batches:
+            length = _length_over(one_pass, None, length.batches)
+        else:
+            length = one_pass._replace(batches=(epochs or 0) * batches, epochs=epochs or 0)
     member = AloneMember(trained.optimizers, length)
     return Session(trained, OwnLength(member, length), AloneLoop(member, length, loader))
 
 
 def _check_length(
-    data: DataSource | None, is_needed: object, epochs: Any, steps: Any, tokens_per_step: Any
+    config: object,
+    data: DataSource | None,
+    is_needed: object,
+    epochs: Any,
+    steps: Any,
+    tokens_per_step: Any,
 ) -> None:
-    """Raises UsageError unless the numbers state a length, or are absent and none `is_needed`."""
+    """Raises UsageError unless the numbers state a length, or are absent and none `is_needed`.
+
+    A script that runs alone may have a length of 0, as when it only evaluates.
+    """
     numbers = {"epochs": epochs, "steps": steps, "tokens_per_step": tokens_per_step}
     given = {name: value for name, value in numbers.items() if value is not None}
     for name, value in given.items():
-        if not (isinstance(value, Real) and 0 < float(value) < math.inf):
+        is_number = isinstance(value, Real) and 0 <= float(value) < math.inf
+        if not (is_number and (value or is_alone(config))):
             raise UsageError(f"decodiloco.join: {name} must be a number above 0, got {value!r}")
     forms = ([], ["steps", "tokens_per_step"]) if data is None else (["epochs"], ["steps"])
     if [*given] not in forms:
@@ -292,7 +325,8 @@ def _measured_length(
     shield_workers()
     if data is None:
         return stated
-    return _length_over(measure_data(data, count_tokens, split_batches), epochs, stated.batches)
+    one_pass = measure_data(data, count_tokens, split_batches)
+    return _length_over(one_pass.in_loop_of(stated), epochs, stated.batches)
 
 
 def _length_over(one_pass: ScriptLength, epochs: Any, steps: float | None) -> ScriptLength:

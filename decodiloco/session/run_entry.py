@@ -36,13 +36,14 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.open_run import ensure_run, open_run
 from decodiloco.process.host import REAL_HOST
 from decodiloco.process.launch import Launch
+from decodiloco.rules_versions import rules_of
 from decodiloco.session.check.identity import ScriptIdentity, check_first_training, check_model
 from decodiloco.session.check.outside import mark_kept
 from decodiloco.session.check.run_comparison import compare_reference, compare_with_run
-from decodiloco.session.data.length import ScriptLength
 from decodiloco.session.error_lines import shorten_own_errors
 from decodiloco.session.fitting import allowed_batch, fitted_run, with_resumed_epochs
 from decodiloco.session.hang_watch import HangWatch
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.policy import SharedLength
 from decodiloco.store.run.opening import Opening
 from streams.errors import UsageError
@@ -175,7 +176,9 @@ def _retrained_policy(launch: Launch, trained: UserModel, length: ScriptLength) 
 def _length_in_run(length: ScriptLength, member: Member, trained: UserModel) -> ScriptLength:
     """Adjusts the script's epochs and the division of its batch to the run that it has joined."""
     length = with_resumed_epochs(length, member)
-    return length._replace(batch=allowed_batch(length.batch, member.opened, trained))
+    batch = allowed_batch(length.batch, member.opened, trained)
+    is_reported = length.batch.is_in_order and rules_of(member.view.rules).follows_the_script
+    return length._replace(batch=batch._replace(is_in_order=is_reported))
 
 
 def _check_first_join(parameter: Any) -> None:

@@ -29,10 +29,11 @@ from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.host import REAL_HOST, Host
 from decodiloco.process.launch import Launch
 from decodiloco.session import arguments, at_exit
-from decodiloco.session.alone import AloneLoop, AloneMember
+from decodiloco.session.alone import AloneMember
 from decodiloco.session.data.data_order import DataSource, ResumableBatches
 from decodiloco.session.data.loader_passes import has_ranks
 from decodiloco.session.ending import ScriptEnd, is_failure
+from decodiloco.session.loops.alone_loop import AloneLoop
 from decodiloco.session.loops.epoch_loop import EpochLoop
 from decodiloco.session.loops.loop import SharedLoop
 from decodiloco.session.loops.step_loop import StepLoop
@@ -91,7 +92,8 @@ class Session:
         shared_loop = loop if isinstance(loop, SharedLoop) else None
         if shared_loop is not None:
             shared_loop.on_resume = self.resume_training
-            shared_loop.is_evaluating = lambda: self._evaluations.is_running
+        if loop is not None:
+            loop.is_evaluating = lambda: self._evaluations.is_running
         # A script with a shared length may evaluate after its loop, and needs no `with`.
         if self._shared is not None:
             self._stay_for_final_evaluation()
@@ -117,10 +119,11 @@ class Session:
     def global_step(self) -> int:
         """How many optimizer steps the script alone would have made. Each `step` raises it.
 
-        It goes on after a restart, and jumps over the steps that this learner does not take. With
-        several optimizers, call `step` once for all of them.
+        It goes on after a restart, and jumps over the steps that this learner does not take. If the
+        learner needs more steps than the script has, it rises more slowly. Several optimizers make
+        one step together.
         """
-        return self._counting_loop("global_step").global_steps()[1]
+        return self._counting_loop("global_step").counted_position().step
 
     @property
     def lr_factor(self) -> float:
@@ -130,7 +133,7 @@ class Session:
     @property
     def momentum_power(self) -> float:
         """The power to which the momentum, or Adam's first beta, is raised inside that step."""
-        return self._shared.division.factors.momentum_power if self._shared else 1.0
+        return self._shared.position.division.factors.momentum_power if self._shared else 1.0
 
     @property
     def finished(self) -> bool:
@@ -219,8 +222,7 @@ class Session:
         arguments.check_count("every", steps)
         loop = self._counting_loop("every")
         loop.uses_every = True
-        before, done = loop.global_steps()
-        return bool(before // steps < done // steps)
+        return loop.counted_position().has_passed(int(steps))
 
     def finish(self) -> None:
         """Ends the training of a script that stops early, and waits for the final model.
@@ -229,14 +231,15 @@ class Session:
         model. After a `break`, `evaluate`, `merged_weights`, `is_main` and `close` call it too. It
         does nothing after a signal or `leave=`, or while an exception is handled.
         """
+        if self._is_alone:
+            return
         if self._evaluations.is_running:
             raise UsageError("session.finish: call it after the evaluation")
-        if self._end is not None:
-            self._exit_if_trial()
-            self._end.finish()
-            self._exit_if_preempted()
-        elif not self._is_alone:
+        if self._end is None:
             raise UsageError("session.finish: state a length in `join`, or use session.leave")
+        self._exit_if_trial()
+        self._end.finish()
+        self._exit_if_preempted()
 
     def batch_size(self, whole: int) -> int:
         """The rows to draw for a step of `steps`, if the script alone draws `whole`.
@@ -278,6 +281,9 @@ class Session:
         possible), Disagreement if the final model differs from the run's, StoreDenied or
         PermissionDenied for a missing permission, and any other background failure.
         """
+        if self._is_alone:
+            self._step_alone(leave)
+            return
         if loss is None:
             raise UsageError("session.step: pass the loss, as in session.step(loss=loss)")
         is_training = not (self._evaluations.is_running or self.has_left_early)
@@ -350,14 +356,16 @@ class Session:
         `loss` is the mean over these tokens, not divided for gradient accumulation. The step gets
         the sum of the tokens, their mean loss, and the last cursor.
         """
+        if self._is_alone:  # no hook sees the optimizer, so the declared batches make a step
+            pending = self._loop.counted_position().pending if self._loop else 0
+            if not 0 < pending < self.length.accumulation_steps:
+                self._step_alone(leave)
+            return
         self._check_report("record", tokens, leave)
         packed = arguments.pack_cursor("record", cursor)
-        if self._is_alone:  # no hook sees the optimizer, so each batch counts as progress
-            self._step(int(tokens), loss, packed, leave)
-        elif self._hook is None:
+        if self._hook is None:
             raise UsageError("session.record: call session.attach(optimizer) first")
-        else:
-            self._hook.record(int(tokens), loss, packed, leave)
+        self._hook.record(int(tokens), loss, packed, leave)
 
     def leave(
         self, reason: LeaveReason = "asked", within_seconds: float = LEAVE_SECONDS_MAX
@@ -405,7 +413,7 @@ class Session:
             self._end.resume()
             self._shared.recover_rates()
             self._reporter.has_paused |= begins_epoch
-            self._averages.look(self._shared.own_steps, begins_epoch)
+            self._averages.look(self._shared.position.own_steps, begins_epoch)
             self._weights.mark(is_training=True)
             self._weights.hide()
 
@@ -487,7 +495,7 @@ class Session:
 
     def _step(self, tokens: int, loss: Loss, cursor: bytes, leave: LeaveReason | None) -> None:
         """Reports a checked step from the learner's own weights, and ends the script if due."""
-        if self._loop is not None:
+        if isinstance(self._loop, SharedLoop):
             cursor = self._loop.end_step(tokens, cursor)
         self._weights.hide(has_stepped=True)
         self.resume_training()
@@ -500,6 +508,13 @@ class Session:
         if self._shared and self.length.batches:
             self._weights.mark()
             self._finish_if_due()
+
+    def _step_alone(self, leave: LeaveReason | None) -> None:
+        """Counts a step of a script without a run. Its loss is not even read."""
+        assert isinstance(self._member, AloneMember)
+        self._member.note_leave(leave)
+        if isinstance(self._loop, AloneLoop):
+            self._loop.count_step()
 
     def _counting_loop(self, call: str) -> SharedLoop | AloneLoop:
         """Returns the loop that counts the script's steps. Raises UsageError without one."""

@@ -77,7 +77,7 @@ class StepReporter:
             self._watch.after_step()
 
     def _report_shared(self, policy: SharedLength, report: StepReport) -> None:
-        """Reports a step of a script whose length is divided, and moves its clock on."""
+        """Reports a step of a script whose length is divided, and moves its position on."""
         tokens, work = policy.begin_report(report.tokens)
         leave = "preempted" if policy.stages.stop.number else report.leave
         pace = round(policy.report.times.steps_per_second)

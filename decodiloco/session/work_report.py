@@ -12,9 +12,17 @@ from typing import Any
 
 from decodiloco.errors import warn
 from decodiloco.learner.inner_rate import InnerRate
-from decodiloco.session.data.length import ScriptLength
+from decodiloco.session.machine.length import ScriptLength
+from decodiloco.session.machine.position import Position
 from decodiloco.session.step_times import PROPORTIONAL_SPEEDUP, SizeProbe, StepTimes, TimedStep
-from streams.event_parts import RATE_SECTIONS, BatchPart, ScriptWork
+from streams.event_parts import (
+    NO_COUNTS,
+    RATE_SECTIONS,
+    SCHEDULES_MAX,
+    BatchPart,
+    ScriptCounts,
+    ScriptWork,
+)
 
 FIRST_STEPS = 3  # they come before any merge
 
@@ -26,10 +34,8 @@ class WorkReport:
         self, length: ScriptLength, optimizers: Sequence[Any], shares_device: bool
     ) -> None:
         self.probe: SizeProbe | None = None  # only in the learner that begins the run
-        self.epoch = 0  # of a plain loop; its step does not tell it if epochs are cut short
-        # Whether the loop draws its own, so that two learners may draw the same.
-        self.draws_batches = False
         self.batch_checksum = 0  # of the first ones, if `up --check` has found them
+        self._counts: ScriptCounts | None = None  # of a plain loop, unless all are as declared
         self._length = length
         self._shares_device = shares_device  # with another learner, which lowers its speed
         self.times = StepTimes()
@@ -63,8 +69,22 @@ class WorkReport:
                 "of it; use the mean times the script's batch size, or remove split_batches"
             )
 
-    def work(self, part: BatchPart, step: int, end_tokens: int | None) -> ScriptWork:
-        """Returns the figures to report with the script's `step`, for a run of `end_tokens`."""
+    def note_counts(self, position: Position, reads_ahead: bool, totals: tuple[float, ...]) -> None:
+        """Notes what a later learner needs to count as this one; `totals` are the schedulers'.
+
+        Batches that a loop has read ahead will still get their steps.
+        """
+        stepless, left_out, accumulation = position.counts
+        stepless = 0 if reads_ahead else stepless
+        totals = totals if len(totals) <= SCHEDULES_MAX else ()
+        values = stepless, left_out, accumulation, totals
+        if values != (self._counts.values if self._counts else NO_COUNTS):
+            self._counts = ScriptCounts(
+                stepless=stepless, left_out=left_out, accumulation=accumulation, schedules=totals
+            )
+
+    def work(self, part: BatchPart, position: Position, end_tokens: int | None) -> ScriptWork:
+        """Returns the figures to report with a step, for a run of `end_tokens`."""
         speedup = self.probe.speedup if self.probe else 0.0
         speed = self.times.speed
         # Otherwise the script alone would have a throughput that this learner has not seen.
@@ -75,12 +95,13 @@ class WorkReport:
             alone_seconds=(end_tokens or self._length.tokens) / speed if can_estimate else 0.0,
             part=part,
             data=self._length.data,
-            draws=self._first_batches_checksum() if self.draws_batches else 0,
+            draws=self._first_batches_checksum() if self._length.draws_batches else 0,
             section=self._section,
             rate_min=self._rates[0],
             rate_max=self._rates[1],
-            step=step,
-            epoch=self.epoch,
+            step=position.reported_batch,
+            epoch=position.epoch,
+            counts=self._counts,
             split_speedup=speedup,
         )
 

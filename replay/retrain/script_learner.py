@@ -52,6 +52,7 @@ class ScriptLearner:
         self._recomputed = open_store(folder.path.as_uri())  # checkpoints
         opened = self._records[0].event
         assert isinstance(opened, RunOpened)
+        self.rules = opened.rules
         self.opening = read_opening(self._store, opened)
         self.tensors = LearnerTensors(self.opening, trained)
         self.has_unmatched_checkpoint = False  # of this step; its digest is not the tape's

@@ -18,7 +18,7 @@ from decodiloco.errors import BlobMissing
 from decodiloco.launch.logs import SHOWN_WARNING
 from decodiloco.learner.journal import HOLD_CALL, STEP_CALL, decode_journal, next_call
 from decodiloco.learner.machine.state import LeaveReason, OthersTokens
-from decodiloco.learner.membership import Ending, HeardProgress, SessionView, StepReport
+from decodiloco.learner.membership import Ending, HeardProgress, SessionView, StepReport, counts_of
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.session.data.loader_passes import has_ranks
 from replay.retrain.script_job import JobFolder
@@ -60,6 +60,8 @@ class RetrainedMember:
             script_step=self._entry.script_step,
             script_epoch=self._entry.script_epoch,
             is_restart=bool(joined.learner_step),
+            script_counts=counts_of(joined),
+            rules=learner.rules,
         )
         self._follow_journal(STEP_CALL)
         with self._reading_store():

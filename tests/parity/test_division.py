@@ -13,11 +13,13 @@ from decodiloco.config import RunConfig
 from decodiloco.health.batch_parts import part_text
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.protocol.shares import stripe_of
-from decodiloco.session.data.length import ScriptLength, measure_data
+from decodiloco.session.data.length import measure_data
 from decodiloco.session.data.stripes import Stripe, StripedBatches, StripeSource
 from decodiloco.session.fitting import allowed_batch
-from decodiloco.session.machine.clock import StepClock
-from decodiloco.session.machine.parts import BatchDivision, ScriptBatch
+from decodiloco.session.machine import events
+from decodiloco.session.machine.fold import begin, fold
+from decodiloco.session.machine.length import ScriptLength
+from decodiloco.session.machine.parts import ScriptBatch, divide, follow, take_batches
 from decodiloco.session.optimizer.scaling import ScaledSteps
 from decodiloco.session.step_times import StepTimes, TimedStep
 from decodiloco.session.work_report import WorkReport
@@ -39,17 +41,17 @@ from decodiloco.session.work_report import WorkReport
 def test_accumulation_is_divided_before_rows_and_rows_before_steps(
     script, share, rows_max, expected
 ):
-    part = BatchDivision(script, share, round(1 / share), rows_max).part
+    part = divide(script, share, round(1 / share), rows_max).part
 
     assert (part.batches, part.rows, round(part.steps, 2)) == expected
 
 
 def test_a_part_ignores_noise_and_follows_a_guest_whatever_the_step_times():
-    random, division, rows = Random(0), BatchDivision(ScriptBatch(1, 64), 1 / 2, 2), []
+    random, division, rows = Random(0), divide(ScriptBatch(1, 64), 1 / 2, 2), []
 
     for learners in [2] * 500 + [4] * 500:
         noise = random.uniform(0.5, 1.5) if len(rows) != 500 else 1.25
-        division.follow(noise / learners, learners, lead=random.uniform(-1, 1))
+        division = follow(division, noise / learners, learners, lead=random.uniform(-1, 1))
         rows.append(division.size.rows)
 
     assert rows == [32] * 500 + [16] * 500
@@ -57,10 +59,10 @@ def test_a_part_ignores_noise_and_follows_a_guest_whatever_the_step_times():
 
 @pytest.mark.parametrize(("lead", "rows"), [(1.1, 36), (-1.1, 16)])
 def test_a_learner_that_has_drifted_takes_another_size_until_it_is_level(lead, rows):
-    division, taken = BatchDivision(ScriptBatch(1, 48), 1 / 2, 2), []
+    division, taken = divide(ScriptBatch(1, 48), 1 / 2, 2), []
 
     for now in (lead, lead / 2, 0):
-        division.follow(1 / 2, 2, now)
+        division = follow(division, 1 / 2, 2, now)
         taken.append((division.size.rows, division.part.rows))
 
     assert taken == [(rows, 24), (rows, 24), (24, 24)]
@@ -68,12 +70,14 @@ def test_a_learner_that_has_drifted_takes_another_size_until_it_is_level(lead, r
 
 @pytest.mark.parametrize("seed", range(10))
 def test_joins_and_leaves_of_unequal_learners_leave_a_compiled_model_a_graph_to_evaluate(seed):
-    random, division, rows = Random(seed), BatchDivision(ScriptBatch(1, 256), 1 / 4, 4), set()
+    random, division, rows = Random(seed), divide(ScriptBatch(1, 256), 1 / 4, 4), set()
     own, *others = (random.uniform(1, 2) for _ in range(4))
 
     for _ in range(100):
         present = random.sample(others, random.randint(0, 3))
-        division.follow(own / (own + sum(present)), 1 + len(present), random.uniform(-2, 2))
+        division = follow(
+            division, own / (own + sum(present)), 1 + len(present), random.uniform(-2, 2)
+        )
         rows.add(division.size.rows)
 
     assert len(rows) < 8
@@ -99,14 +103,14 @@ def test_the_time_alone_is_estimated_only_from_a_throughput_as_alone(rows, share
     for _ in range(9):
         report.note_step(TimedStep(rows, 8, 0.5), loss=1.0)
 
-    work = report.work(BatchDivision(length.batch, 1 / 2, 2).part, 9, None)
+    work = report.work(divide(length.batch, 1 / 2, 2).part, begin(length), None)
 
     assert work.alone_seconds == seconds
 
 
 @pytest.mark.parametrize(("learners", "cost"), [(2, ""), (4, "BatchNorm on"), (16, "Fewer steps")])
 def test_the_first_line_says_what_a_small_part_costs_with_batch_norm(learners, cost):
-    part = BatchDivision(ScriptBatch(1, 64, 8, "norm"), 1 / learners, learners).part
+    part = divide(ScriptBatch(1, 64, 8, "norm"), 1 / learners, learners).part
 
     assert part_text(part).partition(". ")[2].split()[:2] == cost.split()
 
@@ -118,25 +122,38 @@ def test_the_first_line_says_what_a_small_part_costs_with_batch_norm(learners, c
 def test_the_first_line_names_the_setting_if_the_optimizer_changes(optimizer, learners, is_changed):
     script = ScriptBatch(1, 64)._replace(optimizer=optimizer, has_warmup=True)
 
-    text = part_text(BatchDivision(script, 1 / learners, learners).part)
+    text = part_text(divide(script, 1 / learners, learners).part)
 
     assert ("scale_optimizer=false" in text) == is_changed
 
 
 def test_a_fraction_of_a_batch_is_taken_in_turns():
-    division = BatchDivision(ScriptBatch(3), 1 / 2, 2)
+    division = divide(ScriptBatch(3), 1 / 2, 2)
 
-    assert [division.take_batches() for _ in range(4)] == [2, 1, 2, 1]
+    counts = []
+    for _ in range(4):
+        count, division = take_batches(division)
+        counts.append(count)
+
+    assert counts == [2, 1, 2, 1]
+
+
+TRAINER = ScriptLength(990, batch_tokens=1, trainer_steps=990)
+
+
+def at_step(step):
+    """A run in which a learner has half the speed, and so skips without slack."""
+    return events.RunView(learners=2, stripe=(0, 0.5), progress=step / 990, reports=2)
 
 
 @pytest.mark.parametrize("pace", [0.3, 0.9, 1, 1.1, 4])
-def test_a_clock_rises_keeps_up_with_the_run_and_meets_each_mark_once(pace):
-    clock, numbers = StepClock(990), []
-    clock.periods = 37, 100
-    while not clock.is_over:
-        clock.advance(1, target := int((len(numbers) + 1) * pace) - 10)
-        numbers.append(clock.done)
-        assert clock.done > min(990, target) - 8
+def test_a_count_rises_keeps_up_with_the_run_and_meets_each_mark_once(pace):
+    position, numbers = fold(begin(TRAINER, at_step(0)), events.Resumed((37, 100), at_step(0))), []
+    while not position.is_over:
+        target = min(990, int((len(numbers) + 1) * pace) - 10)
+        position = fold(fold(position, events.Stepped()), events.RunHeard(at_step(target)))
+        numbers.append(position.step)
+        assert position.step > target - 8
 
     assert numbers == sorted({*numbers, *range(37, 990, 37), *range(100, 990, 100), 989, 990})
     assert pace > 1 or len(numbers) == 990
@@ -144,12 +161,9 @@ def test_a_clock_rises_keeps_up_with_the_run_and_meets_each_mark_once(pace):
 
 @pytest.mark.parametrize(("own", "done"), [(0, 250), (255, 255), (210, 250), (190, 199)])
 def test_a_late_learner_takes_the_runs_step_after_a_save_that_it_has_missed(own, done):
-    clock = StepClock(990)
-    clock.periods = (100,)
+    position = begin(TRAINER, at_step(250), events.Origin(batch=own))
 
-    clock.resume(own, 250)
-
-    assert clock.done == done
+    assert fold(position, events.Resumed((100,), at_step(250))).step == done
 
 
 def striped(loader, stripe, cursor=None):
@@ -218,7 +232,7 @@ def test_the_batches_of_a_scripts_own_sampler_stay_whole():
 def test_an_eighth_of_the_batch_has_other_settings_only_during_a_step(
     kind, has_warmup, own, lowered
 ):
-    division = BatchDivision(ScriptBatch(8, optimizer=kind, has_warmup=has_warmup), 1 / 8, 8)
+    division = divide(ScriptBatch(8, optimizer=kind, has_warmup=has_warmup), 1 / 8, 8)
     build = getattr(torch.optim, kind)
     ours, theirs = torch.zeros(1), torch.zeros(1)
     optimizer, expected = build([ours], lr=1, **own), build([theirs], **{"lr": 1, **lowered})

@@ -43,7 +43,7 @@ class Net(torch.nn.Module):
         self._rows = 0
 
 
-def transformers(kind, clip, folder, process):
+def transformers(kind, clip, folder, process, accumulated=ACCUMULATED, split_batches=True):
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     from decodiloco.integrations.transformers import TransformersLearner
@@ -52,23 +52,30 @@ def transformers(kind, clip, folder, process):
         def on_evaluate(self, args, state, *_, **given):
             model.seen["evaluated"].append(state.global_step)
 
+        def on_epoch_begin(self, args, state, *_, **given):
+            model.seen["epochs"].append("begun")
+
+        def on_epoch_end(self, args, state, *_, **given):
+            model.seen["epochs"].append("ended")
+
         def on_log(self, args, state, *_, logs, **given):
             model.seen["logged"] += [logs["loss"]] if "loss" in logs else []
 
     model, folder = Net(process, kind), folder / (process.machine.name if process else "alone")
-    sizes = {"per_device_train_batch_size": BATCH, "gradient_accumulation_steps": ACCUMULATED}
+    sizes = {"gradient_accumulation_steps": accumulated}
+    sizes["per_device_train_batch_size"] = BATCH * ACCUMULATED // accumulated
     periods = {"eval_strategy": "steps", "eval_steps": 17, "save_steps": 50, "num_train_epochs": 2}
     options = {"max_grad_norm": clip, "logging_steps": 7, "report_to": "none", "use_cpu": True}
     arguments = TrainingArguments(folder, **sizes, **periods, **options)
     data = {"train_dataset": ROWS, "eval_dataset": ROWS[:1], "callbacks": [Watch()]}
     trainer = Trainer(model, arguments, optimizers=(model.optimizer(), None), **data)
     if process:
-        trainer.add_callback(TransformersLearner(trainer, split_batches=True))
+        trainer.add_callback(TransformersLearner(trainer, split_batches=split_batches))
     loss = trainer.train().training_loss
     return model.seen | {"saved": sorted(each.name for each in folder.iterdir()), "loss": loss}
 
 
-def lightning(clip, folder, process):
+def lightning(clip, folder, process, accumulated=ACCUMULATED, split_batches=True):
     from lightning import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -89,11 +96,13 @@ def lightning(clip, folder, process):
     module, folder = Module(), folder / (process.machine.name if process else "alone")
     module.net = Net(process)
     callbacks = [ModelCheckpoint(folder, "{step}", every_n_train_steps=17, save_top_k=-1)]
-    callbacks += [LightningLearner(split_batches=True)] if process else []
-    options = {"accumulate_grad_batches": ACCUMULATED, "gradient_clip_val": clip, "logger": False}
-    options |= {"val_check_interval": 30, "num_sanity_val_steps": 0, "enable_progress_bar": False}
+    callbacks += [LightningLearner(split_batches=split_batches)] if process else []
+    options = {"accumulate_grad_batches": accumulated, "gradient_clip_val": clip, "logger": False}
+    options |= {"num_sanity_val_steps": 0, "enable_progress_bar": False}
+    options["val_check_interval"] = 30 * accumulated // ACCUMULATED
     trainer = Trainer(max_epochs=2, callbacks=callbacks, **options)
-    trainer.fit(module, DataLoader(ROWS, BATCH), DataLoader(ROWS[:1]))
+    loader = DataLoader(ROWS, BATCH * ACCUMULATED // accumulated)
+    trainer.fit(module, loader, DataLoader(ROWS[:1]))
     return module.net.seen | {"saved": sorted(each.name for each in folder.iterdir())}
 
 
@@ -124,6 +133,23 @@ def test_lightning(clip, learners, tmp_path):
         assert [each for each in seen["indices"] if each in (0, 3)] == [0, 3] * len(seen["rows"])
         assert seen["evaluated"] == pytest.approx(alone["evaluated"], abs=4)
         assert len(seen["rows"]) == pytest.approx(STEPS, 0.2)
+
+
+@pytest.mark.parametrize("script", [partial(transformers, "mean", 0), partial(lightning, None)])
+@pytest.mark.parametrize(("rows_max", "steps"), [(None, STEPS / 2), (4, 2 * STEPS)])
+def test_a_trainer_with_fewer_or_more_steps_counts_the_scripts(script, rows_max, steps, tmp_path):
+    script = partial(script, tmp_path, accumulated=1, split_batches=bool(rows_max))
+    alone, run = script(None), VirtualRun(2)
+    for slot, name in enumerate("ab"):
+        run.start(name, script, slot, batch_size_max=rows_max)
+
+    for seen in run.play().results.values():
+        assert len(seen["rows"]) == pytest.approx(steps, 0.2)
+        assert (seen["saved"], seen["epochs"]) == (alone["saved"], alone["epochs"])
+        # Each comes once, and then that of the final model.
+        expected = [*alone["evaluated"], STEPS][: len(seen["evaluated"])]
+        assert len(expected) >= len(alone["evaluated"])
+        assert seen["evaluated"] == pytest.approx(expected, abs=6)
 
 
 def stopping_transformers(folder, process):

@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+from itertools import islice
 
 import pytest
 import torch
@@ -74,13 +75,13 @@ def test_progress_rises_with_accumulation_and_the_last_step_finishes():
                 session.step(loss=1.0)
                 seen.append((session.progress, session.finished))
 
-    assert seen == [(0.125, False), (0.25, False), (0.75, False), (1, True)]
+    assert seen == [(0.25, False), (0.5, False), (0.75, False), (1, True)]
 
 
 def test_the_clock_and_the_learning_rate_follow_the_scripts_length():
     session = join(steps=100, tokens_per_step=8)
 
-    rates = [session.lr for _ in session.steps()]
+    rates = [session.step(loss=1.0) or session.lr for _ in session.steps()]
 
     assert (max(rates), session.settings.end.tokens) == (pytest.approx(0.5, 1e-2), 800)
     assert rates[-1] < 0.1 and (session.clock.tokens, session.clock.closing) == (800, True)
@@ -107,13 +108,59 @@ def test_a_leave_ends_the_loop():
     assert (step, session.finished) == (2, False)
 
 
-def test_wrong_calls_are_refused_as_in_a_run():
-    with pytest.raises(UsageError, match="no batch was taken"):
-        join(steps=1, tokens_per_step=1).step(loss=1.0)
+def test_a_call_for_the_other_kind_of_loop_is_refused():
     with pytest.raises(UsageError, match="pass `data` and `epochs`"):
         join(steps=1, tokens_per_step=1).epochs()
-    with pytest.raises(UsageError, match="give `steps`, not `epochs`"):
-        join(data=DataLoader(Stream()), epochs=1)
+
+
+@pytest.mark.parametrize(
+    ("data", "length", "taken"),
+    [
+        (DataLoader(Stream()), {"epochs": 2}, {0: [0, 1, 2], 1: [0, 1, 2]}),
+        (iter([5, 6]), {"epochs": 2}, {0: [5, 6]}),
+        (iter([5, 6, 7]), {"steps": 2}, {0: [5, 6]}),
+        (iter([5, 6]), {"steps": 3}, {0: [5, 6]}),
+        ([], {"epochs": 2}, {}),
+        ([5], {"epochs": 0}, {}),
+        ([5], {"steps": 0}, {}),
+    ],
+)
+def test_data_that_a_run_would_refuse_is_trained_as_by_the_unconverted_script(data, length, taken):
+    session = join(data=data, **length)
+
+    assert (train(session), session.finished) == (taken, True)
+
+
+def test_the_handed_loader_is_the_scripts_own_in_all_but_its_identity():
+    loader = DataLoader(range(4), shuffle=True)
+    torch.manual_seed(0)
+    expected = [next(iter(loader)), *loader, *loader, torch.rand(())]
+
+    [(_, handed)] = join(data=loader, epochs=1).epochs()
+    torch.manual_seed(0)
+
+    assert [next(iter(handed)), *handed, *handed, torch.rand(())] == expected
+    assert isinstance(handed, DataLoader) and len(iter(handed)) == len(handed) == 4
+    assert handed.dataset is loader.dataset
+
+
+def test_a_loader_that_grows_or_is_not_the_handed_one_keeps_its_epochs_and_steps():
+    data, seen = [0], []
+    session = join(data=data, epochs=3, accumulation_steps=2)
+
+    for epoch, handed in session.epochs():
+        data += [0] * (4 * (epoch + 1) - len(data))
+        for _ in islice(data if epoch == 1 else handed, 1, None, 2):
+            session.step(loss=None)
+        seen.append((epoch, session.global_step))
+
+    assert seen == [(0, 2), (1, 6), (2, 12)]
+
+
+def test_a_second_loop_trains_again():
+    session = join(data=[1, 2], epochs=1)
+
+    assert [train(session), train(session)] == [{0: [1, 2]}] * 2
 
 
 def test_no_call_starts_anything_or_draws_a_random_number(tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """Dealing, length, schedules, output, GPUs and folders of a script, without a run."""
 
 import warnings
+from functools import partial, reduce
 from itertools import accumulate, cycle, islice
 from pathlib import Path
 
@@ -18,7 +19,9 @@ from decodiloco.launch.placement import share_gpus
 from decodiloco.session.data.data_order import DataShard, ShardedBatches, sharded_order
 from decodiloco.session.data.length import measure_data, tokens_in
 from decodiloco.session.loops.released import RoundNumbers
-from decodiloco.session.machine.clock import StepClock
+from decodiloco.session.machine import events
+from decodiloco.session.machine.fold import begin, fold
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.optimizer.schedules import FollowedSchedule
 from streams.errors import UsageError
 from tests.scripts.ordinary import CHANGED_LINES, diffs_in, ordinary_script
@@ -152,11 +155,16 @@ def test_a_schedule_follows_only_while_the_script_steps_it(stepped, count):
 @given(st.lists(st.integers(0, 16), min_size=1, max_size=9).filter(any))
 def test_step_numbers_rise_and_keep_each_fiftieth_with_the_one_before(strides):
     places = accumulate(cycle([*strides, len(strides) + 1]))
-    rounded, numbers = RoundNumbers(clock := StepClock(1000), 1000, False), []
+    run = partial(events.RunView, learners=2, stripe=(0, 0.5), reports=2)
+    position = begin(ScriptLength(1000, batch_tokens=1, draws_batches=True), run())
+    rounded, numbers = RoundNumbers(is_split=False), []
     with warnings.catch_warnings(action="ignore"):
-        while not clock.is_over:
-            numbers.append(rounded.at(clock.done, uses_every=False))
-            clock.advance(1, next(places))
+        while not position.is_over:
+            position = fold(position, events.Marked(rounded.periods(position, uses_every=False)))
+            numbers.append(rounded.at(position, uses_every=False))
+            heard = events.RunHeard(run(progress=min(1, next(places) / 1000)))
+            step = events.BatchTaken(), events.Grouped(1), events.Stepped(), heard
+            position = reduce(fold, step, position)
 
     assert numbers == sorted({*numbers})
     assert {*range(0, 1000, 50), *range(49, 1000, 50)} <= {*numbers}
@@ -167,14 +175,25 @@ def test_step_numbers_rise_and_keep_each_fiftieth_with_the_one_before(strides):
     [
         ({}, "this script names no run"),
         ({"epochs": 3}, "state the length as"),
-        ({"data": [], "epochs": 3}, "has no batch"),
-        ({"data": iter([1]), "epochs": 3}, "can be read only once"),
         ({"steps": "3", "tokens_per_step": 1}, "steps must be a number above 0"),
     ],
 )
 def test_a_wrong_join_says_what_to_give(length, message):
     with pytest.raises(UsageError, match=message):
         decodiloco.join(model=torch.nn.Linear(1, 1), optimizer=sgd(), **length)
+
+
+@pytest.mark.parametrize(
+    ("length", "message"),
+    [
+        ({"data": [], "epochs": 3}, "has no batch"),
+        ({"data": iter([1]), "epochs": 3}, "can be read only once"),
+        ({"data": [1], "epochs": 0}, "epochs must be a number above 0"),
+    ],
+)
+def test_a_run_refuses_data_that_it_cannot_divide(length, message):
+    with pytest.raises(UsageError, match=message):
+        decodiloco.join("run.toml", model=torch.nn.Linear(1, 1), optimizer=sgd(), **length)
 
 
 def test_output_is_shown_in_whole_lines_and_a_bar_now_and_then(tmp_path):

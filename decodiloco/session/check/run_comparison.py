@@ -22,7 +22,7 @@ from decodiloco.learner.inner_rate import InnerRate
 from decodiloco.learner.membership import Member
 from decodiloco.learner.tensors.user_model import UserModel
 from decodiloco.process.network_thread import run_blocking
-from decodiloco.session.data.length import SAME_LENGTH_FRACTION, ScriptLength
+from decodiloco.session.machine.length import SAME_LENGTH_FRACTION, ScriptLength
 from streams.event_parts import ChangedSetting
 from streams.events import SettingsChanged
 

@@ -13,7 +13,8 @@ from torch.utils.data import Subset
 
 from decodiloco.learner.checkpoint.registered import leaves
 from decodiloco.session.data.data_order import DataSource
-from decodiloco.session.data.loader_passes import LoaderPasses, has_ranks, seeded_generators
+from decodiloco.session.data.loader_passes import LoaderPasses, has_ranks
+from decodiloco.session.data.randomness import seeded_generators
 from streams.event_parts import DataFingerprint
 
 SAMPLES = 32  # read from evenly spaced places of the dataset

@@ -23,6 +23,7 @@ from streams.event_parts import CURSOR_BYTES_MAX
 
 STATE_BYTES_MAX = CURSOR_BYTES_MAX - 64  # the rest is for counters
 COUNT_MAX = 2**62
+MISSED_BATCHES_MAX = 100_000  # of a stream, which a late learner reads and drops to catch up
 # Slots number their passes this far apart, so that they shuffle differently.
 PASSES_PER_SLOT = 1_000_003
 GOLDEN = 0x9E3779B97F4A7C15  # the fractional part of the golden ratio, in 64 bits
@@ -79,9 +80,13 @@ class ResumableBatches:
         """Whether it reads through a copy of the script's loader."""
         return self._passes.can_choose
 
-    def seeded(self, seed: int) -> ResumableBatches:
-        """Seeds a loader that has no generator. Call it before the first batch; returns `self`."""
+    def seeded(self, seed: int, offset: int = 0) -> ResumableBatches:
+        """Seeds a loader that has no generator. Call it before the first batch; returns `self`.
+
+        Its workers draw differently for each `offset` but 0.
+        """
         self._passes.script_seed = seed
+        self._passes.draw_apart(offset)
         return self
 
     def seek(self, passes: int, batches: int) -> None:
@@ -113,8 +118,11 @@ class ResumableBatches:
         self._passes.shuffle(self._first_pass + self.passes)
         if self._use_state and self._at.state:
             self.loader.load_state_dict(_decode_state(self._at.state))
-            return self._passes.read(skipped=0)
-        return self._passes.read(skipped=self._at.batches)
+            return self._read_pass(skipped=0)
+        return self._read_pass(skipped=self._at.batches)
+
+    def _read_pass(self, skipped: int) -> Iterator[Any]:
+        return self._passes.read(skipped)
 
     def _check_loader(self) -> None:
         """Raises UsageError if the loader cannot resume, and warns if all ranks may read alike."""
@@ -162,6 +170,7 @@ class DataShard(NamedTuple):
     `learners` are those that the run began with, and `run_passes` gives its completed passes. A
     loader that yields each batch `repeats` times in a row gives them all to one learner. `stripe`
     gives the borders of this learner's stripe (see `stripes`), or None in a run of release 0.4.
+    `run_batches` are those that the run has trained, or None in a run of release 0.6 or earlier.
     """
 
     slot: int
@@ -169,6 +178,7 @@ class DataShard(NamedTuple):
     run_passes: Callable[[], int]
     repeats: int = 1
     stripe: Callable[[], tuple[float, float] | None] = lambda: None
+    run_batches: int | None = None
 
 
 def is_in_stripe(place: int, low: float, high: float) -> bool:
@@ -197,12 +207,17 @@ class ShardedBatches(ResumableBatches):
         super().__init__(loader, 0, cursor, use_state)
         self._shard = shard
         self._repeated: list[Any] = []  # the repeats of the current batch that are still to come
-        if shard.slot >= shard.learners and not self._passes.can_choose:
+        # Batches of a stream that the others have trained before this learner's first join.
+        self._missed = (shard.run_batches or 0) if cursor is None else 0
+        if self._passes.can_choose:
+            return
+        is_unplaced = shard.run_batches is None and shard.slot >= shard.learners
+        if is_unplaced or self._missed > MISSED_BATCHES_MAX:
+            self._missed = 0
             self._first_pass = shard.slot * PASSES_PER_SLOT
             warn(
-                f"a stream is sharded between run.learners_min = {shard.learners} learners, so a "
-                "further one may repeat their batches; raise that setting, or pass a function "
-                "from the slot to that learner's loader"
+                "this learner begins at the start of a stream that others have read, so it may "
+                "repeat their batches; pass a function from the slot to that learner's loader"
             )
 
     def __next__(self) -> Any:
@@ -211,11 +226,14 @@ class ShardedBatches(ResumableBatches):
 
     def _next_distinct(self) -> Any:
         """Returns this learner's next batch, without its repeats."""
-        slot, learners, run_passes, repeats, stripe = self._shard
+        slot, learners, run_passes, repeats, stripe, _ = self._shard
         if not self._passes.can_choose:
             # A stream is read whole, and the batches of the other learners are dropped.
             read = super().__next__
             block = self._passes.block
+            for _ in range(self._missed // repeats * repeats):
+                read()
+            self._missed = 0
             while borders := stripe():
                 batch, *_ = (read() for _ in range(repeats))
                 if is_in_stripe(self.passes + self._at.batches // repeats // block, *borders):
@@ -227,6 +245,11 @@ class ShardedBatches(ResumableBatches):
             self.seek(run_passes(), 0)
             self._batches = None
         return super().__next__()
+
+    def _read_pass(self, skipped: int) -> Iterator[Any]:
+        if self._shard.run_batches is None:
+            return super()._read_pass(skipped)
+        return self._passes.read_alike(self._first_pass + self.passes, skipped)
 
     def _open_pass(self) -> Iterator[Any]:
         """Returns the rest of the current pass; of an indexed loader, in this slot's order."""

@@ -1,4 +1,4 @@
-"""How long a script would train alone, measured in its batches and their tokens."""
+"""Measures a pass over a script's data: its batches, their tokens, and how they may be split."""
 
 from __future__ import annotations
 
@@ -7,80 +7,39 @@ import random
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from statistics import fmean, pstdev
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
 from decodiloco.session.data.data_fingerprint import data_fingerprint
 from decodiloco.session.data.data_order import DataSource, loader_of
 from decodiloco.session.data.loader_passes import LoaderPasses, is_mosaic
+from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.machine.parts import ScriptBatch
 from streams.errors import UsageError
-from streams.event_parts import DataFingerprint
 
 SAMPLED_BATCHES_MIN, SAMPLED_BATCHES_MAX = 16, 256  # that are loaded to count their tokens
 LISTED_ROWS_MAX = 10**7  # of a longer pass, the first batches stand for all
 ENDLESS_BATCHES = 2**40  # for a sampler without a length
 STANDARD_ERROR = 0.005  # of the mean tokens of a sample, relative to it; then enough are counted
-SAME_LENGTH_FRACTION = 0.05  # estimates differ, and so does the padding of other batch sizes
 
 
-class ScriptLength(NamedTuple):
-    """How long a script would train alone. An epoch is usually a pass over its data."""
-
-    batches: float = 0  # over all epochs; 0 for a script without an end
-    epochs: float = 1
-    pass_batches: int = 0  # 0 for a stream
-    batch_tokens: float = 0  # the mean of a batch
-    pass_rows: int = 0  # on this rank; 0 unless the loader can give batches of any size
-    batch: ScriptBatch = ScriptBatch()  # how the batch of one step may be divided
-    trainer_steps: int = 0  # the optimizer steps of a trainer; 0 for a plain loop
-    resumed_epochs: int = 0  # that the script had left out, as after loading its own checkpoint
-    accumulation_steps: int = 1  # of a plain loop, as declared
-    seed: int = 0  # with which the script shuffles its data
-    data: DataFingerprint = ()  # to notice a learner with other data
-    counts_samples: bool = False  # its batches have no token ids, so each sample counts as one
-
-    @property
-    def steps(self) -> int:
-        """The steps of the clock: a trainer's optimizer steps, or a plain loop's batches."""
-        return self.trainer_steps or math.ceil(round(self.batches, 6))  # 1.1 * 10 is not 12
-
-    @property
-    def has_leftovers(self) -> bool:
-        """Whether an epoch of a plain loop ends with batches that fill no optimizer step."""
-        return bool(self.pass_batches % self.accumulation_steps)
-
-    @property
-    def tokens(self) -> int:
-        return round(self.batches * self.batch_tokens)
-
-    @property
-    def step_batches(self) -> float:
-        """The mean number of batches in one of `steps`."""
-        return self.batches / self.steps if self.steps else 1.0
-
-    def for_steps(self, steps: int, accumulated: int, epoch_batches: int) -> ScriptLength:
-        """Returns the length of a trainer that makes `steps` of `accumulated` batches on this data.
-
-        The last step of an epoch may have fewer batches. `epoch_batches` is 0 for a stream.
-        """
-        own = self._replace(trainer_steps=steps, batch=self.batch._replace(batches=accumulated))
-        if not epoch_batches:
-            return own._replace(batches=steps * accumulated, epochs=1)
-        epochs = steps / math.ceil(epoch_batches / accumulated)
-        return own._replace(batches=epochs * epoch_batches, epochs=epochs)
+def pass_length(loader: Any) -> int | None:
+    """Returns the batches of one pass, without reading any; None for a stream."""
+    try:
+        return len(loader)
+    except TypeError:
+        return None
 
 
-def size_data(loader: Any) -> ScriptLength:
+def _size_data(loader: Any) -> ScriptLength:
     """Returns the length of one pass, without reading a batch, and so without its tokens."""
     if isinstance(loader, Iterator):
         raise UsageError(
             f"a {type(loader).__name__} can be read only once; pass the loader that it comes from"
         )
-    try:
-        batches = len(loader)
-    except TypeError:  # a stream
+    batches = pass_length(loader)
+    if batches is None:
         return ScriptLength()
     if not batches:
         raise UsageError("the training data has no batch")
@@ -102,7 +61,7 @@ def measure_data(
         return count_tokens(batch)
 
     loader = loader_of(data, 0)
-    size = size_data(loader)
+    size = _size_data(loader)
     passes = LoaderPasses(loader)
     size = size._replace(seed=passes.own_seed, data=data_fingerprint(data))
     with torch.random.fork_rng(devices=[]):
@@ -119,7 +78,8 @@ def measure_data(
         size = size._replace(pass_rows=rows, batch=ScriptBatch(rows=len(batches[0]), limit="rows"))
     if not tokens:
         raise UsageError("the training data has no batch, or no token in its batches")
-    return size._replace(batch_tokens=tokens, counts_samples=counts_samples)
+    batch = size.batch._replace(is_in_order=passes.is_in_order)
+    return size._replace(batch=batch, batch_tokens=tokens, counts_samples=counts_samples)
 
 
 def _mean_of_sample(batches: list[Any], passes: LoaderPasses, count: Callable[[Any], int]) -> float:

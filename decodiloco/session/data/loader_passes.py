@@ -8,18 +8,18 @@ the loader itself and the samplers and datasets inside it.
 from __future__ import annotations
 
 import importlib
-import random
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from copy import copy
+from functools import partial
 from itertools import chain, count, islice, takewhile
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset, Sampler, SequentialSampler
 
 from decodiloco.process.host import REAL_HOST
+from decodiloco.session.data.randomness import init_worker_apart, read_alike, seeded_generators
 
 DRAWN_BATCHES = 64  # from a sampler at a time
 BLOCK_BATCHES_MAX = 16  # in a row for one learner, in a pass that is not shuffled
@@ -43,18 +43,9 @@ def has_ranks() -> bool:
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
 
-@contextmanager
-def seeded_generators(seed: int) -> Iterator[None]:
-    """In this block, the global generators of the CPU draw alike on all learners."""
-    python, numpy = random.getstate(), np.random.get_state()
-    with torch.random.fork_rng(devices=[]):
-        for set_seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
-            set_seed(seed % 2**32)
-        try:
-            yield
-        finally:
-            random.setstate(python)
-            np.random.set_state(numpy)
+def rank_seed() -> int:
+    """A number that differs between those ranks of a learner that the script has seeded apart."""
+    return torch.initial_seed() if has_ranks() else 0
 
 
 class LoaderPasses:
@@ -66,6 +57,8 @@ class LoaderPasses:
         self._parts = list({id(part): part for part in _parts_of(loader)}.values())
         generator = getattr(loader, "generator", None)
         self._seed = generator.initial_seed() if isinstance(generator, torch.Generator) else None
+        self._reader = loader  # what a stream is read through
+        self._rank_seed = rank_seed()
         self.script_seed = 0  # for shuffling, if the loader has no generator
         self.is_indexed = (
             isinstance(loader, DataLoader)
@@ -90,11 +83,15 @@ class LoaderPasses:
         return any(hasattr(s, "generator") or getattr(s, "shuffle", False) for s in samplers)
 
     @property
-    def block(self) -> int:
-        """How many batches in a row go to one learner. A script may carry state between them."""
+    def is_in_order(self) -> bool:
+        """Whether it is known not to shuffle. A script may then carry state between its batches."""
         is_fixed = any(isinstance(part, SequentialSampler) for part in self._parts)
-        is_in_order = isinstance(self._loader, Sequence) or (is_fixed and self.has_plain_batches)
-        if not is_in_order:
+        return isinstance(self._loader, Sequence) or (is_fixed and self.has_plain_batches)
+
+    @property
+    def block(self) -> int:
+        """How many batches in a row go to one learner."""
+        if not self.is_in_order:
             return 1
         return max(1, min(BLOCK_BATCHES_MAX, len(self._loader) // BLOCKS_MIN))
 
@@ -130,6 +127,24 @@ class LoaderPasses:
         """The batch size over all ranks. A loader that does not say counts 1 for each rank."""
         is_shared = any(getattr(part, "split_batches", False) for part in self._parts)
         return self._first_number("batch_size") * (1 if is_shared else self.ranks)
+
+    def draw_apart(self, offset: int) -> None:
+        """Makes the workers that load by index draw differently for each `offset` but 0."""
+        if not (self.can_choose and offset):
+            return
+        self._copy.worker_init_fn = partial(init_worker_apart, self._loader.worker_init_fn, offset)
+        if self._seed is not None:  # it gives each worker its seed
+            generator = torch.Generator(self._loader.generator.device)
+            self._copy.generator = generator.manual_seed(hash((self._seed, offset)))
+
+    def read_alike(self, number: int, skipped: int) -> Iterator[Any]:
+        """`read` for pass `number` of a stream, which then comes alike on all learners."""
+        seed = hash((self.script_seed, number, self._rank_seed))
+        if type(self._loader) is DataLoader:
+            # The seeds of workers must not depend on the passes that this process has read.
+            self._reader = copy(self._loader)
+            vars(self._reader).update(generator=None, persistent_workers=False)
+        return read_alike(partial(self.read, skipped), seed)
 
     def shuffle(self, number: int) -> None:
         """Seeds the loader's samplers so that their next pass has the order of pass `number`."""
@@ -175,7 +190,7 @@ class LoaderPasses:
             return iter(accelerate.skip_first_batches(self._loader, skipped))
         if skipped:
             REAL_HOST.logger("learner").info("reading the data up to the cursor", batches=skipped)
-        return islice(self._loader, skipped, None)
+        return islice(self._reader, skipped, None)
 
     def choose(self, batches: Iterable[list[int]], skipped: int = 0) -> Iterator[Any]:
         """Loads the batches with these indices. Needs `can_choose`."""

@@ -19,7 +19,8 @@ from decodiloco.session.data.data_order import (
     ResumableBatches,
     is_in_stripe,
 )
-from decodiloco.session.data.length import ENDLESS_BATCHES, ScriptLength
+from decodiloco.session.data.length import ENDLESS_BATCHES
+from decodiloco.session.machine.length import ScriptLength
 from streams.errors import UsageError
 
 

@@ -112,6 +112,11 @@ class EpochBatches(LoaderProxy):
         has_stopped = 0 < self.taken == self._promised and not self._iterators
         return has_stopped or self.taken >= self._length
 
+    @property
+    def is_left(self) -> bool:
+        """Whether the script has had all batches and has dropped its iterator, as a loop does."""
+        return self.has_all and not self._iterators
+
     def __iter__(self) -> Iterator[Any]:
         """Iterates over the rest of this epoch; after it, or in an evaluation, over the loader."""
         if self.is_used_up:

@@ -1,12 +1,9 @@
-"""What `EpochLoop` and `StepLoop` have in common: they count the batches of each optimizer step.
+"""What `EpochLoop` and `StepLoop` have in common: they follow a loop's batches and steps.
 
 A plain loop takes one or more batches, steps its optimizer, and *reports* that by `session.step`.
-Until then the batches are *unreported*. An *extra step* is a report without such a batch: the loop
-has several optimizers, or has *read ahead* and now trains on batches that are counted already. A
-prefetcher may take batches on a thread of its own, which must not touch the model.
-
-The policy's *clock* is the step at which the script alone would be. A batch is *read beside* if
-another thread has taken it.
+An *extra step* is a report without a new batch: the loop has several optimizers, or has *read
+ahead* and now trains on batches that are counted already. A prefetcher may take batches *beside*
+the loop, on a thread of its own, which must not touch the model.
 """
 
 from __future__ import annotations
@@ -21,6 +18,8 @@ import torch
 from decodiloco.errors import warn
 from decodiloco.learner.step_hook import with_hooks
 from decodiloco.session.loops.loop_schedules import LoopSchedules
+from decodiloco.session.machine.events import BatchTaken, Stepped
+from decodiloco.session.machine.position import Position
 from decodiloco.session.policy import SharedLength
 from streams.errors import UsageError
 
@@ -60,8 +59,6 @@ class SharedLoop:
         self._count_tokens = count_tokens
         self._schedules = schedules
         self._larger_steps = 0  # steps in a row with more batches than declared
-        self._first_batch = policy.clock.done  # the clock at the join
-        self._unreported = 0  # batches since the last step
         self._forbid_extra_steps()
         self._thread = threading.current_thread()  # the training thread
         self._is_read_beside = False  # the last batch was taken on another thread
@@ -74,37 +71,42 @@ class SharedLoop:
             policy.hooks.enter_context(optimizer.register_step_post_hook(hook))
 
     @property
+    def position(self) -> Position:
+        return self._policy.tracker.position
+
+    @property
     def has_batch(self) -> bool:
         """Whether the loop has taken a batch whose step it has not reported yet."""
-        return bool(self._unreported)
+        return bool(self.position.pending)
 
     @property
     def is_over(self) -> bool:
         """Whether the script has had all its batches."""
-        return self._policy.clock.is_over
+        return self.position.is_over
 
-    def global_steps(self) -> tuple[int, int]:
-        """Returns the script's optimizer steps before this learner's last one, and after it."""
+    def counted_position(self) -> Position:
+        """Returns the position for a script that goes by its steps."""
         self._uses_steps = True
-        return self._policy.optimizer_steps()
+        return self.position
 
     def is_extra_step(self) -> bool:
         """Whether the run need not hear of this step: its batch is counted, or came too late.
 
         Call it once for each step, since it counts such steps, and raises UsageError for too many.
         """
-        if self._unreported and not self._member.view.is_finished:
+        if self.position.pending and not self._member.view.is_finished:
             return False
         self.reads_ahead = True
         self._extra_steps += 1
         if self._extra_steps > EXTRA_STEPS_MAX:
             raise UsageError(NO_BATCH_TAKEN)
-        undone_max = max(UNDONE_STEPS_MIN, UNDONE_FRACTION_MAX * self._policy.clock.total)
+        undone_max = max(UNDONE_STEPS_MIN, UNDONE_FRACTION_MAX * self.position.total)
         if self._member.view.is_finished and self._extra_steps > undone_max:
             raise UsageError(
                 "session.step: the loop has read so far ahead that the run has ended without these "
                 "steps; train on each batch as it comes, and start a new run"
             )
+        self._policy.tracker.send(Stepped())
         self._schedules.observe()
         self._schedules.stay_within_total()
         return True
@@ -118,18 +120,14 @@ class SharedLoop:
         if not policy.steps:
             self._schedules.warn_if_not_passed()
         # A loop that reads ahead has taken more batches for its first step than for its second.
-        took_fewer = policy.steps == 1 and self._unreported < policy.taken_batches
+        took_fewer = policy.steps == 1 and self.position.pending < self.position.last_batches
         self.reads_ahead |= took_fewer or self._is_read_beside
         if not self._is_read_beside:
-            self._check_accumulation(self._unreported)
-        policy.taken_batches = self._unreported
-        self._unreported = 0
+            self._check_accumulation()
+        if policy.is_as_script:
+            totals = self._schedules.known_totals()
+            policy.report.note_counts(self.position, self.reads_ahead, totals)
         return cursor
-
-    @property
-    def _position(self) -> int:
-        """The script's batches before the next one."""
-        return self._policy.clock.done + self._unreported
 
     def _forbid_extra_steps(self) -> None:
         """Makes a step an error until the next batch is taken, by using up the allowance."""
@@ -140,8 +138,7 @@ class SharedLoop:
         self._is_read_beside = threading.current_thread() is not self._thread
         self._extra_steps = 0
         self._schedules.unobserved += 1
-        self._unreported += not self._member.view.is_finished
-        if self._unreported > UNREPORTED_BATCHES_MAX:
+        if self._policy.tracker.send(BatchTaken()).pending > UNREPORTED_BATCHES_MAX:
             raise UsageError(
                 f"{UNREPORTED_BATCHES_MAX} batches were taken without a step; call "
                 "session.step(loss=loss) after each optimizer step, and prefetch fewer"
@@ -158,21 +155,29 @@ class SharedLoop:
             if self._member.view.is_finished:
                 self.on_resume(False)
 
-    def _check_accumulation(self, batches: int) -> None:
-        """Warns if steps of `batches` batches make `global_step` and the schedulers miscount."""
-        clock = self._policy.clock
-        has_gaps = clock.has_skipped or self._first_batch
-        if self._uses_steps and has_gaps and self._policy.length.has_leftovers:
+    def _check_accumulation(self) -> None:
+        """Warns if the steps that this learner skips are not those that the script has declared."""
+        position = self.position
+        length = position.length
+        is_larger = position.pending > length.accumulation_steps
+        self._larger_steps = self._larger_steps + 1 if is_larger else 0
+        if not self._uses_steps or position.is_as_alone:
+            return
+        if length.has_leftovers and position.done > position.trained:
             warn(
                 "len(loader) is no multiple of accumulation_steps, so session.global_step and the "
                 "scheduler may be off by one for each epoch in which this learner has missed steps"
             )
-        is_larger = batches > self._policy.length.accumulation_steps
-        self._larger_steps = self._larger_steps + 1 if is_larger else 0
-        if self._uses_steps and self._larger_steps >= LARGER_STEPS_MAX:
+        if self._larger_steps >= LARGER_STEPS_MAX:
             warn(
-                f"the script takes {batches} batches for a step; pass accumulation_steps={batches} "
-                "to join, or session.global_step and the scheduler go by batches"
+                f"the script takes {position.pending} batches for a step; pass accumulation_steps="
+                f"{position.pending} to join, or session.global_step and the scheduler count each "
+                "batch that this learner skips as a step"
+            )
+        if 2 * position.extra_steps > position.steps + EXTRA_STEPS_MAX:
+            warn(
+                "the script calls session.step several times for a batch, but session.global_step "
+                "counts one step for each batch that this learner skips; call it once for a batch"
             )
 
     def _on_optimizer_step(self, optimizer: Any, *_: object) -> None:
@@ -183,7 +188,7 @@ class SharedLoop:
         may_be_skipped = getattr(optimizer, "found_inf", None) is not None  # by a gradient scaler
         if self._policy.steps or may_be_skipped or not self._stepped:
             return
-        self._stepped[optimizer].add(self._unreported)
+        self._stepped[optimizer].add(self.position.pending)
         if min(map(len, self._stepped.values())) == UNREPORTED_STEPS_MAX:
             self._stepped = {}
             warn(

@@ -1,7 +1,6 @@
 """Keeps all schedulers of a plain loop at the script's step; `schedules` moves each of them.
 
-The *clock* is the step at which the script alone would be. The *peak* is the highest learning rate
-that was seen, or that a scheduler states.
+As long as a learner has taken each of the script's steps, its schedulers are only watched.
 """
 
 from __future__ import annotations
@@ -20,7 +19,10 @@ Interval = Literal["step", "epoch"]
 
 LATE_PROGRESS = 0.1  # a learner that joins after this fraction of the run is late
 SEEN_RATES = 8  # the learning rates of so many steps show whether they still change
-DECAYED_FRACTION = 0.25  # of the peak; a schedule that is still falling above it was cut short
+TIME_LAG_MAX = 0.1  # of an epoch, for a scheduler that the script gives the time
+DECAYED_FRACTION = (
+    0.25  # of the highest rate; a schedule that is still falling above it was cut short
+)
 
 
 class LoopSchedules:
@@ -48,36 +50,60 @@ class LoopSchedules:
         for schedule, origin in zip(self._schedules, origins, strict=False):
             schedule.origin = origin
         length = policy.length
-        steps_max = length.batches / length.accumulation_steps
-        if length.has_leftovers:
-            epoch_steps = math.ceil(length.pass_batches / length.accumulation_steps)
-            steps_max = length.epochs * epoch_steps
         for schedule in self._schedules:
             schedule.step_batches = length.accumulation_steps
-            if self.are_by_steps:
-                schedule.total = min(steps_max, schedule.steps_max)
-        # Until their interval is known, a late learner's schedulers give the rate of the start.
-        if schedules and self._is_observed and policy.progress > LATE_PROGRESS:
+        if self.are_by_steps:
+            self._set_declared_totals()
+        *_, totals = policy.member.view.script_counts
+        self._has_totals = self._is_observed and len(totals) == len(self._schedules)
+        if self._has_totals:
+            for schedule, total in zip(self._schedules, totals, strict=True):
+                schedule.take_total(total, length.batches)
+        elif self._is_observed and schedules and policy.progress > LATE_PROGRESS:
+            # Until their interval is known, a late learner's schedulers give the rate of the start.
             policy.slowed_steps = OBSERVED_STEPS
         policy.schedules = self._schedules
 
-    def begin_epoch(self, epoch: int) -> None:
-        """Moves the schedulers that step by epochs to this epoch."""
-        for schedule in self._schedules:
-            schedule.begin_epoch(epoch)
+    def known_totals(self) -> tuple[float, ...]:
+        """Returns what `take_total` needs in a later learner; empty unless all can be placed."""
+        has_watched = self._is_observed and self._policy.steps >= OBSERVED_STEPS
+        if not (self._has_totals or has_watched):
+            return ()
+        is_known = all(schedule.is_regular for schedule in self._schedules)
+        return tuple(schedule.total for schedule in self._schedules) if is_known else ()
 
-    def pass_epochs(self, count: int) -> None:
-        """Moves those schedulers `count` epochs beyond the loop's, where the run already is."""
+    def begin_epoch(self) -> None:
+        """Moves the schedulers that step by epochs to the current one."""
+        position = self._policy.position
+        for schedule in self._schedules:
+            schedule.begin_epoch(position.epoch, position.is_as_alone)
+
+    def pass_epochs(self) -> None:
+        """Moves those schedulers to the run's epoch, if a slow learner is still in an earlier one.
+
+        It may have been promised too many batches. Any learner may lag the run by H steps.
+        """
+        position = self._policy.position
+        if position.is_as_alone or not self._schedules:
+            return
+        lagging = position.done - self._policy.member.opened.inner_steps
+        count = position.epoch_at(lagging) - position.epoch
         for schedule in self._schedules:
             if count > 0 and schedule.acts_alone(self._schedules):
                 schedule.pass_epochs(count)
 
     def follow(self) -> None:
-        """Moves the schedulers that step within epochs to the clock. Call it before a batch."""
-        policy = self._policy
-        steps = policy.optimizer_steps()[1] * policy.length.steps / policy.clock.total
+        """Moves the schedulers that step within epochs to the position. Call it before a batch."""
+        position = self._policy.position
+        if self.are_by_steps and position.length.draws_batches:  # its accumulation may show late
+            self._set_declared_totals()
         for schedule in self._schedules:
-            schedule.follow(steps / schedule.total if self.are_by_steps else policy.progress)
+            if position.is_as_alone:
+                schedule.follow(None)
+            elif self.are_by_steps:
+                schedule.follow(position.schedule_steps / schedule.total)
+            else:
+                schedule.follow(position.schedule_progress(schedule.period))
 
     def observe(self) -> None:
         """Lets each scheduler without a declared interval note whether it was stepped."""
@@ -85,10 +111,12 @@ class LoopSchedules:
         self.unobserved = 0
         for schedule in self._schedules if self._is_observed else ():
             schedule.observe(self._policy.length.batches, self._policy.progress, batches)
+            if schedule.given_time is not None:
+                self._check_time(schedule.given_time)
 
     def stay_within_total(self) -> None:
         """Turns back each scheduler that would fail at a further step."""
-        for schedule in self._schedules:
+        for schedule in () if self._policy.position.is_as_alone else self._schedules:
             schedule.stay_within_total()
 
     def warn_if_not_passed(self) -> None:
@@ -109,9 +137,35 @@ class LoopSchedules:
         is_high = (
             rate > DECAYED_FRACTION * self._rate.peak and len({*self._rates}) > SEEN_RATES // 2
         )
-        is_late = self._policy.progress > 1 - LATE_PROGRESS / 2 and self._policy.divides_steps
+        position = self._policy.position
+        is_late = position.progress > 1 - LATE_PROGRESS / 2 and position.divides_steps
         if is_high and is_late and not self._schedules:
             warn(
                 "the learning rate is still high at the end of the run. A learner makes only its "
                 "part of the steps, so compute it from session.global_step, not from an own count"
+            )
+
+    def _set_declared_totals(self) -> None:
+        """Tells the schedulers that go by steps how many the script has."""
+        position = self._policy.position
+        length = position.length
+        steps = length.batches / position.accumulation
+        if length.has_leftovers:
+            steps = length.epochs * math.ceil(length.pass_batches / position.accumulation)
+        for schedule in self._schedules:
+            schedule.total = min(steps, schedule.steps_max)
+
+    def _check_time(self, epochs: float) -> None:
+        """Warns if the script's time, in its first epoch, lacks the batches before the join."""
+        position = self._policy.position
+        is_first_epoch = position.epoch_batches == position.trained + position.pending
+        if not (is_first_epoch and position.epoch_length and position.has_gaps):
+            return
+        start = position.epoch_start(position.epoch) - position.left_out
+        reached = (position.done - start) / max(1, position.epoch_end - start)
+        if position.steps <= OBSERVED_STEPS and reached - epochs % 1 > TIME_LAG_MAX:
+            warn(
+                "this learner began within an epoch, where a batch's index starts at 0 again, so "
+                "the time that the script gives its scheduler lags until the next epoch; write "
+                "scheduler.step(session.progress * epochs)"
             )

@@ -2,14 +2,12 @@
 
 They are made only where a learner does not take each of the script's steps once, and each warns
 when it changes an answer. A script with `session.global_step` and `session.every` needs none.
-
-The *clock* is the step at which the script alone would be. Its *marks* are the steps that a slow
-learner does not skip.
 """
 
 from __future__ import annotations
 
 import dis
+import math
 import re
 import sys
 from collections.abc import Iterator
@@ -19,11 +17,11 @@ from traceback import walk_stack
 from types import CodeType
 
 from decodiloco.errors import warn
-from decodiloco.session.machine.clock import StepClock
+from decodiloco.session.machine.position import Position
 
 SCHEDULER_DEPTH_MAX = 4  # calls between a LambdaLR and a `len` in its function
 ROUND_STEPS = 50  # a multiple of it, and the number before that, are *round* and never skipped
-# Further *usual* periods of a script, which are kept until the clock lags by USUAL_LAG_MAX steps.
+# Further *usual* periods of a script, which are kept until a learner lags by USUAL_LAG_MAX steps.
 SPLIT_PERIODS = (5, 8)  # with a split batch
 WHOLE_PERIODS = (10,)  # with whole ones
 USUAL_LAG_MAX = 20
@@ -56,27 +54,44 @@ def wants_promised_length() -> bool:
     return True
 
 
-class RoundNumbers:
-    """Keeps `step % 50 == 0` and `(step + 1) % 50 == 0` right in `session.steps()`.
+class NumberGroups:
+    """Finds out how many numbers of `session.steps()` make one optimizer step.
 
-    If the run is longer or shorter than the script's `steps`, the numbers are scaled to those.
+    A loop may accumulate by `step % n`, and must then be skipped by whole groups. A skipped batch
+    only lengthens a step, and only the first step can be short. So the shortest later one tells.
     """
 
-    def __init__(self, clock: StepClock, steps: int, is_split: bool) -> None:
+    def __init__(self) -> None:
+        self._shortest = math.inf
+
+    def size(self, position: Position) -> int:
+        """Call it before each step is counted. Returns 0 until two steps agree, or three came."""
+        if position.steps:
+            self._shortest = min(self._shortest, position.pending)
+        agrees = position.steps == 1 and position.pending == position.last_batches
+        return int(self._shortest) if agrees or position.steps > 1 else 0
+
+
+class RoundNumbers:
+    """Keeps `step % 50 == 0` and `(step + 1) % 50 == 0` right in `session.steps()`."""
+
+    def __init__(self, is_split: bool) -> None:
         self._usual = SPLIT_PERIODS if is_split else WHOLE_PERIODS
-        self._clock = clock
-        self._steps = steps  # the script's, as it has stated them
         self._last: int | None = None  # the number that was handed out last
 
-    def at(self, position: int, uses_every: bool) -> int:
-        """Returns the number to hand out at this position of the clock, and sets its marks."""
-        clock = self._clock
-        is_scaled = clock.total != self._steps
-        usual = self._usual if clock.lag < USUAL_LAG_MAX else ()
-        clock.periods = () if uses_every or is_scaled else (ROUND_STEPS, *usual)
-        clock.lead = 1
-        number = self._scaled(position) if is_scaled else position
-        is_last = position + clock.unit >= clock.total  # a run that is closed early skips to it
+    def periods(self, position: Position, uses_every: bool) -> tuple[int, ...]:
+        """Returns the periods whose multiples this learner must not skip."""
+        if uses_every or position.total != position.length.steps:
+            return ()
+        return ROUND_STEPS, *(self._usual if position.lag < USUAL_LAG_MAX else ())
+
+    def at(self, position: Position, uses_every: bool) -> int:
+        """Returns the number to hand out next."""
+        number = position.script_batch
+        # A run that is closed early skips to the last step.
+        is_last = position.next_batch + position.unit >= position.total
+        if position.total != position.length.steps and not is_last:
+            number = self._rounded(position)
         has_jumped = self._last not in (None, number - 1)
         if has_jumped and not (uses_every or is_last):
             warn(
@@ -86,20 +101,18 @@ class RoundNumbers:
         self._last = number
         return number
 
-    def _scaled(self, position: int) -> int:
-        """Maps a position of a stretched clock to the script's steps, and omits no round number."""
-        unit = self._clock.unit
+    def _rounded(self, position: Position) -> int:
+        """Moves the number of a stretched count, so that each round one comes, and comes once."""
+        unit = position.unit
         last = self._last
-        if position + unit >= self._clock.total:  # the last step has the script's last numbers
-            return self._steps - self._clock.total + position
         if last is not None and (last + 1) % unit:  # within a group that is accumulated
-            return last + 1
-        wanted = position * self._steps // self._clock.total // unit
+            return min(last + 1, position.length.steps - 1)
+        wanted = position.scaled_batch // unit
         if last is not None and -ROUND_STEPS < wanted - last // unit < 2 * ROUND_STEPS:
             is_usual = any(-(last // unit) % period <= 1 for period in self._usual)
             first = last // unit + is_usual  # such a number never repeats
             wanted = next(filter(_is_round, range(first, wanted)), max(first, wanted))
-        return max(0, min(wanted * unit, self._steps - 2 * unit))
+        return max(0, min(wanted * unit, position.length.steps - 2 * unit))
 
 
 def _is_round(number: int) -> bool:

@@ -8,7 +8,7 @@ learners come or go, or when this one has drifted from the run's step. It then t
 smaller size until it is level again, so no step has to be repeated or skipped.
 
 A learner's *share* is its fraction of the throughput of all learners, as in `BatchPart.share`. Its
-*lead* is how far its clock is ahead of the run's step, and it is *level* while that is small.
+*lead* is how far its count is ahead of the run's step, and it is *level* while that is small.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from decodiloco.session.machine.optimizer_factors import (
     optimizer_factors,
 )
 from streams.event_parts import BatchPart, PartLimit
+from streams.value import Value, replace
 
 # Of the batch. Each size may compile the model, and torch keeps eight graphs.
 FRACTIONS = (1, 3 / 4, 1 / 2, 1 / 3, 1 / 4, 1 / 6, *(2**-power for power in range(3, 11)))
@@ -46,6 +47,7 @@ class ScriptBatch(NamedTuple):
     batches_min: int = 1  # the fewest that a learner may take
     has_warmup: bool = True  # whether the run has the default outer step
     has_momentum: bool = True  # only for the report
+    is_in_order: bool = False  # its loader does not shuffle; only for the report
 
     @property
     def is_divisible(self) -> bool:
@@ -69,115 +71,146 @@ class Size(NamedTuple):
     rows: int
 
 
-class BatchDivision:
-    """Keeps a learner in step with the run by choosing how much of the batch it trains."""
+class BatchDivision(Value, kw_only=True):
+    """How much of the batch a learner trains, so that it keeps in step with the run."""
 
+    script: ScriptBatch
+    rows_max: int | None  # the most rows of a batch that fit on this learner's device
+    sizes: tuple[Size, ...]  # to choose from, smallest first
+    # A learner whose share does not fit into `rows_max` makes so many steps for each one.
+    steps_factor: float
     size: Size  # what the next step takes
     part: BatchPart  # what a step takes while the learner is level; reported to the run
-
-    def __init__(
-        self, script: ScriptBatch, share: float, learners: int, rows_max: int | None = None
-    ) -> None:
-        self.script = script
-        self.direction = 0  # 1 while it is ahead of the run, and -1 while it is behind
-        # The most rows of a batch that fit on this learner's device.
-        self._rows_max = min(script.rows, rows_max or script.rows)
-        # An exactly equal part replaces the fixed fraction that is nearest to it.
-        nearest = min(FRACTIONS, key=lambda fraction: _ratio(fraction, 1 / learners))
-        fractions = [1 / learners if fixed == nearest else fixed for fixed in FRACTIONS]
-        self._sizes = sorted({*map(self._size_for, fractions)})  # to choose from, smallest first
-        # A learner whose share does not fit into `rows_max` makes so many steps for each one.
-        self.steps_factor = max(1.0, _evened_share(share, learners) / self._sizes[-1].fraction)
-        self._batches_remainder = 0.5  # what rounding to whole batches has left over
-        self._choose_size(share, learners)
+    share: float  # with `learners`, what the size was chosen for
+    learners: int
+    direction: int = 0  # 1 while it is ahead of the run, and -1 while it is behind
+    batches_remainder: float = 0.5  # what rounding to whole batches has left over
 
     @property
     def divides_steps(self) -> bool:
         """Whether even the smallest size exceeds this learner's share, so that it skips steps."""
-        return self.part.share * MARGIN < self._sizes[0].fraction * self.steps_factor
+        return self.part.share * MARGIN < self.sizes[0].fraction * self.steps_factor
 
     @property
     def factors(self) -> OptimizerFactors:
         """What changes in the optimizer at the current size."""
-        return self._factors(self.size)
+        return _factors(self.script, self.size)
 
     @property
     def can_double(self) -> bool:
         """Whether twice the current rows would fit, as `SizeProbe` needs."""
-        return 0 < 2 * self.size.rows <= self._rows_max
+        return 0 < 2 * self.size.rows <= _fitting_rows(self.script, self.rows_max)
 
-    def take_batches(self) -> int:
-        """Returns the number of batches for the next step. A size of 1.5 takes 2 and 1 in turn."""
-        count, self._batches_remainder = divmod(self._batches_remainder + self.size.batches, 1)
-        return int(count)
 
-    def follow(self, share: float, learners: int, lead: float) -> None:
-        """Chooses a new size if the learners, the share or the lead call for one.
+def divide(
+    script: ScriptBatch, share: float, learners: int, rows_max: int | None = None
+) -> BatchDivision:
+    """The division with which a learner begins."""
+    # An exactly equal part replaces the fixed fraction that is nearest to it.
+    nearest = min(FRACTIONS, key=lambda fraction: _ratio(fraction, 1 / learners))
+    fractions = [1 / learners if fixed == nearest else fixed for fixed in FRACTIONS]
+    sizes = tuple(sorted({_size_for(script, rows_max, fraction) for fraction in fractions}))
+    evened = _evened_share(share, learners)
+    steps_factor = max(1.0, evened / sizes[-1].fraction)
+    size, part = _level_part(script, sizes, evened, steps_factor)
+    return BatchDivision(
+        script=script,
+        rows_max=rows_max,
+        sizes=sizes,
+        steps_factor=steps_factor,
+        size=size,
+        part=part,
+        share=share,
+        learners=learners,
+    )
 
-        Call it after each step. `lead` is scaled so that -1 to 1 is tolerated.
-        """
-        before = self.direction
-        if abs(lead) > 1:
-            self.direction = 1 if lead > 0 else -1
-        elif lead * self.direction <= 0:  # it has made up its whole drift
-            self.direction = 0
-        is_outdated = learners != self._learners or self.direction != before
-        if self.divides_steps:
-            is_outdated |= (
-                _ratio(_evened_share(share, learners), self.part.share) > NEW_REPORT_RATIO
-            )
-        elif self.direction > 0:
-            is_outdated |= share / self.steps_factor * MARGIN > self.size.fraction
-        elif self.direction < 0:
-            is_outdated |= _ratio(share, self._share) > NEW_SIZE_RATIO
-        if is_outdated:
-            self._choose_size(share, learners)
 
-    def _choose_size(self, share: float, learners: int) -> None:
-        """Sets `part` to the size nearest to the share, and `size` to one that undoes any drift."""
-        self._share = share  # both are kept to notice a change
-        self._learners = learners
-        sizes = self._sizes
-        wanted = _evened_share(share, learners) / self.steps_factor
-        level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
-        keeps_steps = wanted >= sizes[0].fraction
-        factors = self._factors(level)
-        self.part = BatchPart(
-            share=min(1.0, (level.fraction if keeps_steps else wanted) * self.steps_factor),
-            batches=level.batches,
-            rows=level.rows,
-            script_batches=self.script.batches,
-            script_rows=self.script.rows,
-            limit=self.script.limit,
-            lr_factor=factors.lr,
-            momentum_power=factors.momentum_power if self.script.has_momentum else 1.0,
-            decay_factor=factors.weight_decay,
-        )
-        steady = share / self.steps_factor
-        self.size = level
-        if self.direction > 0:  # larger steps take longer, so the run catches up
-            self.size = min((x for x in sizes if x.fraction > steady * MARGIN), default=sizes[-1])
-        elif self.direction < 0:
-            self.size = max((x for x in sizes if x.fraction * MARGIN < steady), default=sizes[0])
+def take_batches(division: BatchDivision) -> tuple[int, BatchDivision]:
+    """The number of batches for the next step. A size of 1.5 takes 2 and 1 in turn."""
+    count, remainder = divmod(division.batches_remainder + division.size.batches, 1)
+    return int(count), replace(division, batches_remainder=remainder)
 
-    def _size_for(self, fraction: float) -> Size:
-        """Returns the batches and rows that come closest to this fraction of the script's step."""
-        script = self.script
-        batches = fraction * script.batches
-        wanted = batches * script.rows / script.batches_min
-        rows = round(wanted)
-        if script.batches > script.batches_min:  # a further batch now and then makes up the rest
-            rows = min(rows, math.floor(wanted * (1 + TOLERANCE)))
-        rows = min(self._rows_max, max(rows, script.rows_min))
-        of_rows = rows / script.rows if rows else 1
-        batches = min(script.batches, max(script.batches_min, batches / of_rows))
-        is_near = abs(round(batches) - batches) <= TOLERANCE * batches
-        batches = float(round(batches, 0 if is_near else 2))
-        return Size(batches / script.batches * of_rows, batches, rows)
 
-    def _factors(self, size: Size) -> OptimizerFactors:
-        factors_of = optimizer_factors if self.script.has_warmup else factors_without_warmup
-        return factors_of(self.script.optimizer, size.fraction)
+def follow(division: BatchDivision, share: float, learners: int, lead: float) -> BatchDivision:
+    """The division after a step: with a new size if the learners, the share or the lead want one.
+
+    `lead` is scaled so that -1 to 1 is tolerated.
+    """
+    direction = division.direction
+    if abs(lead) > 1:
+        direction = 1 if lead > 0 else -1
+    elif lead * direction <= 0:  # it has made up its whole drift
+        direction = 0
+    is_outdated = learners != division.learners or direction != division.direction
+    if division.divides_steps:
+        evened = _evened_share(share, learners)
+        is_outdated |= _ratio(evened, division.part.share) > NEW_REPORT_RATIO
+    elif direction > 0:
+        is_outdated |= share / division.steps_factor * MARGIN > division.size.fraction
+    elif direction < 0:
+        is_outdated |= _ratio(share, division.share) > NEW_SIZE_RATIO
+    if not is_outdated:
+        return division
+    return _resized(replace(division, share=share, learners=learners, direction=direction))
+
+
+def _resized(division: BatchDivision) -> BatchDivision:
+    """Gives it the `part` that is nearest to its share, and a `size` that undoes any drift."""
+    sizes = division.sizes
+    evened = _evened_share(division.share, division.learners)
+    size, part = _level_part(division.script, sizes, evened, division.steps_factor)
+    steady = division.share / division.steps_factor
+    if division.direction > 0:  # larger steps take longer, so the run catches up
+        size = min((x for x in sizes if x.fraction > steady * MARGIN), default=sizes[-1])
+    elif division.direction < 0:
+        size = max((x for x in sizes if x.fraction * MARGIN < steady), default=sizes[0])
+    return replace(division, size=size, part=part)
+
+
+def _level_part(
+    script: ScriptBatch, sizes: tuple[Size, ...], share: float, steps_factor: float
+) -> tuple[Size, BatchPart]:
+    """The size that is nearest to this share, and its description for the run."""
+    wanted = share / steps_factor
+    level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
+    keeps_steps = wanted >= sizes[0].fraction
+    factors = _factors(script, level)
+    return level, BatchPart(
+        share=min(1.0, (level.fraction if keeps_steps else wanted) * steps_factor),
+        batches=level.batches,
+        rows=level.rows,
+        script_batches=script.batches,
+        script_rows=script.rows,
+        limit=script.limit,
+        lr_factor=factors.lr,
+        momentum_power=factors.momentum_power if script.has_momentum else 1.0,
+        decay_factor=factors.weight_decay,
+        is_in_order=script.is_in_order,
+    )
+
+
+def _size_for(script: ScriptBatch, rows_max: int | None, fraction: float) -> Size:
+    """The batches and rows that come closest to this fraction of the script's step."""
+    batches = fraction * script.batches
+    wanted = batches * script.rows / script.batches_min
+    rows = round(wanted)
+    if script.batches > script.batches_min:  # a further batch now and then makes up the rest
+        rows = min(rows, math.floor(wanted * (1 + TOLERANCE)))
+    rows = min(_fitting_rows(script, rows_max), max(rows, script.rows_min))
+    of_rows = rows / script.rows if rows else 1
+    batches = min(script.batches, max(script.batches_min, batches / of_rows))
+    is_near = abs(round(batches) - batches) <= TOLERANCE * batches
+    batches = float(round(batches, 0 if is_near else 2))
+    return Size(batches / script.batches * of_rows, batches, rows)
+
+
+def _fitting_rows(script: ScriptBatch, rows_max: int | None) -> int:
+    return min(script.rows, rows_max or script.rows)
+
+
+def _factors(script: ScriptBatch, size: Size) -> OptimizerFactors:
+    factors_of = optimizer_factors if script.has_warmup else factors_without_warmup
+    return factors_of(script.optimizer, size.fraction)
 
 
 def _evened_share(share: float, learners: int) -> float:

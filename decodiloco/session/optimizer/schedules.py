@@ -26,6 +26,7 @@ from decodiloco.errors import warn
 SCHEDULED = ("lr", "momentum", "betas", "weight_decay")  # of the entries of a parameter group
 LEAD_FRACTION = 0.02  # of its length; a schedule that is no further ahead is not turned back
 TIMED_CALLS = 32  # calls that give the period; reading ahead and an epoch's end shorten some
+CALLS_PER_BATCH_MAX = 1024  # Accelerate steps a scheduler once for each rank
 MISSED_CALLS_MAX = 20  # a gradient scaler skips about 16 steps to find its scale
 
 
@@ -89,15 +90,39 @@ class FollowedSchedule:
         """The most steps that it can make within this run. OneCycleLR fails beyond them."""
         return max(1, getattr(self._scheduler, "total_steps", math.inf) - self.origin)
 
-    def follow(self, progress: float) -> None:
+    @property
+    def period(self) -> int:
+        """The batches between two of the script's calls; 0 while that is unknown."""
+        return self._period
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether `total` tells where it belongs: by steps, or by epochs if that is 0."""
+        is_unknown = self._calls and not self.total
+        return not (is_unknown or self._has_paused or self._is_given_time)
+
+    @property
+    def given_time(self) -> float | None:
+        """The epochs that the script has last passed to its `step`, since any warm restart."""
+        if not self._is_given_time:
+            return None
+        return float(getattr(self._scheduler, "T_cur", self._count()))
+
+    def take_total(self, total: float, script_batches: float) -> None:
+        """Takes the total that another learner has observed, and so needs to watch no calls."""
+        if 0 < total <= CALLS_PER_BATCH_MAX * script_batches:
+            self.total = min(total, self.steps_max)
+            self._period = max(1, round(script_batches / total))
+
+    def follow(self, progress: float | None) -> None:
         """Moves a scheduler that goes by steps to this fraction of its total, before a batch.
 
-        It ends a step short of the total, as the script would.
+        It ends a step short of the total, as the script would. With None, it stays where it is.
         """
         if not self._idle_batches and not self._calls:
             self._note_count()  # a call before an epoch's first batch is one by epochs
         is_call_overdue = 0 < self._period <= self._idle_batches
-        if not self.total or is_call_overdue:
+        if progress is None or not self.total or is_call_overdue:
             return
         first = self.origin - self._offset
         due = first + int(progress * self.total + 1e-6)
@@ -120,8 +145,11 @@ class FollowedSchedule:
         if self._count() >= getattr(self._scheduler, "total_steps", math.inf):
             self._move_to(self._count() - 1)
 
-    def begin_epoch(self, epoch: int) -> None:
-        """Moves a scheduler that goes by epochs to this one, past any that the learner skipped."""
+    def begin_epoch(self, epoch: int, is_placed: bool = False) -> None:
+        """Moves a scheduler that goes by epochs to this one, past any that the learner skipped.
+
+        It `is_placed` if the learner has missed nothing, so that the script has stepped it right.
+        """
         if self._is_by_epochs:
             if self._begun is None:  # whatever checkpoint the script has loaded into it
                 self._due = self.origin + epoch
@@ -130,7 +158,9 @@ class FollowedSchedule:
                 self._due += steps + epoch - self._begun[0] - 1
             else:
                 self._note_pause()
-            if self._due != self._count():
+            if is_placed:
+                self._due = self._count()
+            elif self._due != self._count():
                 self._move_to(self._due)
             self._idle_batches = 0
             self._last = self._save()

@@ -14,7 +14,7 @@ import torch
 
 from decodiloco.errors import warn
 from decodiloco.learner.tensors.user_model import UserModel
-from decodiloco.session.alone import AloneLoop, AloneMember
+from decodiloco.session.alone import AloneMember
 from decodiloco.session.ending import ScriptEnd, State
 from decodiloco.session.policy import OwnLength, SharedLength
 from decodiloco.session.stages import EVALUATION_NOTE
@@ -24,6 +24,7 @@ from decodiloco.session.weights.validation_results import Call, ValidationResult
 from streams.errors import UsageError
 
 if TYPE_CHECKING:
+    from decodiloco.session.loops.alone_loop import AloneLoop
     from decodiloco.session.loops.loop import SharedLoop
 
 T = TypeVar("T")
@@ -76,7 +77,8 @@ class Evaluations:
     def evaluate(self, name: str, call: Call[T]) -> T:
         """Makes the call on the merged weights, and records what it returns under `name`."""
         if self._is_alone:
-            return call.run()
+            with self.merged_weights():
+                return call.run()
         with _evaluation_mode(self._model), self.merged_weights(), torch.no_grad():
             result = self._run_explained(call)
             self._record(self._results.read(result, name, call), name, call)
@@ -85,8 +87,12 @@ class Evaluations:
     @contextmanager
     def merged_weights(self) -> Iterator[Report]:
         """In this block the model holds the merged weights, unless the script has loaded others."""
-        if self._is_alone or self.is_running:  # the latter within another such block
+        if self.is_running:  # within another such block
             yield self._report
+            return
+        if self._is_alone:
+            with self._running(is_recorded=False):
+                yield self._report
             return
         view = self._member.view
         if view.has_ended and not view.is_finished:
@@ -99,13 +105,10 @@ class Evaluations:
             self._weights.show()
         elif self._end and self._end.state is State.TRAINING:
             warn("the script has replaced the weights, so those are evaluated, but not recorded")
-        self.is_running = True
-        self._is_recorded = not is_loaded
         try:
-            yield self._report
+            with self._running(is_recorded=not is_loaded):
+                yield self._report
         finally:
-            self.is_running = False
-            self._is_recorded = False
             self._after_evaluation(is_shown)
 
     def close(self) -> None:
@@ -121,6 +124,16 @@ class Evaluations:
         # Its best weights may be the final ones. A test of them is no second validation.
         is_reloaded = self._has_final_loss and self._weights.are_overwritten
         return is_reloaded or bool(self._weights.changed())
+
+    @contextmanager
+    def _running(self, is_recorded: bool) -> Iterator[None]:
+        self.is_running = True
+        self._is_recorded = is_recorded
+        try:
+            yield
+        finally:
+            self.is_running = False
+            self._is_recorded = False
 
     def _check_stopped_by_signal(self) -> None:
         """Raises UsageError, unless a signal is why this learner has left before the run's end."""

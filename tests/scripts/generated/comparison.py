@@ -30,6 +30,8 @@ FEWER_STEPS = "Fewer steps can raise the loss"  # a line of the launcher, and no
 LOST_BEST = "killed before `state` saved the best"
 RESTART = "only `state` comes back"
 COUNTED = "but calls `next`"
+LAGGING_TIME = "the time that the script gives its scheduler lags"
+REPEATED_VERDICT = "so that epoch counts twice"
 H = 8  # at least what a run of this length chooses
 
 
@@ -52,7 +54,8 @@ def run_shared(recipe, run=None):
             Script(recipe, outcome, process.machine.name, partial(pace, process)).run()
 
     def start(name, seconds):
-        run.start(name, script, seconds, recipe.slowness if name == names[-1] else 1)
+        slowness = recipe.slowness if name == names[-1] else 1
+        run.start(name, script, seconds, slowness, batch_size_max=recipe.limit_on_rows)
 
     for slot, name in enumerate(names):
         run.launches[name] = {"role": "sibling" if slot else "", "check": "1" * is_check}
@@ -82,15 +85,18 @@ def compare(recipe):
         return (["mistake"], []) if is_named else ([], [f"silent about: {recipe.mistake}"])
     with warnings.catch_warnings(action="ignore"):
         Script(recipe, alone := Outcome()).run()
-    checks = (_samples, _rates, _files, _averages, _numbers)
+    checks = (_samples, _draws, _rates, _files, _averages, _numbers)
     found = {x: x.partition(":")[0] for check in checks for x in check(recipe, alone, shared)}
     # A learner that is down at the end of an epoch misses a verdict of its plateau scheduler.
-    words = {"loss": FEWER_STEPS, "file": LOST_BEST} | (
-        {"rate": MISTAKES["rate"]} if recipe.schedule == "plateau" else {}
-    )
+    words = {"loss": FEWER_STEPS, "file": LOST_BEST}
+    if recipe.schedule == "plateau":
+        is_repeated = any(REPEATED_VERDICT in each for each in said)
+        words["rate"] = REPEATED_VERDICT if is_repeated else MISTAKES["rate"]
+    words |= {"rate": LAGGING_TIME} if recipe.schedule == "time" else {}
     named = [x for x in words if x in found.values() and any(words[x] in each for each in said)]
     alarms = [x for x in said if not any(words[kind] in x for kind in ("loss", *named))]
     expected = [RESTART, COUNTED] if recipe.reading == "counted" else [RESTART]
+    expected += [LAGGING_TIME] * (recipe.schedule == "time")  # also by less than `_rates` allows
     alarms = [x for x in alarms if not any(each in x for each in expected)]
     return named, [
         *(x for x in found if found[x] not in named),
@@ -109,13 +115,23 @@ def _samples(recipe, alone, shared):
     wrong = sum(max(0, math.floor(passes) - each, each - math.ceil(passes)) for each in seen)
     if wrong > 2 * recipe.learners * H * BATCH:
         yield f"samples: {wrong} rows are seen too often or too rarely"
-    if recipe.sampler == "fixed":
+    if recipe.sampler == "fixed" and not recipe.streams:
         places = {row: at for at, x in enumerate(alone.batches[:BATCHES]) for row in x.rows}
         own = [places[x.rows[0]] for x in shared.batches if x.learner == "a"]
         if sum(one > next_ for one, next_ in pairwise(own)) > EPOCHS + 1:
             yield "samples: the order is lost"
     if any(length != count for length, count in shared.lengths):
         yield f"length: {shared.lengths}"
+
+
+def _draws(recipe, alone, shared):
+    """Two samples never get the same augmentation. One of a stream may be read again."""
+    drawn = {
+        (x, row) for each in shared.batches for x, row in zip(each.draws, each.rows, strict=True)
+    }
+    numbers = [number for number, _ in drawn if number]
+    if len({*numbers}) < len(numbers):
+        yield f"draws: {len(numbers) - len({*numbers})} are repeated"
 
 
 def _rates(recipe, alone, shared):
@@ -161,11 +177,17 @@ def _numbers(recipe, alone, shared):
     for start in shared.scripts:
         if start.epochs != sorted({*start.epochs}) or start.steps != sorted(start.steps):
             yield f"numbers: they go back in {start}"
-        if recipe.reading == "for" and len({*start.steps}) < len(start.steps):
+        if (
+            recipe.reading == "for"
+            and not recipe.limit_on_rows
+            and len({*start.steps}) < len(start.steps)
+        ):
             yield f"numbers: a step repeats in {start}"
         crossings = [new for old, new in pairwise(start.steps) if old // PERIOD < new // PERIOD]
         if [each for each in start.periodic if each > start.steps[0]] != crossings:
             yield f"numbers: `every` is wrong in {start}"
+        if max(start.steps, default=0) > STEPS // recipe.accumulated:
+            yield f"numbers: they pass the end in {start}"
     *earlier, restarted = shared.scripts
     killed = next(each for each in earlier if each.learner == restarted.learner)
     if len(killed.epochs) > 1 and restarted.own[:1] == [1]:

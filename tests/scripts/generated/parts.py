@@ -9,7 +9,15 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, Sampler, SubsetRandomSampler, TensorDataset, random_split
+from torch.utils.data import (
+    DataLoader,
+    IterableDataset,
+    Sampler,
+    Subset,
+    SubsetRandomSampler,
+    TensorDataset,
+    random_split,
+)
 
 import decodiloco
 
@@ -34,6 +42,15 @@ LATER_PARTS = {
     "counter": ("none", "global_step", "state"),
     "declares": (False, True),
 }
+# Seeds from WIDE_SEEDS on have these too, so that the earlier ones stay the scripts that they were.
+WIDE_SEEDS = 10_000
+WIDE_PARTS = {
+    "skips": (False, False, True),
+    "workers": ("none", "none", "none", "none", "each pass", "persistent"),
+    "streams": (False, False, False, True),
+    "rows_max": (None, None, None, 2),
+}
+SKIPPED = 20  # a script that skips batches takes one in so many for bad
 LIMIT, PATIENT_EPOCHS, PERIOD = 262, 5, 14  # in batches, epochs and optimizer steps
 # What a script may get wrong, and the words that must then name it.
 MISTAKES = {
@@ -64,6 +81,10 @@ class Recipe:
     stop: str = "none"
     counter: str = "none"
     declares: bool = False  # its scheduler's interval, and its average
+    skips: bool = False
+    workers: str = "none"
+    streams: bool = False  # in place of its sampler
+    rows_max: int | None = None
     mistake: str = ""
     kill: float = 0.6  # the progress at which one learner dies
 
@@ -76,7 +97,15 @@ class Recipe:
         if seed % 5 == 4:
             return recipe.with_mistake(draws.choice([*MISTAKES]))
         recipe = replace(recipe, **{name: draws.choice(x) for name, x in LATER_PARTS.items()})
+        if seed >= WIDE_SEEDS:
+            recipe = replace(recipe, **{name: draws.choice(x) for name, x in WIDE_PARTS.items()})
         return recipe if recipe.stop == "none" else replace(recipe, kill=min(recipe.kill, 0.7))
+
+    @property
+    def limit_on_rows(self):
+        """Only batches that can be split take one."""
+        can_split = self.splits and not self.streams and self.sampler != "batches"
+        return self.rows_max if can_split else None
 
     def with_mistake(self, mistake):
         """With the parts under which it does harm."""
@@ -96,6 +125,7 @@ class Trained(NamedTuple):
     rows: list
     rate: float
     age: int  # the batches of its incarnation so far
+    draws: list  # a random number for each row, as an augmentation would draw
 
 
 @dataclass
@@ -140,6 +170,29 @@ class OwnSampler(Sampler):
             yield from (np.random if self.kind == "numpy" else self.generator).permutation(ROWS)
 
 
+class Augmented(Subset):
+    """Each sample comes with a number from a global generator, if the recipe is a wide one."""
+
+    draws = False
+
+    def __getitem__(self, index):
+        return *super().__getitem__(index), random.getrandbits(60) if self.draws else 0
+
+    def __getitems__(self, indices):
+        return [*map(self.__getitem__, indices)]
+
+
+class Stream(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __len__(self):
+        return ROWS
+
+    def __iter__(self):
+        return map(self.rows.__getitem__, random.sample(range(ROWS), ROWS))
+
+
 class Net(torch.nn.Module):
     """`marker` stays 0. Its average begins at 1, and so shows the horizon."""
 
@@ -171,12 +224,18 @@ def data_of(recipe, learner):
     rows = TensorDataset(x, y, torch.arange(len(x)))
     fixed.manual_seed(ord(learner) if recipe.mistake == "split" else 0)
     training, held_out = random_split(rows, [ROWS, HELD_OUT], fixed)
+    training = Augmented(rows, training.indices)
+    training.draws = recipe.seed >= WIDE_SEEDS
     options = {
         "shuffled": {"shuffle": True},
         "fixed": {},
         "subset": {"sampler": SubsetRandomSampler(range(ROWS))},
         "batches": {"batch_sampler": OwnSampler("batches"), "batch_size": 1},
     }.get(recipe.sampler, {"sampler": OwnSampler(recipe.sampler)})
+    if recipe.streams:
+        training, options = Stream(training), {}
+    options["num_workers"] = int(recipe.workers != "none")
+    options["persistent_workers"] = recipe.workers == "persistent"
     return DataLoader(training, **{"batch_size": BATCH, **options}), rows[held_out.indices][:2]
 
 
@@ -213,6 +272,7 @@ class Script:
         for seed in (random.seed, np.random.seed, torch.manual_seed):
             seed(recipe.seed)
         self.recipe, self.learner, self.pace, self.age = recipe, learner, pace, 0
+        self.steps = 0
         self.outcome = lambda: outcome  # it stands for files, which are no variables of a script
         self.loader, self.held_out = data_of(recipe, learner)
         self.model = model = Net()
@@ -267,8 +327,8 @@ class Script:
         self.end(files)
 
     def is_at_limit(self):
-        steps = self.session.global_step * self.recipe.accumulated if self.session else self.age
-        return self.recipe.stop == "limit" and steps >= LIMIT
+        steps = self.session.global_step if self.session else self.steps
+        return self.recipe.stop == "limit" and steps * self.recipe.accumulated >= LIMIT
 
     def end(self, files):
         def loss():
@@ -310,7 +370,7 @@ class Script:
         )
 
     def train(self, epoch, index, loader, batch):
-        recipe, (x, y, rows) = self.recipe, batch
+        recipe, (x, y, rows, draws) = self.recipe, batch
         done = self.age / (EPOCHS * BATCHES)
         done = self.session.progress if self.session and recipe.schedule == "progress" else done
         for each in self.optimizers if recipe.schedule in ("progress", "own count") else ():
@@ -319,14 +379,17 @@ class Script:
         # Once another has stopped the run, a learner skips to the last step, and to its rate.
         is_stopped = self.session and recipe.stop != "none" and self.session.clock.closing
         if not (is_stopped or (self.session and self.session.finished)):
-            self.outcome().batches.append(Trained(self.learner, rows.tolist(), rate, self.age))
+            self.outcome().batches.append(
+                Trained(self.learner, rows.tolist(), rate, self.age, draws.tolist())
+            )
         self.age += 1
         with torch.enable_grad():  # learners in one process share that mode
             (loss := self.model(x, y)).backward()
         if self.pace:
             self.pace(len(rows) / BATCH)
-        if (index + 1) % recipe.accumulated:
+        if (index + 1) % recipe.accumulated or (recipe.skips and rows[0] % SKIPPED == 0):
             return
+        self.steps += 1
         for each in self.optimizers:
             each.step()
         for each in [] if self.optimizers else [*self.model.parameters()][1:]:

@@ -11,15 +11,16 @@ from decodiloco.session.optimizer.schedules import FollowedSchedule
 from decodiloco.session.weights.averages import AverageHorizon
 from decodiloco.session.weights.shown_weights import ShownWeights
 from tests.scripts.generated.comparison import compare
-from tests.scripts.generated.parts import MISTAKES, Recipe
+from tests.scripts.generated.parts import MISTAKES, WIDE_SEEDS, Recipe
 from tests.support.cases import sampled
 
 pytestmark = pytest.mark.long
 
-SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 537, 573, 2023
+SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 537, 573, 581, 2023
+SEEDS += tuple(range(WIDE_SEEDS, WIDE_SEEDS + 4))
 
 
-@pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151, 2023))
+@pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151, 2023, WIDE_SEEDS + 1))
 def test_a_sound_script_agrees_with_itself_alone_and_gets_no_warning(seed):
     assert compare(Recipe.drawn(seed)) == ([], [])
 
@@ -31,6 +32,11 @@ def test_a_loop_that_reads_ahead_finds_its_rate_after_a_restart_at_an_epochs_end
 @pytest.mark.parametrize(("kill", "named"), [(0.5, []), (0.47, ["rate"])])
 def test_a_plateau_schedule_agrees_or_the_verdict_that_a_kill_has_cost_is_named(kill, named):
     assert compare(replace(Recipe.drawn(346), kill=kill)) == (named, [])
+
+
+@pytest.mark.parametrize("seed", sampled((680, 2076, 2178, 3025), 2178, 3025))
+def test_a_rate_that_a_restart_within_an_epoch_changes_is_named_with_its_cause(seed):
+    assert compare(Recipe.drawn(seed)) == (["rate"], [])
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
@@ -47,9 +53,9 @@ def unseeded_order(passes, number):
     return iter(passes._loader.batch_sampler)
 
 
-def stepped_on_from_its_checkpoint(schedule, epoch, begin=FollowedSchedule.begin_epoch):
+def stepped_on_from_its_checkpoint(schedule, epoch, is_placed, begin=FollowedSchedule.begin_epoch):
     schedule.origin = schedule._built.steps
-    begin(schedule, epoch)
+    begin(schedule, epoch, is_placed)
 
 
 # Faults of release 0.4: what is replaced and by what, and the difference that must be found.
