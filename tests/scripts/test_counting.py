@@ -10,6 +10,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import decodiloco
+from streams.events import RunClosed
 from tests.parity.virtual import VirtualRun
 from tests.scripts.generated.comparison import RESTART
 from tests.scripts.generated.parts import read
@@ -147,6 +148,18 @@ def test_a_learner_that_needs_more_steps_counts_in_those_of_the_script(shape):
         assert len(seen) == pytest.approx(2 * len(alone), abs=2)
         assert {*range(1, len(alone) + 1)} <= {*rates_by_step(seen)} <= {*range(len(alone) + 1)}
         assert [step for _, step, is_due, *_ in seen if is_due] == [*range(7, len(alone) + 1, 7)]
+
+
+def test_a_learner_with_a_limit_on_its_rows_makes_more_steps_when_the_other_is_gone():
+    run = VirtualRun(2, inner_steps=2)
+    run.start("a", by_epochs, batch_size_max=6)
+    run.scheduler.call_later(5, run.start("b", by_epochs, 1, batch_size_max=6).kill)
+
+    said_in(run)
+
+    steps = [step for _, step, *_ in run.results["a"]]
+    assert steps == sorted(steps) and {*steps} == {*range(1, STEPS + 1)}
+    assert run.events_of(RunClosed)[0].tokens > 0.85 * STEPS * BATCH
 
 
 @pytest.mark.parametrize("learners", [2, 3, 5])

@@ -7,7 +7,7 @@ from typing import assert_never
 from decodiloco.session.machine import events, pace
 from decodiloco.session.machine.events import Origin, RunView
 from decodiloco.session.machine.length import SAME_LENGTH_FRACTION, ScriptLength
-from decodiloco.session.machine.parts import divide, follow, take_batches
+from decodiloco.session.machine.parts import divide, follow, take_batches, with_more_steps
 from decodiloco.session.machine.position import Position
 from streams.value import replace
 
@@ -160,7 +160,20 @@ def _on_run_heard(position: Position, run: RunView) -> Position:
     share = run.stripe[1] - run.stripe[0]
     lead = pace.lead_of(position, run) / pace.drift_max(position, run)
     division = follow(position.division, share, run.learners, lead)
-    return replace(position, learners=run.learners, stripe=run.stripe, division=division)
+    position = replace(position, learners=run.learners, stripe=run.stripe, division=division)
+    return _stretch(position, run) if position.may_stretch else position
+
+
+def _stretch(position: Position, run: RunView) -> Position:
+    """Stretches the count of a learner that its limit on rows would keep ahead of the run."""
+    division = with_more_steps(position.division, position.share)
+    if division is position.division:
+        return position
+    stretched = replace(position, division=division, has_gaps=True)
+    total = pace.total_of(stretched, run)
+    done = position.done * total // position.total
+    left_out = position.left_out * total // position.total
+    return replace(stretched, total=total, done=done - done % position.grain, left_out=left_out)
 
 
 def _follow_end(position: Position, run: RunView) -> Position:

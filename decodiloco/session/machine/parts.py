@@ -125,6 +125,17 @@ def divide(
     )
 
 
+def with_more_steps(division: BatchDivision, share: float) -> BatchDivision:
+    """The division of a learner that is ahead, with a higher `steps_factor` if it needs one.
+
+    Under a limit on rows, no size may be large enough for a share that has grown since its join.
+    """
+    needed = share / division.sizes[-1].fraction
+    if division.direction <= 0 or needed <= MARGIN * division.steps_factor:
+        return division
+    return _resized(replace(division, steps_factor=MARGIN * needed))
+
+
 def take_batches(division: BatchDivision) -> tuple[int, BatchDivision]:
     """The number of batches for the next step. A size of 1.5 takes 2 and 1 in turn."""
     count, remainder = divmod(division.batches_remainder + division.size.batches, 1)

@@ -215,6 +215,12 @@ class Position(Value, kw_only=True):
         """This learner's optimizer steps for each one of the script."""
         return self.own_fraction * self.division.steps_factor
 
+    @property
+    def may_stretch(self) -> bool:
+        """Whether it may take more steps than it has begun with, to make up for a limit on rows."""
+        has_steps_left = self.done + self.unit < self.total and not self.has_last_batch
+        return bool(self.division.rows_max) and has_steps_left
+
     # Epochs.
 
     def epoch_start(self, epoch: int) -> int:

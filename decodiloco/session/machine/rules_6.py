@@ -49,6 +49,10 @@ class PositionOfRules6(Position):
         return self.own_fraction
 
     @property
+    def may_stretch(self) -> bool:
+        return False
+
+    @property
     def cut_batches(self) -> int:
         return 0
 

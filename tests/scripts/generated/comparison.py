@@ -164,11 +164,14 @@ def _averages(recipe, alone, shared):
 
 
 def _is_same_average(recipe, one, other):
-    """A learner that skips to its last step after another's stop updates its average once more."""
+    """Only a learner that gets the final model in a step updates its average once more.
+
+    Another may have stopped early, or have skipped its last batch.
+    """
     if all(map(torch.equal, one, other)):
         return True
     lower, higher = sorted(each[0].item() for each in (one, other))
-    return recipe.stop != "none" and math.isclose(lower, DECAY * higher, rel_tol=1e-5)
+    return (recipe.stop != "none" or recipe.skips) and math.isclose(lower, DECAY * higher, rel_tol=1e-5)
 
 
 def _numbers(recipe, alone, shared):
