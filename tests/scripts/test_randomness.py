@@ -10,7 +10,10 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 import decodiloco
+from decodiloco.health.batch_parts import GAPS_IN_ORDER
+from decodiloco.launch.progress import RunProgress
 from decodiloco.session.data import data_order
+from decodiloco.store.run.stored_opening import find_opening
 from tests.parity.virtual import VirtualRun
 from tests.scripts.test_contract import said_in
 
@@ -107,6 +110,22 @@ def test_what_a_script_draws_before_an_epoch_is_equal_in_all_learners():
     said_in(VirtualRun(2), partial(train, make, before_epoch=lambda *_: drawn.append(draws()[:3])))
 
     assert [*Counter(map(tuple, drawn)).values()] == [2, 2]
+
+
+@pytest.mark.parametrize(
+    ("learners", "shuffle", "times"), [(2, False, 1), (2, True, 0), (1, False, 0)]
+)
+def test_the_launcher_says_once_that_a_fixed_order_has_gaps(learners, shuffle, times):
+    make = partial(DataLoader, Augmented(), 2, shuffle=shuffle)
+    run = VirtualRun(learners).play(partial(train, make))
+    progress, advice = RunProgress(find_opening(run.blobs, "script")), []
+
+    for envelope in run.records:
+        progress.apply(envelope, now_seconds=0)
+        progress.new_parts()
+        advice += progress.new_advice()
+
+    assert advice.count(GAPS_IN_ORDER) == times
 
 
 def rows_of(run):

@@ -1,4 +1,4 @@
-"""Gives a registered EMA the horizon that it has alone, where learners divide the steps.
+"""Gives a registered EMA the horizon that it has alone, where a learner has fewer or more steps.
 
 The script's update is e ← e + a (w - e), and a sample of e and w shows a. If one step of this
 learner stands for k of the script, e is moved on by 1 - (1 - a)^(k - 1). While 1 / a grows, as in a
