@@ -322,7 +322,8 @@ class SharedLength(OwnLength):
 
         def run_passes() -> float:
             view = self.member.view
-            return (view.run_tokens + view.skipped_tokens) / tokens
+            left_out = self.position.in_passes(self.position.cut_batches)
+            return (view.run_tokens + view.skipped_tokens) / tokens + left_out
 
         def stripe() -> Stripe:
             if not is_shared:

@@ -239,6 +239,7 @@ class Session:
             raise UsageError("session.finish: state a length in `join`, or use session.leave")
         self._exit_if_trial()
         self._end.finish()
+        self._evaluations.end_training()
         self._exit_if_preempted()
 
     def batch_size(self, whole: int) -> int:
@@ -411,6 +412,7 @@ class Session:
             self._weights.restore_statistics()
         elif self._shared and self._end:
             self._end.resume()
+            self._evaluations.resume_training()
             self._shared.recover_rates()
             self._reporter.has_paused |= begins_epoch
             self._averages.look(self._shared.position.own_steps, begins_epoch)

@@ -45,11 +45,13 @@ class Counting:
         self.seen.append((place, session.global_step, session.every(7), rate, progress))
 
 
-def by_epochs(process, skipped=(), cut=None, accumulated=1, reading="for", **options):
+def by_epochs(process, skipped=(), cut=None, accumulated=1, reading="for", looks=0, **options):
     loader = DataLoader(range(BATCH * BATCHES), BATCH)
     given = {"data": loader, "epochs": EPOCHS, "accumulation_steps": accumulated}
     own = Counting(process, EPOCHS * math.ceil(BATCHES / accumulated), **given, **options)
     for epoch, batches in own.session.epochs():
+        if looks:
+            assert len([*islice(batches, looks)]) == min(looks, BATCHES)
         for index, rows in enumerate(islice(read(batches, reading), cut if epoch == 1 else None)):
             own.compute(len(rows))
             is_due = (index + 1) % accumulated == 0 or index + 1 == len(batches)
@@ -76,6 +78,8 @@ SHAPES = {
     "accumulation": partial(by_epochs, accumulated=4),
     "leftovers": partial(by_epochs, accumulated=3),
     "reading ahead": partial(by_epochs, reading="ahead"),
+    "a look at a batch": partial(by_epochs, looks=1),
+    "a pass before training": partial(by_epochs, looks=2 * BATCHES),
     "steps": by_steps,
     "a skipped number": partial(by_steps, skipped={1, 30}),
     "accumulation in a number": partial(by_steps, passes=4),
@@ -121,6 +125,55 @@ def test_a_late_and_a_restarted_learner_see_a_part_of_that_from_their_first_step
         assert 0 < len(seen) < len(alone)
         assert [step[:2] for step in seen] == [step[:2] for step in alone[-len(seen) :]]
         assert [step[3] for step in seen] == pytest.approx([x[3] for x in alone[-len(seen) :]])
+
+
+def in_short_epochs(process, **options):
+    """It trains on the first quarter of its data, and notes each batch's first row."""
+    loader = DataLoader(range(4 * BATCH * BATCHES), BATCH)
+    own = Counting(process, STEPS, data=loader, epochs=EPOCHS, **options)
+    for epoch, batches in own.session.epochs():
+        next(iter(batches))
+        for rows in batches:
+            own.compute(len(rows))
+            own.step(int(rows[0]))
+            if own.session.global_step >= (epoch + 1) * BATCHES:
+                break
+    return own.seen
+
+
+def test_a_look_at_a_batch_and_a_short_epoch_leave_the_rows_as_they_are_alone():
+    assert said_in(run := VirtualRun(1), in_short_epochs) == []
+
+    assert [step[:4] for step in run.results["a"]] == [x[:4] for x in in_short_epochs(None)]
+
+
+@pytest.mark.parametrize("interval", [None, "step"])
+def test_a_schedule_for_short_epochs_goes_on_after_a_restart_and_in_a_late_learner(interval):
+    script = partial(in_short_epochs, scheduler_interval=interval)
+    rates, run = rates_by_step(script(None)), VirtualRun(1, inner_steps=4)
+    run.scheduler.call_later(30, run.start("a", script).kill)
+    run.start("a", script, 33)
+    run.start("b", script, 55)
+
+    [said] = said_in(run)
+
+    assert RESTART in said
+    for seen in run.results.values():
+        assert [step[3] for step in seen] == pytest.approx([rates[step[1]] for step in seen])
+        assert max(row for row, *_ in seen) < 1.5 * BATCH * BATCHES
+
+
+def test_a_look_at_a_batch_costs_a_script_with_a_number_of_steps_none_alone():
+    session = Counting(None, 5, data=DataLoader(range(3)), steps=5).session
+    seen = []
+
+    for _, batches in session.epochs():
+        next(iter(batches))
+        for row in batches:
+            session.step(loss=1.0)
+            seen.append((int(row), session.global_step))
+
+    assert seen == [(0, 1), (1, 2), (2, 3), (0, 4), (1, 5)]
 
 
 def test_a_late_learner_knows_of_the_batches_that_the_script_has_skipped():

@@ -203,6 +203,25 @@ def test_alone_the_function_is_only_called():
     assert session.evaluate(modes, name=1) == session.evaluate_as("x", modes, name=1) == (1, 1, 1)
 
 
+@pytest.mark.parametrize("epochs", [2, EPOCHS])
+def test_the_mode_of_an_evaluation_stays_once_no_training_follows(epochs):
+    def modes(process):
+        model, seen = torch.nn.Linear(1, 1), []
+        with decodiloco.join(model=model, data=DataLoader(range(48)), epochs=EPOCHS) as session:
+            for epoch, loader in session.epochs():
+                for _ in loader:
+                    seen.append(model.training)
+                    process.compute("step", 1)
+                    session.step(loss=1.0)
+                session.evaluate(lambda: float(model.eval().training))
+                if epoch + 1 == epochs:
+                    break
+            session.finish()
+        return all(seen), model.training
+
+    assert VirtualRun(1).play(modes).results == {"a": (True, False)}
+
+
 def slope():
     """It fails in Python: an error of the autograd engine crashes a greenlet of virtual time."""
     y = 2 * torch.ones(1, requires_grad=True)

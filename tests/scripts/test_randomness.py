@@ -128,6 +128,34 @@ def test_the_launcher_says_once_that_a_fixed_order_has_gaps(learners, shuffle, t
     assert advice.count(GAPS_IN_ORDER) == times
 
 
+def test_a_second_loader_that_is_zipped_with_the_first_is_shuffled_apart():
+    def script(process):
+        seed_all(0)
+        other, seen = DataLoader(range(ROWS), shuffle=True), []
+        loader = DataLoader(range(ROWS), 2)
+        with decodiloco.join(model=torch.nn.Linear(1, 1), data=loader, epochs=1) as session:
+            for _, batches in session.epochs():
+                for row, _ in zip(other, batches, strict=False):
+                    seen.append(int(row))
+                    process.compute("step", 1)
+                    session.step(loss=1.0)
+        return seen[:4]
+
+    run = VirtualRun(2).play(script)
+
+    assert run.results["a"] != run.results["b"]
+
+
+def test_a_stream_with_a_wrong_length_is_named():
+    class Longer(Shuffled):
+        def __len__(self):
+            return ROWS - 4
+
+    [said] = said_in(VirtualRun(1), partial(train, partial(DataLoader, Longer(), 2)))
+
+    assert "has 48 batches, but its `len` is 46" in said
+
+
 def rows_of(run):
     return [row[0] for epochs, _ in run.results.values() for epoch in epochs for row in epoch]
 
@@ -136,7 +164,9 @@ def rows_of(run):
 def test_a_stream_that_shuffles_is_seen_once_in_each_pass(kind):
     make = partial(DataLoader, Shuffled(), 2, **LOADERS[kind])
 
-    assert said_in(run := VirtualRun(2), partial(train, make, steps=3 * ROWS // 2)) == []
+    run = VirtualRun(2)
+
+    assert said_in(run, partial(train, make, steps=3 * ROWS // 2)) == []
 
     counts = Counter(rows_of(run))
     assert sum(abs(counts[row] - 3) for row in range(ROWS)) <= 0.1 * ROWS

@@ -64,6 +64,7 @@ class ResumableBatches:
             )
         self._at = self._read_cursor(cursor)  # the position after the last batch
         self._batches: Iterator[Any] | None = None  # the rest of the current pass, once it is open
+        self.pass_length = 0  # the batches of the last pass that was read to its end
 
     @property
     def cursor(self) -> tuple[Any, ...]:
@@ -89,6 +90,10 @@ class ResumableBatches:
         self._passes.draw_apart(offset)
         return self
 
+    def start_of(self, passes: int) -> DataCursor:
+        """Returns the cursor after so many whole passes."""
+        return self._at._replace(passes=passes, batches=0, state=b"")
+
     def seek(self, passes: int, batches: int) -> None:
         """Starts at the place where a trainer's own checkpoint was made."""
         self._at = self._at._replace(passes=passes, batches=batches)
@@ -110,7 +115,8 @@ class ResumableBatches:
                     f"pass {self.passes + 1} over the data has no batch; use a loader that is not "
                     "empty and can be iterated repeatedly"
                 )
-            self._at = self._at._replace(passes=self.passes + 1, batches=0, state=b"")
+            self.pass_length = self._at.batches
+            self._at = self.start_of(self.passes + 1)
             self._batches = None
 
     def _open_pass(self) -> Iterator[Any]:

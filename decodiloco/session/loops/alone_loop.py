@@ -74,6 +74,13 @@ class AloneLoop:
             self._sees_batches = True
             self._tracker.send(events.BatchTaken())
 
+    def restart_epoch(self) -> bool:
+        """Takes back this epoch's batches, unless it has had a step. Returns whether it did."""
+        if self._tracker.position.epoch_steps:
+            return False
+        self._tracker.send(events.EpochRestarted())
+        return True
+
     def end_pass(self) -> None:
         if not self.is_evaluating():
             self._tracker.send(events.LoaderEnded())
@@ -100,26 +107,30 @@ class AloneLoop:
 class _CountedLoader(LoaderProxy):
     """Stands in for the script's loader, even for `isinstance`, so that its batches are counted.
 
-    With a `limit`, its first pass has so many batches, and all its iterators share that pass.
+    With a `limit`, the pass that is trained on has so many batches, and later iterators share it.
     """
 
-    __slots__ = ("_first", "_loop")
+    __slots__ = ("_limit", "_limited", "_loop")
 
     def __init__(self, loader: Any, loop: AloneLoop, limit: int | None) -> None:
         super().__init__(loader)
         self._loop = loop
-        self._first = None
-        if limit is not None:
-            self._first = _CountedPass(islice(_repeated(loader), limit), loop)
+        self._limit = limit
+        self._limited: _CountedPass | None = None
 
     @property  # type: ignore[misc]  # it is read-only, unlike that of `object`
     def __class__(self) -> type:
         return type(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
-        if self._first is None or self._first.has_ended or self._loop.is_evaluating():
+        if self._loop.is_evaluating():
             return _CountedPass(iter(self._loader), self._loop)
-        return self._first
+        starts_over = self._loop.restart_epoch()
+        if self._limit is not None and (starts_over or self._limited is None):
+            self._limited = _CountedPass(islice(_repeated(self._loader), self._limit), self._loop)
+        if self._limited is None or self._limited.has_ended:
+            return _CountedPass(iter(self._loader), self._loop)
+        return self._limited
 
     def __getitem__(self, key: Any) -> Any:
         return self._loader[key]

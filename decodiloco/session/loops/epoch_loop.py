@@ -6,7 +6,7 @@ position reaches the epoch's end.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from decodiloco.errors import warn
@@ -27,12 +27,16 @@ class EpochLoop(SharedLoop):
     _data: DataSource
     _batches: ResumableBatches  # this learner's batches, without end
     _handed: EpochBatches | None = None  # the loader of the current epoch
+    # For an epoch that starts over: the cursor at its start, and the tokens that awaited a step.
+    _epoch_cursor: Any
+    _epoch_tokens: int
 
     def open(self, data: DataSource, cursor: Any) -> None:
         """Starts to read this learner's shard of `data` at `cursor`."""
         self._data = data
         self._rank_seed = rank_seed()
-        self._batches = self._policy.deal(data, cursor, use_state=False, repeats=1)
+        self._epoch_cursor = cursor
+        self._read_from(cursor)
 
     @property
     def is_over(self) -> bool:
@@ -91,12 +95,26 @@ class EpochLoop(SharedLoop):
             return 0
         return self.position.batches_left(self._is_read_beside)
 
+    def begin_iteration(self) -> bool:
+        """Takes back the batches that the script has only looked at, as by `next(iter(loader))`."""
+        policy = self._policy
+        if self.position.epoch_steps or not policy.is_as_script:
+            return False
+        policy.seed_apart(also_first=True)
+        if not self.position.epoch_batches:
+            return False
+        self._schedules.forget(self.position.epoch_batches)
+        position = policy.tracker.send(events.EpochRestarted())
+        del policy.taken_rows[position.pending :]
+        self.tokens = self._epoch_tokens
+        if self._batches.has_own_loader:  # a stream would have to be read again up to there
+            self._read_from(self._epoch_cursor)
+        return True
+
     def next_batch(self) -> Any:
         """Returns the next batch, with weights and schedulers ready for training on it."""
         if self.position.epoch_batches:
             self._after_batch()
-        elif self._policy.is_as_script:
-            self._policy.seed_apart(also_first=True)
         if not self._is_read_beside:
             self._schedules.pass_epochs()
         batch = next(self._batches)
@@ -107,19 +125,30 @@ class EpochLoop(SharedLoop):
         """Brings the schedulers up to date after an epoch's last batch."""
         self._policy.tracker.send(events.LoaderEnded())
         self._after_batch()
+        if self._policy.is_as_script and not self._is_read_beside:
+            self._schedules.end_epoch()
         self._schedules.stay_within_total()  # the loop may have read ahead
 
     def reopen(self) -> None:
         """Copies the loader anew, after the script has assigned one of its attributes."""
         if self._batches.has_own_loader:
-            self._batches = self._policy.deal(self._data, self._batches.cursor, False, 1)
+            self._read_from(self._batches.cursor)
+
+    def _read_from(self, cursor: Any) -> None:
+        self._batches = self._policy.deal(self._data, cursor, use_state=False, repeats=1)
 
     def _begin_epoch(self) -> EpochBatches:
         """Prepares weights, schedulers and generators for an epoch, and returns its loader."""
         policy = self._policy
         self._handed = None
         self.on_resume(True)
+        is_cut = self.position.is_cut
         position = policy.tracker.send(events.EpochBegun())
+        if is_cut and policy.is_as_script:
+            self._leave_pass()
+        if position.trained or position.pending:
+            self._epoch_cursor = self._batches.cursor
+        self._epoch_tokens = self.tokens
         self._schedules.begin_epoch()
         self._forbid_extra_steps()
         if policy.is_as_script:  # the script may shuffle or resample its data now
@@ -130,8 +159,22 @@ class EpochLoop(SharedLoop):
         self._handed = EpochBatches(self._batches.loader, self, whole, has_own_length)
         return self._handed
 
+    def _leave_pass(self) -> None:
+        """Drops the rest of a pass that the script has cut short, unless it is of an own shard."""
+        position = self.position
+        passes = round(position.in_passes(position.epoch_start(position.epoch)))
+        if passes > self._batches.passes and isinstance(self._data, Iterable):
+            self._read_from(self._batches.start_of(passes))
+
     def _check_epoch(self, handed: EpochBatches) -> None:
-        """Raises UsageError if an epoch had no step, and warns if the loop has read far ahead."""
+        """Raises UsageError if an epoch had no step, and warns if it is not the script's."""
+        batches = self._batches
+        if self.position.epoch_length and batches.pass_length not in (0, len(batches.loader)):
+            warn(
+                f"a pass over the loader has {batches.pass_length} batches, but its `len` is "
+                f"{len(batches.loader)}, and an epoch of the run goes by that; correct the length, "
+                "or pass `steps` to join"
+            )
         if handed.is_used_up and self._extra_steps > self._member.opened.inner_steps + 1:
             warn("prefetching over inner_steps batches raises the loss; prefetch fewer")
         has_trained = handed.taken and (self._policy.steps or handed.is_short)

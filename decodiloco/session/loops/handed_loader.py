@@ -32,6 +32,9 @@ class EpochSource(Protocol):
     def batches_left(self) -> int:
         """Estimates this learner's remaining batches in this epoch; below 1 at its end."""
 
+    def begin_iteration(self) -> bool:
+        """Returns whether the epoch starts over, since its batches so far have had no step."""
+
     def next_batch(self) -> Any: ...
 
     def end_epoch(self) -> None: ...
@@ -74,7 +77,7 @@ class LoaderProxy:
 
 
 class EpochBatches(LoaderProxy):
-    """One epoch of a learner. A second pass, or one in an evaluation, is the loader's own.
+    """One epoch of a learner. A pass after that, or one in an evaluation, is the loader's own.
 
     If the learner takes all `whole` batches of the script's epoch, its length is the loader's.
     Otherwise it counts those that it takes: an estimate, which is exact after the last one.
@@ -119,6 +122,10 @@ class EpochBatches(LoaderProxy):
 
     def __iter__(self) -> Iterator[Any]:
         """Iterates over the rest of this epoch; after it, or in an evaluation, over the loader."""
+        if not self._source.is_evaluating() and self._source.begin_iteration():
+            self.taken = 0
+            self.is_used_up = False
+            self._length = max(1, self._source.batches_left())
         if self.is_used_up:
             self._has_own_length = False
         if self.is_used_up or self._source.is_evaluating():

@@ -52,6 +52,7 @@ class LoopSchedules:
         length = policy.length
         for schedule in self._schedules:
             schedule.step_batches = length.accumulation_steps
+            schedule.is_squeezed = not policy.is_as_script
         if self.are_by_steps:
             self._set_declared_totals()
         *_, totals = policy.member.view.script_counts
@@ -92,6 +93,10 @@ class LoopSchedules:
             if count > 0 and schedule.acts_alone(self._schedules):
                 schedule.pass_epochs(count)
 
+    def end_epoch(self) -> None:
+        for schedule in self._schedules:
+            schedule.end_epoch()
+
     def follow(self) -> None:
         """Moves the schedulers that step within epochs to the position. Call it before a batch."""
         position = self._policy.position
@@ -109,10 +114,20 @@ class LoopSchedules:
         """Lets each scheduler without a declared interval note whether it was stepped."""
         batches = self.unobserved
         self.unobserved = 0
+        # Before an epoch's first step, the script may only be looking at its batches.
+        is_training = self._policy.position.epoch_steps > 0 or not self._policy.is_as_script
         for schedule in self._schedules if self._is_observed else ():
-            schedule.observe(self._policy.length.batches, self._policy.progress, batches)
+            schedule.observe(
+                self._policy.length.batches, self._policy.progress, batches, is_training
+            )
             if schedule.given_time is not None:
                 self._check_time(schedule.given_time)
+
+    def forget(self, batches: int) -> None:
+        """Takes back the last batches, which the script has not trained on."""
+        self.observe()
+        for schedule in self._schedules:
+            schedule.forget(batches)
 
     def stay_within_total(self) -> None:
         """Turns back each scheduler that would fail at a further step."""
@@ -153,7 +168,7 @@ class LoopSchedules:
         if length.has_leftovers:
             steps = length.epochs * math.ceil(length.pass_batches / position.accumulation)
         for schedule in self._schedules:
-            schedule.total = min(steps, schedule.steps_max)
+            schedule.fit_total(steps)
 
     def _check_time(self, epochs: float) -> None:
         """Warns if the script's time, in its first epoch, lacks the batches before the join."""

@@ -71,6 +71,10 @@ class BatchTaken(Value):
     """A plain loop has got a batch of its loader, or a number of `session.steps()`."""
 
 
+class EpochRestarted(Value):
+    """A plain loop iterates anew before its epoch's first step: it has only looked at batches."""
+
+
 class LastBatchTaken(Value):
     """A plain loop has got the last batch or number that this learner takes."""
 
@@ -108,6 +112,7 @@ Event = (
     | Grouped
     | EpochBegun
     | BatchTaken
+    | EpochRestarted
     | LastBatchTaken
     | LoaderEnded
     | EpochEnded

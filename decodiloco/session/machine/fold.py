@@ -58,6 +58,9 @@ def fold(position: Position, event: events.Event) -> Position:
             return _on_accumulation_begun(position, event.batches)
         case events.EpochBegun():
             return _on_epoch_begun(position)
+        case events.EpochRestarted():
+            pending = position.pending - position.epoch_batches
+            return replace(position, pending=pending, epoch_batches=0, is_read_ahead=False)
         case events.LastBatchTaken():
             return replace(position, has_last_batch=True)
         case events.LoaderEnded():

@@ -232,6 +232,10 @@ class Position(Value, kw_only=True):
         start = math.ceil(epoch * epoch_steps * self.total / (length.steps or 1) - 1e-6)
         return start if length.has_leftovers else start + -start % self.grain
 
+    def in_passes(self, count: int) -> float:
+        """The passes over the data that so many of this learner's batches amount to."""
+        return count / self.division.steps_factor / (self.length.pass_batches or math.inf)
+
     def epoch_at(self, count: int) -> int:
         """The epoch that the batch after `count` others belongs to."""
         epochs = range(1, math.ceil(self.length.epochs))

@@ -67,6 +67,9 @@ class FollowedSchedule:
     def __init__(self, scheduler: Any, total: float = 0) -> None:
         self.total = total
         self.origin = 0  # its count when the run began
+        # Whether a total beyond `steps_max` is squeezed into that. Else the scheduler stops there,
+        # which suits a script that leaves its epochs early.
+        self.is_squeezed = True
         self.step_batches = 1  # the batches of an optimizer step, if the script has declared them
         self._scheduler = scheduler
         # A scheduler goes back only by loading a state: that at the join, or after the last move.
@@ -111,8 +114,11 @@ class FollowedSchedule:
     def take_total(self, total: float, script_batches: float) -> None:
         """Takes the total that another learner has observed, and so needs to watch no calls."""
         if 0 < total <= CALLS_PER_BATCH_MAX * script_batches:
-            self.total = min(total, self.steps_max)
+            self.fit_total(total)
             self._period = max(1, round(script_batches / total))
+
+    def fit_total(self, total: float) -> None:
+        self.total = min(total, self.steps_max + self._offset) if self.is_squeezed else total
 
     def follow(self, progress: float | None) -> None:
         """Moves a scheduler that goes by steps to this fraction of its total, before a batch.
@@ -128,7 +134,8 @@ class FollowedSchedule:
         due = first + int(progress * self.total + 1e-6)
         is_slightly_ahead = 0 <= self._count() - due <= LEAD_FRACTION * self.total
         count = self._count() if is_slightly_ahead else due
-        self._move_to(min(count, first + math.ceil(self.total) - 1))
+        end = min(first + math.ceil(self.total), self.origin + self.steps_max)
+        self._move_to(min(count, int(end) - 1))
 
     def recompute(self) -> None:
         """Steps it anew from its last saved state, in case it has built on a wrong rate."""
@@ -180,11 +187,19 @@ class FollowedSchedule:
             self._move_to(self._count() + count - self._passed_epochs)
             self._passed_epochs = count
 
-    def observe(self, script_batches: float, progress: float, batches: int = 1) -> None:
+    def end_epoch(self) -> None:
+        """Undoes `pass_epochs`, so that the script's own checkpoint has the script's count."""
+        if self._passed_epochs:
+            self._move_to(self._count() - self._passed_epochs)
+            self._passed_epochs = 0
+
+    def observe(
+        self, script_batches: float, progress: float, batches: int = 1, is_training: bool = True
+    ) -> None:
         """Notes whether the script has stepped it in the last `batches`, to find period and total.
 
         Two calls tell how often the script makes them. `script_batches` is the script's whole
-        length.
+        length. Unless the script `is_training` on the batches, they show no pause.
         """
         steps, was_called = self._note_count()
         self._idle_batches += batches
@@ -201,8 +216,12 @@ class FollowedSchedule:
                 self._set_total(script_batches * steps / self._period, progress)
         if steps > 0:
             self._idle_batches = 0
-        elif 0 < MISSED_CALLS_MAX * self._period < self._idle_batches:
+        elif is_training and 0 < MISSED_CALLS_MAX * self._period < self._idle_batches:
             self._note_pause()
+
+    def forget(self, batches: int) -> None:
+        """Takes back observed batches that the script has not trained on."""
+        self._idle_batches = max(0, self._idle_batches - batches)
 
     @property
     def _is_by_epochs(self) -> bool:
@@ -224,7 +243,7 @@ class FollowedSchedule:
             self._offset = self.origin + int(progress * total) - self._count()
             self._was_moved = True
             self._note_pause()
-        self.total = min(total, self.steps_max + self._offset)
+        self.fit_total(total)
 
     def _note_pause(self) -> None:
         """Notes that the script does not always step it, and warns if it has been moved here."""

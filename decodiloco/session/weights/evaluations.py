@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from decodiloco.session.loops.loop import SharedLoop
 
 T = TypeVar("T")
+Modes = dict[torch.nn.Module, bool]  # `training` of each module
 
 # In torch's errors for a backward pass, a hook or `retain_grad` on a tensor without a graph.
 NEEDS_GRADIENTS = re.compile(r"(does not|doesn't) require grad|requires_grad=False")
@@ -65,6 +66,7 @@ class Evaluations:
         self._is_recorded = False  # whether the weights of the running evaluation are the run's
         self._has_final_loss = False  # the deciding result of the final model was sent
         self._has_worked = False  # some function has returned, so the mode is no cause of errors
+        self._left_modes: Modes = {}  # as the last evaluation has left them, until training goes on
         # Warns if a restart has forgotten the best loss, so that a worse model may be saved.
         stage_file = weights.turns.stage_file
         self.best = LostBestWatch(trained.state, stage_file, self._member.view.is_restart)
@@ -79,7 +81,7 @@ class Evaluations:
         if self._is_alone:
             with self.merged_weights():
                 return call.run()
-        with _evaluation_mode(self._model), self.merged_weights(), torch.no_grad():
+        with self._evaluation_mode(), self.merged_weights(), torch.no_grad():
             result = self._run_explained(call)
             self._record(self._results.read(result, name, call), name, call)
         return result
@@ -111,6 +113,14 @@ class Evaluations:
         finally:
             self._after_evaluation(is_shown)
 
+    def resume_training(self) -> None:
+        self._left_modes = {}
+
+    def end_training(self) -> None:
+        """Gives a script that stops after an evaluation the modes that it would have alone."""
+        _set_modes(self._left_modes)
+        self._left_modes = {}
+
     def close(self) -> None:
         """Gives the warnings that only the end of the session can decide."""
         self.best.warn_if_replaced(self._results.sign)
@@ -124,6 +134,18 @@ class Evaluations:
         # Its best weights may be the final ones. A test of them is no second validation.
         is_reloaded = self._has_final_loss and self._weights.are_overwritten
         return is_reloaded or bool(self._weights.changed())
+
+    @contextmanager
+    def _evaluation_mode(self) -> Iterator[None]:
+        """In this block the model is in evaluation mode. If training may go on, only in it."""
+        modes = _modes_of(self._model)
+        try:
+            self._model.eval()
+            yield
+        finally:
+            if not self._member.view.has_ended:
+                self._left_modes = _modes_of(self._model)
+                _set_modes(modes)
 
     @contextmanager
     def _running(self, is_recorded: bool) -> Iterator[None]:
@@ -200,13 +222,10 @@ class Evaluations:
                 self._member.report_result(result)
 
 
-@contextmanager
-def _evaluation_mode(model: torch.nn.Module) -> Iterator[None]:
-    """In this block the model is in evaluation mode. Then each module gets its own mode back."""
-    modes = {module: module.training for module in model.modules()}
-    try:
-        model.eval()
-        yield
-    finally:
-        for module, mode in modes.items():
-            module.training = mode
+def _modes_of(model: torch.nn.Module) -> Modes:
+    return {module: module.training for module in model.modules()}
+
+
+def _set_modes(modes: Modes) -> None:
+    for module, mode in modes.items():
+        module.training = mode

@@ -171,7 +171,9 @@ def _is_same_average(recipe, one, other):
     if all(map(torch.equal, one, other)):
         return True
     lower, higher = sorted(each[0].item() for each in (one, other))
-    return (recipe.stop != "none" or recipe.skips) and math.isclose(lower, DECAY * higher, rel_tol=1e-5)
+    return (recipe.stop != "none" or recipe.skips) and math.isclose(
+        lower, DECAY * higher, rel_tol=1e-5
+    )
 
 
 def _numbers(recipe, alone, shared):
