@@ -1,8 +1,8 @@
-# Needs Python 3.11 or newer. Everything else is installed into .venv.
+# Needs Python 3.15 or newer. Everything else is installed into .venv.
 
 PYTHON ?= python3
 DIR ?= runs/demo
-TORCH ?= torch==2.13.0
+TORCH ?= torch==2.16.0
 TORCH_INDEX ?=
 MINUTES ?= 30
 SEED ?=
@@ -38,8 +38,8 @@ unexport PYTHONDONTWRITEBYTECODE
 setup: $(INSTALLED)
 
 $(VENV)/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "Python 3.11 or newer is needed; choose one with: make PYTHON=python3.11"; exit 2; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	  { echo "Python 3.15 or newer is needed; choose one with: make PYTHON=python3.15"; exit 2; }
 	$(PYTHON) -m venv $(VENV)
 
 # torch is installed separately, so that TORCH_INDEX can select its build.

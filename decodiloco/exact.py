@@ -43,7 +43,7 @@ def normalize_weights(weights: Sequence[Fraction]) -> tuple[float, ...]:
 def ordered_sum(values: Iterable[float]) -> float:
     """Add float64 values one after another, rounding each time.
 
-    Python's `sum` does so only up to 3.11; from 3.12 on it compensates for rounding.
+    Python's `sum` compensates for rounding, so it gives other bits.
     """
     total = 0.0
     for value in values:

@@ -2,8 +2,8 @@
 #
 #   docker build -f deploy/Dockerfile -t decodiloco:local .
 #
-# BASE          a Python 3.11 (or newer) image; any that has python3, venv, bash and useradd will do
-#               training.compile needs one with g++, such as python:3.11-bookworm
+# BASE          a Python 3.15 (or newer) image; any that has python3, venv, bash and useradd will do
+#               training.compile needs one with g++, such as python:3.15-bookworm
 # EXTRAS        extras of pyproject.toml, separated by commas; hf trains Hugging Face models
 # TORCH         which torch; TORCH_INDEX is the address of a package index that has it
 # PIP_INDEX_URL, PIP_EXTRA_INDEX_URL, PIP_FIND_LINKS: where the other packages come from
@@ -11,11 +11,11 @@
 #
 # deploy/.requirements.txt, if it exists, lists further packages. `make compose` writes it.
 
-ARG BASE=python:3.11-slim-bookworm
+ARG BASE=python:3.15-slim-bookworm
 
 # Dependencies only, so that a change of the source does not rebuild these large layers.
 FROM ${BASE} AS dependencies
-ARG TORCH=torch==2.13.0
+ARG TORCH=torch==2.16.0
 ARG TORCH_INDEX
 ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL

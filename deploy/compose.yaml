@@ -120,9 +120,9 @@ services:
       context: ..
       dockerfile: deploy/Dockerfile
       args:
-        BASE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
+        BASE: ${BASE_IMAGE:-python:3.15-slim-bookworm}
         EXTRAS: ${EXTRAS-hf}
-        TORCH: ${TORCH:-torch==2.13.0}
+        TORCH: ${TORCH:-torch==2.16.0}
         TORCH_INDEX: ${TORCH_INDEX:-}
         PIP_INDEX_URL: ${PIP_INDEX_URL:-}
         PIP_EXTRA_INDEX_URL: ${PIP_EXTRA_INDEX_URL:-}

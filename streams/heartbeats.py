@@ -64,7 +64,7 @@ class Heartbeats(Protocol):
         """Sends a heartbeat if there is a connection; otherwise does nothing."""
         ...
 
-    def listen(self) -> AsyncGenerator[Heartbeat, None]:
+    def listen(self) -> AsyncGenerator[Heartbeat]:
         """Yields the run's heartbeats from now on, without end. Survives lost connections."""
         ...
 

@@ -39,6 +39,6 @@ class Inbox(Protocol):
         """
         ...
 
-    def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
+    def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
         """Yields messages after a sequence as they arrive, without end, in order, without a gap."""
         ...

@@ -44,9 +44,7 @@ class MemoryTape:
     async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
         return [decode_envelope(payload) for payload in self._records[after : after + limit]]
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         position = after
         while True:
             await self._notifier.wait_for_more(self._records, position)
@@ -83,7 +81,7 @@ class MemoryInbox:
             self._notifier.notify()
             return len(self._messages)
 
-    async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
+    async def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
         sequence = after
         while True:
             await self._notifier.wait_for_more(self._messages, sequence)
@@ -113,7 +111,7 @@ class MemoryHeartbeats:
                 queue.append(decoded)
             self._notifier.notify()
 
-    async def listen(self) -> AsyncGenerator[Heartbeat, None]:
+    async def listen(self) -> AsyncGenerator[Heartbeat]:
         queue: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
         with self._notifier.lock:
             self._listeners.append(queue)

@@ -72,7 +72,7 @@ class Tape(Protocol):
         """At most `limit` records after a position, as the writer's server has them."""
         ...
 
-    def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope, None]:
+    def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         """Yields records after a position as they arrive, without end, in order and without a gap.
 
         With `learner`, yields only what the run and that learner need. Survives lost connections.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -59,7 +58,6 @@ class Result:
 
 RESULT = TypeAdapter(Result)
 ENVIRONMENT = TypeAdapter(Environment)
-Line = TypeVar("Line")
 
 
 def read_results(path: Path, study: Study | None = None) -> list[Result]:
@@ -96,7 +94,7 @@ def add_result(path: Path, result: Result) -> None:
     _append_line(path, asdict(result))
 
 
-def _validate(adapter: TypeAdapter[Line], record: dict[str, object], where: str) -> Line:
+def _validate[Line](adapter: TypeAdapter[Line], record: dict[str, object], where: str) -> Line:
     try:
         return adapter.validate_python(record)
     except ValidationError as error:

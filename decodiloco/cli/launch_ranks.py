@@ -64,7 +64,6 @@ def launch(count: int, arguments: Sequence[str]) -> int:
             is_master=True,
             wait_for_workers=False,
             master_listen_fd=listener.detach(),
-            use_libuv=False,  # in torch 2.6 it takes no open socket
         )
         return _wait_for(ranks)
     finally:

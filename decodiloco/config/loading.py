@@ -176,6 +176,6 @@ def parse_value(text: str) -> Any:
     """Parse a TOML value; anything else is a string."""
     try:
         tables = tomllib.loads(f"value = {text}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
     return tables["value"] if len(tables) == 1 else text

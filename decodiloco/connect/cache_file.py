@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 from blake3 import blake3
@@ -27,8 +27,6 @@ from streams.errors import Unreadable
 MAGIC = f"decodiloco index 6 {version('decodiloco')}\n".encode()
 FILE_BYTES_MAX = 2**30
 
-T = TypeVar("T")
-
 
 class CacheFile:
     """`what` names it in notes. Its user checks that the content is that of its tape."""
@@ -39,7 +37,7 @@ class CacheFile:
         self._note = note
         self._has_failed = False
 
-    def read(self, decode: Callable[[bytes], T]) -> T | None:
+    def read[T](self, decode: Callable[[bytes], T]) -> T | None:
         """None if there is no usable file. `decode` raises Unreadable."""
         try:
             if not self._path.is_file():
@@ -88,7 +86,7 @@ def with_checksum(body: bytes) -> bytes:
     return MAGIC + blake3(body).digest() + body
 
 
-def decode_saved(payload: bytes, kind: type[T]) -> T:
+def decode_saved[T](payload: bytes, kind: type[T]) -> T:
     """The content of a file. Raises Unreadable."""
     if not payload.startswith(MAGIC):
         raise Unreadable("it was not written by this release")
@@ -104,11 +102,11 @@ def format_errors() -> Iterator[None]:
     """Raises Unreadable for data that does not fit its type."""
     try:
         yield
-    except (msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError):
+    except msgspec.MsgspecError, ValueError, LookupError, OverflowError, RecursionError:
         raise Unreadable("it has another format") from None
 
 
-def from_plain(kind: type[T], plain: object) -> T:
+def from_plain[T](kind: type[T], plain: object) -> T:
     """A value of this type from its plain data."""
     return msgspec.convert(plain, kind, dec_hook=_object_from_plain)
 
@@ -125,7 +123,7 @@ def _to_plain(value: Any) -> Any:
 
 
 def _object_from_plain(kind: Any, plain: Any) -> Any:
-    if kind is array:
+    if kind == array[int]:
         return array("Q", plain)
     if kind == Counter[str]:
         return Counter(from_plain(dict[str, int], plain))

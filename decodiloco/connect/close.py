@@ -6,7 +6,6 @@ import asyncio
 import secrets
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from typing import TypeVar
 
 from decodiloco.config import HereConfig
 from decodiloco.config.times import close_seconds
@@ -16,8 +15,6 @@ from streams.events import LearnerMessage, RunClosed, RunClosing
 from streams.nats.endpoint import Endpoint
 
 SENDER = "operator"
-
-_Found = TypeVar("_Found")
 
 
 async def close_run(address: RunAddress) -> str:
@@ -49,12 +46,12 @@ def random_incarnation() -> int:
     return 1 + secrets.randbelow(2**53 - 1)
 
 
-async def send_and_wait(
+async def send_and_wait[Found](
     connection: RunConnection,
     message: LearnerMessage,
-    describe: Callable[[object, int], _Found | None],
+    describe: Callable[[object, int], Found | None],
     after: int,
-) -> _Found:
+) -> Found:
     """Send a message; return the first value that `describe` gives for an event after `after`.
 
     Raises TransientError when no syncer records the message in time.

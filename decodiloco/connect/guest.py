@@ -7,7 +7,6 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from structlog.contextvars import bind_contextvars
 
@@ -32,8 +31,6 @@ HOST_LOG_SECONDS = 300.0  # for an invitation's host; then: another line in the 
 REJOINS_RESET_SECONDS = 3600.0  # for a guest that keeps training; then: its rejoin count is reset
 OUTAGES = (Orphaned, ServerUnreachable, StoreUnreachable, RunForked, TextLate)
 REJOINS_MAX = 3  # in a row, after an outage of a host that answers again with the same run
-
-Result = TypeVar("Result")
 
 
 def invitation_of(config: Config) -> Invitation | None:
@@ -61,7 +58,7 @@ def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config
         time.sleep(HOST_POLL_SECONDS)
 
 
-def stay(
+def stay[Result](
     config: Config,
     seconds_max: float,
     train: Callable[[Config], Result],

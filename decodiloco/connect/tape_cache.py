@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from decodiloco.connect.backends import Backends, run_folder_name
 from decodiloco.connect.cache_file import (
@@ -27,7 +27,6 @@ from streams.tape import Tape, read_existing
 UNSAVED_EVENTS_MIN = 500  # fewer are folded in a tenth of a second
 EVENT_BYTES = 400  # on a tape, roughly
 
-T = TypeVar("T")
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
@@ -40,7 +39,7 @@ async def cache_path(backends: Backends, name: str) -> Path | None:
     return folder / f"{name}.snapshot"
 
 
-class Folded(NamedTuple, Generic[T]):
+class Folded[T](NamedTuple):
     """The `value` after the record with this position and digest."""
 
     position: int
@@ -48,7 +47,7 @@ class Folded(NamedTuple, Generic[T]):
     value: T
 
 
-class TapeCache(Generic[T]):
+class TapeCache[T]:
     """One file. `decode` makes the value from the plain data of what was given to `save`."""
 
     def __init__(self, path: Path, decode: Callable[[Any], T], note: Notify) -> None:

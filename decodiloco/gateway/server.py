@@ -129,7 +129,7 @@ class Gateway:
             if self._store is None:
                 return s3_error(404, "NoSuchBucket", "the run's store is not on this machine")
             return await self._store.handle(request, key.identity)
-        except (web.HTTPException, ConnectionError):
+        except web.HTTPException, ConnectionError:
             raise
         except Exception:
             self._log.exception("a request failed", guest=key.identity.id)

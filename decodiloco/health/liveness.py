@@ -8,16 +8,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
 
 from decodiloco.config import TimesConfig
 from decodiloco.config.times import own_heartbeat_seconds_max
 from decodiloco.health.relay import is_leading
 from decodiloco.protocol.state import RunState
 from streams.heartbeats import Heartbeat, Heartbeats
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 BACKOFF_DOUBLINGS_MAX = 3
 SENDERS_TRACKED_MAX = 10_000  # senders choose their names; the longest silent are evicted
@@ -105,7 +101,7 @@ class Liveness:
         return self._clock() - max(self._started_at, self._counting_since, *heard)
 
 
-def _keep_newest(values: dict[Key, Value], key: Key, value: Value, limit: int) -> None:
+def _keep_newest[Key, Value](values: dict[Key, Value], key: Key, value: Value, limit: int) -> None:
     """Sets a key's value and evicts the oldest key beyond `limit`."""
     values.pop(key, None)
     values[key] = value

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from decodiloco.config.times import OPEN_POLL_SECONDS
 from decodiloco.errors import StoreDenied
@@ -22,8 +22,6 @@ from streams.heartbeats import HeartbeatValue
 
 START_DENIED_SECONDS_MAX = 30.0  # for a store that denies access at the start; then: exit code 3
 START_DENIED_RETRY_SECONDS = 1.0  # for that store, between requests; then: another request
-
-T = TypeVar("T")
 
 
 class Waits:
@@ -107,7 +105,7 @@ class _StartDenials:
         self._is_logged = True
 
 
-async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
+async def retry_denied[T](call: Callable[[], Awaitable[T]], log: Any) -> T:
     """Repeats a call of a starting process while the store denies access, for a short time."""
     denials = _StartDenials(asyncio.get_running_loop().time, log)
     while True:
@@ -118,7 +116,7 @@ async def retry_denied(call: Callable[[], Awaitable[T]], log: Any) -> T:
         await asyncio.sleep(START_DENIED_RETRY_SECONDS)
 
 
-def retry_denied_blocking(call: Callable[[], T], log: Any, host: Host = REAL_HOST) -> T:
+def retry_denied_blocking[T](call: Callable[[], T], log: Any, host: Host = REAL_HOST) -> T:
     """`retry_denied` for a thread that runs no event loop."""
     denials = _StartDenials(host.monotonic, log)
     while True:
@@ -129,7 +127,7 @@ def retry_denied_blocking(call: Callable[[], T], log: Any, host: Host = REAL_HOS
         host.wait(Future(), START_DENIED_RETRY_SECONDS)
 
 
-async def retry_unreachable(call: Callable[[], Awaitable[T]], log: Any, seconds_max: float) -> T:
+async def retry_unreachable[T](call: Callable[[], Awaitable[T]], log: Any, seconds_max: float) -> T:
     """Repeats a call while a NATS server that has answered before is away."""
     clock = asyncio.get_running_loop().time
     since_seconds: float | None = None

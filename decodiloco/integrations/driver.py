@@ -40,7 +40,7 @@ TESTED_VERSIONS = {
     "lightning": ((2, 4), (2, 6)),
     "pytorch_lightning": ((2, 4), (2, 6)),
     "transformers": ((5, 0), (5, 27)),
-    "trl": ((1, 20), (1, 20)),
+    "trl": ((1, 20), (1, 21)),
 }
 
 

@@ -104,7 +104,7 @@ class Schedule:
             self.load(self.built)
 
     def replay(self, counts: Sequence[int]) -> None:
-        if any(map(int.__gt__, self.counts, counts)):
+        if any(map(int.__gt__, self.counts, counts, strict=False)):
             self.rewind()  # a checkpoint of the trainer was ahead
         with catch_warnings():
             filterwarnings("ignore", message=r".*`optimizer\.step\(\)`")

@@ -56,7 +56,8 @@ class TrainerFiles:
     def load_best(self, stage_file: Path, load: Callable[[], None]) -> None:
         """Of this machine's learners. They end in turn, so the last to save has the best of all."""
         state, choose = self._trainer.state, max if self._trainer.args.greater_is_better else min
-        found = [own := [float(state.best_metric), state.best_model_checkpoint]]
+        own: list[Any] = [float(state.best_metric), state.best_model_checkpoint]
+        found = [own]
         for path in stage_file.parent.glob("*.best"):
             with suppress(ValueError):  # it is being written
                 found.append(json.loads(path.read_bytes()))

@@ -51,7 +51,9 @@ class BuiltInTrainer:
         self.config = _prepare_folder(folder, requested, size.ranks, bool(devices), note)
         planned = learner_processes(str(folder), size.learners, size.ranks)
         planned += spot_processes(str(folder), size.learners_max - size.learners, size.ranks)
-        placed = [*map(_on_device, planned, devices)] or planned  # unchanged without devices
+        placed = [
+            *map(_on_device, planned, devices, strict=False)
+        ] or planned  # unchanged without devices
         self.learners: Sequence[ProcessSpec] = placed
         self._machine = machine
 

@@ -58,7 +58,7 @@ def is_run_folder(folder: Path) -> bool:
         is_finished = (folder / "summary.json").is_file() and (folder / "run.tape").is_file()
         is_fork = config is not None and config.here.fork_of is not None
         return is_finished or is_fork or (folder / TEXT_ID_FILE).is_file()
-    except (OSError, UsageError):  # whoever reads the config reports it
+    except OSError, UsageError:  # whoever reads the config reports it
         return False
 
 

@@ -42,7 +42,7 @@ class MainLock:
         """Whether this process is the main learner's launcher from now on."""
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, MAIN_BYTE)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         return True
 

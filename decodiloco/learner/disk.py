@@ -23,7 +23,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, disk_folder, run_folder_name
@@ -44,7 +44,6 @@ from streams.manifest import Manifest
 # until it answers.
 DISK_SILENCE_SECONDS_MAX = 30.0
 
-T = TypeVar("T")
 
 MEMORY_BYTES_MAX = 1024**3
 """The memory for versions that could not be written to the disk.
@@ -219,7 +218,7 @@ class Disk:
                 "kept a checkpoint, which only a fork needs", disk=self.url, about="protocol"
             )
 
-    def run(self, work: Callable[[DiskCall], T]) -> T:
+    def run[T](self, work: Callable[[DiskCall], T]) -> T:
         """Runs work that touches the disk, and warns if the disk hangs; see `DiskWatch.run`."""
         try:
             return self.watch.run(work)
@@ -378,7 +377,7 @@ class DiskWatch:
         """An error message while a call that was left behind has not returned, otherwise empty."""
         return self._describe() if any(call.is_abandoned for call in self._calls.copy()) else ""
 
-    def run(self, work: Callable[[DiskCall], T]) -> T:
+    def run[T](self, work: Callable[[DiskCall], T]) -> T:
         """Returns the result of the work, or raises StoreUnreachable if the disk hangs.
 
         While an abandoned call has not returned, further calls fail at once. So threads do not pile

@@ -388,7 +388,7 @@ class Membership:
         self._check_run()
         try:
             self._core.tensors.check()
-        except (ModelUnfit, DeviceFailed):
+        except ModelUnfit, DeviceFailed:
             # After these errors the optimizer's state is unreadable, or not that of the run's
             # model.
             self.leave("failed", LEAVE_SECONDS_MAX, checkpoint=False)

@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from blake3 import blake3
 
@@ -30,8 +30,6 @@ from decodiloco.store.formats.tensors import encode_tensors, read_tensors
 from decodiloco.store.keys import key_of_buffers
 from streams.errors import Failure, PermissionDenied, TransientError
 from streams.events import BuffersStored, EvaluationReported, MetricReported, RunClosing
-
-T = TypeVar("T")
 
 # Time limits for the statistics grow with their size, assuming a slow connection of 8 Mbit/s.
 SLOW_ELEMENTS_PER_SECOND = 250_000
@@ -323,7 +321,7 @@ class MergedView:
         # These are the stored names of sender, incarnation and sequence number.
         return {"speaker": state.learner, "life": incarnation, "said": self._messages}
 
-    async def _call_or_warn(self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
+    async def _call_or_warn[T](self, what: str, call: Callable[[], Awaitable[T]]) -> T | None:
         """Makes a call after all earlier ones, with retries; warns and returns None if it fails."""
         why = f"no answer in {self._seconds_max:.0f} s"
         try:
@@ -340,7 +338,7 @@ class MergedView:
             self._runtime.log.warning(f"gave up {what}: {str(error) or why}")
         return None
 
-    async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _in_thread[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Runs a blocking function in a thread of its own."""
         with self._runtime.host.daemon_executor(1, "decodiloco-buffers") as executor:
             return await asyncio.wrap_future(executor.submit(function, *arguments))

@@ -53,9 +53,8 @@ class PinnedPool:
             slots.clear()
         if self._cached:
             self._cached.clear()
-            with suppress(AttributeError, RuntimeError):  # not every torch and backend has one
-                empty = getattr(torch.accelerator, "empty_host_cache", None)
-                (empty or torch._C._host_emptyCache)()
+            with suppress(AttributeError, RuntimeError):  # not every backend has one
+                torch.accelerator.empty_host_cache()
 
 
 def keep_until(event: Any, tensors: object) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from decodiloco.config import Config
 from decodiloco.config.resolving import resolve_config
@@ -50,7 +50,6 @@ from streams.inbox import Inbox
 # For the network thread, beyond the time-out of the call itself; then: the caller continues.
 NETWORK_CALL_MARGIN_SECONDS = 1.0
 
-T = TypeVar("T")
 
 # Retention may delete a version during its download. If that keeps happening, the learner is too
 # slow for what the run keeps, and must fail instead of downloading forever.
@@ -134,7 +133,7 @@ class LearnerRuntime:
         except TimeoutError:  # the event loop itself is stuck
             return until()
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         """Starts a coroutine on the network thread."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._network.loop)
 
@@ -149,7 +148,7 @@ class LearnerRuntime:
                 self._result(self.submit(opened.close()), CONNECTIONS_CLOSE_SECONDS)
         self._network.stop()
 
-    def _await_startup(self, what: str, future: Future[T]) -> T:
+    def _await_startup[T](self, what: str, future: Future[T]) -> T:
         """Waits for a request made before the transport runs. Logs a long wait, and limits it."""
         begun_seconds = self.host.monotonic()
         seconds_max = self._config.run.times.orphan_seconds_max
@@ -164,7 +163,7 @@ class LearnerRuntime:
         self.waits.end(what)
         return future.result()
 
-    async def _retry_unreachable(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_unreachable[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeats a call while its server is unreachable, for at most `orphan_seconds_max`."""
         seconds_max = self._config.run.times.orphan_seconds_max
         return await retry_unreachable(call, self.host.logger("learner"), seconds_max)
@@ -274,7 +273,7 @@ class LearnerRuntime:
         )
         return moments
 
-    def _run(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Runs a coroutine on the network thread; raises the transport's error if that fails."""
         waiting = self.submit(coroutine)
         self._waiting = waiting
@@ -289,7 +288,7 @@ class LearnerRuntime:
         finally:
             self._waiting = Future()  # its result may be a whole model
 
-    def _result(self, future: Future[T], seconds: float | None) -> T:
+    def _result[T](self, future: Future[T], seconds: float | None) -> T:
         """Waits for a future's result. Raises TimeoutError after `seconds`, and cancels it."""
         try:
             self.host.wait(future, seconds)

@@ -218,7 +218,7 @@ class Transfers:
         started_seconds = self._clock()
         try:
             done = await self._carry_out(job)
-        except (RankFailed, DeviceFailed):
+        except RankFailed, DeviceFailed:
             # The next step raises it; the transport stays up to send LearnerLeft.
             # LearnerLeft waits for a checkpoint, so that must be reported as failed. Other jobs
             # stay pending, since they would only be started again.
@@ -357,7 +357,7 @@ class Transfers:
             attempt = await self._attempt(job, store, lane, policy)
             try:
                 done = _Done(attempt.result(), await self._busy_seconds(lane, store))
-            except (RankFailed, DeviceFailed):
+            except RankFailed, DeviceFailed:
                 raise
             except (Corrupt, TransientError) as error:
                 failures = await self._note_failure(job, error, failures)

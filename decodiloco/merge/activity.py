@@ -107,7 +107,10 @@ def measure_activity(
         sum(matrix.elements - active[matrix.name] for matrix in matrices if active[matrix.name])
         for active in counts
     ]
-    is_dense = median(list(map(operator.add, totals, rounded))) > DENSE_FRACTION * order.elements
+    is_dense = (
+        median(list(map(operator.add, totals, rounded, strict=False)))
+        > DENSE_FRACTION * order.elements
+    )
     return WindowActivity(activities(totals, order.elements), tensors, past, is_dense)
 
 

@@ -6,6 +6,7 @@ Importing this module compiles the kernels or loads them from the cache; see `ke
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -37,7 +38,7 @@ def sum_tile(
         addresses = np.array([part.ctypes.data for part in parts], np.uint64)
         sum_blocks(addresses, parts[0].itemsize, scales, unit_scales, momentum, out, table)
     if whole < len(out):
-        rests = np.array([part[whole:] for part in parts])
+        rests: npt.NDArray[Any] = np.array([part[whole:] for part in parts])
         rests = from_bf16(rests) if rests.dtype == np.uint16 else rests
         sum_short_block(rests, scales, unit_scales, momentum[whole:], out[whole:], table[-1])
 

@@ -144,7 +144,7 @@ def looks_trained(tensor: LayoutTensor, first_tile: Floats) -> bool:
     pairs = np.triu_indices(len(signs), 1)
     products = (signs @ signs.T)[pairs]
     overlaps = (abs(signs) @ abs(signs).T)[pairs]
-    bias = signs.sum() / max(1, np.count_nonzero(signs))  # a common offset is no pattern
+    bias = signs.sum() / max(1, int(np.count_nonzero(signs)))  # a common offset is no pattern
     products -= np.rint(bias * bias * overlaps)
     # With random signs, a squared product has the mean n and a variance below 2 n², for overlap n.
     chance = CHANCE_DEVIATIONS * math.sqrt(2 * overlaps @ overlaps)

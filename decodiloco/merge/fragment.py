@@ -182,7 +182,7 @@ class RetryingStore:
         while True:
             try:
                 return self._store.read(key, start, stop, bypass_cache)
-            except (BlobMissing, StoreUnreachable):
+            except BlobMissing, StoreUnreachable:
                 if not self._sleep_within_limit(next(pauses)):
                     raise
 

@@ -79,7 +79,7 @@ def _weiszfeld_step(
     """
     with_z = np.array([tree_sum(row * coefficients) for row in products])
     z_squares = tree_sum(coefficients * with_z)
-    pulls = np.array(
+    pulls: Doubles = np.array(
         [
             weight / math.sqrt(max(square - 2.0 * float(dot) + z_squares, squared_distance_min))
             for weight, square, dot in zip(weights, squares, with_z, strict=True)

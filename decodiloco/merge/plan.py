@@ -145,7 +145,7 @@ def _fade_far_weights(
     ]
     if min(fades) == 1.0:
         return weights
-    faded = list(map(operator.mul, weights, fades))
+    faded = list(map(operator.mul, weights, fades, strict=False))
     total = ordered_sum(faded)
     return [weight / total for weight in faded]
 

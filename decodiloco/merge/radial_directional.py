@@ -57,7 +57,7 @@ def scales_and_length(
     length = mean_norm(weights, norms, clips)
     if votes == "equal":
         return scales, length
-    clipped_norms = tuple(map(operator.mul, norms, clips))
+    clipped_norms = tuple(map(operator.mul, norms, clips, strict=False))
     working_norm = WORKING_FRACTION * max(clipped_norms)
     if min(clipped_norms) < working_norm:
         working_weights = [

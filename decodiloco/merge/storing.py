@@ -139,6 +139,6 @@ def is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
             read_small(store, key, manifest)
         else:
             read_through(store, [(key, manifest)])
-    except (BlobMissing, BlobCorrupt):
+    except BlobMissing, BlobCorrupt:
         return False
     return True

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from decodiloco.exact import TILE_ELEMENTS, Floats
-
-Scalar = TypeVar("Scalar", np.float32, np.uint16)
 
 
 class TensorSink(Protocol):
@@ -52,7 +50,9 @@ class ArrayBuffer:
     finalize = commit
 
 
-def split_tiles(flat: npt.NDArray[Scalar]) -> Iterator[npt.NDArray[Scalar]]:
+def split_tiles[Scalar: (np.float32, np.uint16)](
+    flat: npt.NDArray[Scalar],
+) -> Iterator[npt.NDArray[Scalar]]:
     """Yield views of TILE_ELEMENTS, the last one shorter."""
     for start in range(0, len(flat), TILE_ELEMENTS):
         yield flat[start : start + TILE_ELEMENTS]

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from decodiloco.merge.tensor_buffer import TensorBuffer, TensorSink
 if TYPE_CHECKING:
     from decodiloco.merge.compiled import EncodedElements
 
-    Tile: TypeAlias = EncodedElements | Callable[[], EncodedElements]  # or how to decode it
+    type Tile = EncodedElements | Callable[[], EncodedElements]  # or how to decode it
 
 _NO_MOMENTUM = np.empty(0, np.float32)
 

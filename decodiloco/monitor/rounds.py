@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from decodiloco.exact import normalize_weights
 from decodiloco.merge.rules import token_weight
@@ -27,7 +27,6 @@ from streams.events import (
     WindowClosed,
 )
 
-E = TypeVar("E")
 DeltaOutcome = Literal["waiting", "merged", "left_out", "superseded", "refused"]
 
 SUPERSEDED = "the learner made a newer offer"
@@ -40,7 +39,7 @@ IncarnationEvent = (
 
 
 @dataclass(slots=True)
-class Stamped(Generic[E]):
+class Stamped[E]:
     """An event with its position and Unix time."""
 
     position: int

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 from blake3 import blake3
 
@@ -26,8 +25,6 @@ FRAGMENTS_MIN = 48  # so many have spent a token bucket's burst
 GROWTH_MAX = 8  # from one batch to the next
 # One direction ends at the first of these limits, or after its time.
 BATCHES_MAX, BYTES_MAX = 24, 256 * 1024 * 1024
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +65,7 @@ def measure_bandwidth(
 
     with ThreadPoolExecutor(STREAMS) as pool:
 
-        def seconds_of(transfer: Callable[[T], None], batch: list[T]) -> float:
+        def seconds_of[T](transfer: Callable[[T], None], batch: list[T]) -> float:
             """Without the wait for the last few, which may be recovering from a lost packet."""
             began_seconds = time.monotonic()
 

@@ -446,6 +446,6 @@ def _copy_checkpoint(
         for key, manifest in zip(keys, found.manifests, strict=True):
             parts = LazyParts(checked_parts(source, key, manifest))
             to.put(checkpoint_key(run, learner, 0, manifest), parts)
-    except (BlobMissing, BlobCorrupt):
+    except BlobMissing, BlobCorrupt:
         return False
     return True

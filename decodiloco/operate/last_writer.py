@@ -12,7 +12,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from os.path import isfile
 from pathlib import Path
-from typing import TypeVar
 
 from decodiloco.config import Config
 from decodiloco.connect.backends import Backends, open_backends
@@ -35,8 +34,6 @@ from streams.events import Event, SyncerTookOver
 from streams.tape import Appended, append_confirmed
 
 WRITER = "shrink"
-
-T = TypeVar("T")
 
 
 class LastWriter:
@@ -73,7 +70,7 @@ def finished_config(folder: Path) -> Config | None:
     return existing_config(folder) if is_finished else None
 
 
-def with_last_writer(
+def with_last_writer[T](
     folder: Path, config: Config, replay: ReplayTools, work: Callable[[LastWriter], Awaitable[T]]
 ) -> T:
     """The result of work with the folder's tape. Any stop signal raises KeyboardInterrupt."""

@@ -167,7 +167,7 @@ def _report(before: RunState, after: RunState, event: SettingsChanged) -> Settin
 def _login_name() -> str:
     try:
         name = getpass.getuser()
-    except (OSError, KeyError):  # a container's user may have no name
+    except OSError, KeyError:  # a container's user may have no name
         name = ""
     return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")[:48] or SENDER
 

@@ -10,14 +10,12 @@ import threading
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from decodiloco.config.times import NETWORK_STOP_SECONDS
 
-T = TypeVar("T")
 
-
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, also on a thread that runs an event loop, as that of a notebook does."""
     thread = NetworkThread("decodiloco-call")
     try:
@@ -43,7 +41,7 @@ class NetworkThread:
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
-    def call(self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+    def call[T](self, coroutine: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Runs a coroutine on the loop and waits for its result, or raises TimeoutError."""
         future = self.start(coroutine)
         try:
@@ -52,7 +50,7 @@ class NetworkThread:
             future.cancel()
             raise
 
-    def start(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
+    def start[T](self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedules a coroutine on the loop."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 

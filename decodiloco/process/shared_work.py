@@ -9,12 +9,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class SharedWork(Generic[T]):
+class SharedWork[T]:
     """Tasks start in their order. After one has failed, those not started fail with its error.
 
     With one thread, a task runs only when its result, or a later one, is asked for.
@@ -55,6 +52,6 @@ class SharedWork(Generic[T]):
         return True
 
 
-def run_tasks(tasks: Sequence[Callable[[], T]], threads: int) -> list[T]:
+def run_tasks[T](tasks: Sequence[Callable[[], T]], threads: int) -> list[T]:
     """The results of `SharedWork`. One thread needs no futures, which outweigh small tasks."""
     return SharedWork(tasks, threads).results() if threads > 1 else [task() for task in tasks]

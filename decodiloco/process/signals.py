@@ -136,14 +136,11 @@ def run_until_stopped(
             if _stop_signal is None:
                 raise
 
-    failure = None
     try:
         with asyncio.Runner(loop_factory=new_loop) as runner:
             runner.run(guarded())
     except* Failure as group:
-        failure = first_error(group)
-    if failure is not None:  # Python 3.11.2 would wrap an error of `except*` in a new group
-        raise failure from None
+        raise first_error(group) from None
     return _stop_signal is None
 
 

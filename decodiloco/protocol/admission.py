@@ -231,7 +231,9 @@ def _could_have_existed(state: RunState, message: EvaluationReported) -> bool:
 
 def _versions_exist(state: RunState, versions: tuple[int, ...]) -> bool:
     """Whether there is one version for each fragment, and none is newer than the newest."""
-    return len(versions) == len(state.fragments) and all(map(operator.le, versions, state.versions))
+    return len(versions) == len(state.fragments) and all(
+        map(operator.le, versions, state.versions, strict=False)
+    )
 
 
 def _admit_leave_or_checkpoint(

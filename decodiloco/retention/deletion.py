@@ -105,7 +105,7 @@ class Deleter:
         repair = partial(self.read_back.repair, version, broken)
         try:
             await self._in_thread(partial(repair, None))
-        except (BlobMissing, BlobCorrupt):
+        except BlobMissing, BlobCorrupt:
             # A report may be damaged, or too old to have a recipe. This reads the whole tape.
             await self._in_thread(partial(repair, await self._recipes_up_to(state, version)))
 

@@ -10,17 +10,12 @@ import re
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from streams.envelope import Envelope
 from streams.events import BuffersStored, EvaluationReported, FragmentMerged, HorizonRaised
 
 RANGES_SHOWN_MAX = 40
-
-if TYPE_CHECKING:
-    IntArray = array[int]
-else:  # Python 3.11 cannot subscript it, and a cache file evaluates the annotations
-    IntArray = array
 
 
 class KeptStates:
@@ -31,8 +26,8 @@ class KeptStates:
 
     _first_step: int
     # All three are indexed by merges since the run's creation.
-    _positions: IntArray
-    _replaced_by: IntArray  # the next merge of the same fragment; 0 if none
+    _positions: array[int]
+    _replaced_by: array[int]  # the next merge of the same fragment; 0 if none
     _is_whole: bytearray
     _newest: dict[int, int]  # by fragment
     _kept: list[int]  # the merges that the newest horizon keeps

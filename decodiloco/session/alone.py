@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, cached_property
 from itertools import count
 from typing import Any
@@ -98,7 +98,8 @@ class LateLoader:
         return self._make(0)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._loader)
+        batches: Iterable[Any] = self._loader
+        return iter(batches)
 
     def __len__(self) -> int:
         return len(self._loader)

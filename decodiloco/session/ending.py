@@ -20,7 +20,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
-from typing import TypeVar
 
 from decodiloco.errors import warn
 from decodiloco.learner.membership import Ending
@@ -31,8 +30,6 @@ from decodiloco.session.policy import SharedLength
 from decodiloco.session.weights.shown_weights import ShownWeights
 from decodiloco.session.weights.siblings import AFTER_EVALUATION
 from streams.errors import UsageError
-
-T = TypeVar("T")
 
 
 class State(Enum):
@@ -95,7 +92,7 @@ class ScriptEnd:
             self._weights.turns.take(AFTER_EVALUATION)
         return exception
 
-    def through(self, items: Iterator[T]) -> Iterator[T]:
+    def through[T](self, items: Iterator[T]) -> Iterator[T]:
         """Yields the epochs or steps of the script's loop, and notices if that is left."""
         self.resume()
         self._policy.hooks.enter_context(self._policy.stages.training())

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -53,9 +53,6 @@ from decodiloco.session.weights.validation_results import (
 from streams.codec import unpack
 from streams.errors import UsageError
 from streams.event_parts import CURSOR_BYTES_MAX
-
-T = TypeVar("T")
-
 
 Clock = SessionClock  # its released name
 
@@ -303,7 +300,7 @@ class Session:
             raise UsageError("session.step: the attached optimizer calls it; use session.record")
         self._step(int(tokens), loss, arguments.pack_cursor("step", cursor), leave)
 
-    def evaluate(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    def evaluate[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Calls `function` while the model holds the merged weights, and records its result.
 
         That is a number, the first item of a tuple, or each number of a dict under its key; under
@@ -318,7 +315,9 @@ class Session:
         self._before_evaluation()
         return self._evaluations.evaluate("", Call(function, args, kwargs))
 
-    def evaluate_as(self, name: str, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    def evaluate_as[T](
+        self, name: str, function: Callable[..., T], /, *args: Any, **kwargs: Any
+    ) -> T:
         """Like `evaluate`, but records the result as `name`, and those of a dict as `name/key`."""
         check_name("session.evaluate_as", name)
         self._before_evaluation()
@@ -524,7 +523,7 @@ class Session:
             raise UsageError(f"session.{call}: pass `epochs` or `steps` to decodiloco.join")
         return self._loop
 
-    def _yield_then_end(self, items: Iterator[T]) -> Iterator[T]:
+    def _yield_then_end[T](self, items: Iterator[T]) -> Iterator[T]:
         """Yields the epochs or steps of the script's loop, and then ends its training."""
         yield from self._end.through(items) if self._end else items
         self._exit_if_trial()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import accumulate
-from typing import NamedTuple, Protocol, TypeVar, overload, runtime_checkable
+from typing import NamedTuple, Protocol, overload, runtime_checkable
 
 from blake3 import blake3
 
@@ -30,8 +30,6 @@ Part = bytes | memoryview
 LazyPart = tuple[int, Callable[[], Part]]
 """A part's size in bytes and a function that loads it."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 SMALL_BYTES_MAX = 64 * 1024 * 1024
 DELETE_BATCH_KEYS = 1000  # the most that S3 takes
@@ -178,7 +176,7 @@ def delete_all(store: BlobStore, keys: Sequence[str], check: Callable[[], None])
         map_requests(store, delete, batch, DELETIONS_AT_ONCE)
 
 
-def map_requests(
+def map_requests[Item, Result](
     store: BlobStore, request: Callable[[Item], Result], items: Sequence[Item], at_once: int
 ) -> list[Result]:
     """The result for each item. In a distant store, so many requests share their round trip."""

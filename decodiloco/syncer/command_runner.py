@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from functools import partial
-from typing import TypeVar
 
 from decodiloco.connect.backends import Backends
 from decodiloco.errors import BlobMissing, StoreDenied, StoreUnreachable, VersionLost
@@ -52,8 +51,6 @@ STORE_RETRY_SECONDS_MAX = 10.0
 
 RetentionCommand = RaiseHorizon | SweepStore
 LongCommand = ComputeCommand | StoreVersion | RetentionCommand
-
-T = TypeVar("T")
 
 
 class CommandRunner:
@@ -206,14 +203,14 @@ class CommandRunner:
         """
         try:
             await self._retention.delete_replaced(state, fragments)
-        except (StoreUnreachable, ServerUnreachable):
+        except StoreUnreachable, ServerUnreachable:
             raise
         except Failure as error:
             if not self._has_failed_to_delete:
                 self._log_retention_failure(command, error)
             self._has_failed_to_delete = True
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._pool, work)
 
     def _log_retention_failure(self, command: LongCommand, error: Failure) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from decodiloco.config import Config
 from decodiloco.config.times import TAPE_APPEND_SECONDS_MAX, UPLOAD_IDLE_SECONDS_MAX
@@ -43,7 +42,6 @@ from streams.errors import ServerUnreachable
 from streams.inbox import Inbox, InboxMessage
 from streams.tape import BATCH_MAX, Appended, AppendRefused, Tape, append_confirmed
 
-T = TypeVar("T")
 MESSAGES_QUEUED_MAX = 1000
 DRAFTS_PER_KIND_MAX = BATCH_MAX // 4  # in a batch: timed commands, finished jobs, invalid messages
 GATHERING_LEARNERS_MIN = 32
@@ -141,7 +139,7 @@ class LeaderTerm:
             if self._follower.state.fence == self.fence:
                 raise
 
-    async def _retry_while_unreachable(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_while_unreachable[T](self, what: str, call: Callable[[], Awaitable[T]]) -> T:
         """The result of `call`, retried while the server is unreachable."""
         # There is no limit here, since a lasting outage makes an append fail.
         while True:

@@ -69,7 +69,7 @@ def build_advice(error: BaseException, device: torch.device) -> str | None:
     (major, minor), built = module.get_device_capability(device), module.get_arch_list()
     build = "a build that lists it"
     if device.type == "cuda" and not torch.version.hip and (5, 0) <= (major, minor) < (7, 5):
-        build = "torch 2.14 or older, built for CUDA 12.6 (cu126)"  # CUDA 13 begins with Turing
+        build = "a torch that is built for CUDA 12, from source if need be"  # 13 begins with Turing
     return (
         f"{module.get_device_name(device)} has compute capability {major}.{minor}, and torch "
         f"{torch.__version__} has kernels only for {', '.join(built)}; install {build}"

@@ -12,7 +12,6 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TypeVar
 
 import torch
 
@@ -45,8 +44,6 @@ from streams.subjects import check_name
 EVALUATOR_RETRY_SECONDS = 1.0  # for a store that failed during an evaluation; then: another attempt
 # For the last evaluation to be admitted; then: the evaluator fails: no syncer is running.
 EVALUATION_RECORDED_SECONDS_MAX = 60.0
-
-Value = TypeVar("Value")
 
 
 class Evaluator:
@@ -199,7 +196,7 @@ class Evaluator:
         schedule.reported.add(model.step)
         self._log.info("evaluated", step=model.step, tokens=model.tokens, loss=round(loss, 4))
 
-    async def _retry(self, attempt: Callable[[], Awaitable[Value]]) -> Value:
+    async def _retry[Value](self, attempt: Callable[[], Awaitable[Value]]) -> Value:
         """Retries on TransientError for `orphan_seconds_max`, like a learner."""
         timeout_seconds = self._config.run.times.orphan_seconds_max
         deadline = asyncio.get_running_loop().time() + timeout_seconds

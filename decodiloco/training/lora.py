@@ -205,8 +205,7 @@ def _linear(layer: Any, is_transposed: bool, inputs: Tensor) -> Tensor:
     weight = layer.weight.T if is_transposed else layer.weight
     if torch.is_autocast_enabled(inputs.device.type):
         return nn.functional.linear(inputs, weight, layer.bias)
-    product = _WideProduct.apply
-    outputs: Tensor = product(inputs.float(), weight)  # type: ignore[no-untyped-call]  # in torch
+    outputs: Tensor = _WideProduct.apply(inputs.float(), weight)
     return outputs if layer.bias is None else outputs + layer.bias
 
 

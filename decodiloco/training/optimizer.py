@@ -6,8 +6,8 @@
     W' = (1 - η λ) W - η · 0.2 √max(rows, columns) · orthogonalize(β₁ M' + (1 - β₁) G)
 
 Muon is by Jordan et al. (2024). The factor is that of arXiv 2502.16982: it gives the update the
-size of AdamW's, so that both share one learning rate. `torch.optim.Muon` needs torch 2.9 and always
-multiplies in bfloat16, which is very slow on CPUs without such instructions.
+size of AdamW's, so that both share one learning rate. `torch.optim.Muon` always multiplies in
+bfloat16, which is very slow on CPUs without such instructions.
 """
 
 from __future__ import annotations

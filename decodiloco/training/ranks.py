@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -19,8 +19,6 @@ from decodiloco.learner.device_link import first_line, is_gpu
 from decodiloco.training.devices import usable_device
 from decodiloco.training.gpt import Gpt
 from streams.errors import Failure, UsageError
-
-Value = TypeVar("Value")
 
 # Gloo raises a plain RuntimeError for a lost peer.
 _LOST_PEER = re.compile(r"gloo/transport|by peer|Timed out waiting")
@@ -73,7 +71,7 @@ class Ranks:
             fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
         return model
 
-    def from_first(self, compute: Callable[[], Value]) -> Value:
+    def from_first[Value](self, compute: Callable[[], Value]) -> Value:
         """Calls `compute` on rank 0. All ranks return its result, or raise its Failure."""
         if self.count == 1:
             return compute()
@@ -121,6 +119,7 @@ def process_group(device_name: str, learner: str) -> Iterator[Ranks]:
     try:
         dist.init_process_group(_BACKENDS.get(device.type, "gloo"), timeout=limit)
         waiting = dist.new_group(backend="gloo", timeout=timedelta(seconds=RANK_LOAD_SECONDS_MAX))
+        assert isinstance(waiting, dist.ProcessGroup)  # every rank is a member
         ranks = Ranks(device, dist.get_rank(), dist.get_world_size(), waiting)
         if len(set(_gather(learner, waiting))) == ranks.count:
             dist.destroy_process_group()

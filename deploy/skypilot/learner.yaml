@@ -33,10 +33,10 @@ workdir: .
 # OUTPUT/LEARNER. A COMMAND therefore needs a bucket of yours here:
 # file_mounts: {/output: {source: "s3://my-models", mode: MOUNT}}
 
-# SkyPilot's image has Python 3.10 and decodiloco needs 3.11. SkyPilot installs uv, which fetches it.
+# SkyPilot's image has Python 3.10 and decodiloco needs 3.15. SkyPilot installs uv, which fetches it.
 setup: |
   export PATH="$PATH:$HOME/.local/bin"
-  uv venv --allow-existing --python 3.11 ~/decodiloco &&
+  uv venv --allow-existing --python 3.15 ~/decodiloco &&
     uv pip install --python ~/decodiloco/bin/python -c constraints.txt . &&
     if [ -n "$COMMAND" ] && [ -e "$PROJECT/requirements.txt" ]; then
       uv pip install --python ~/decodiloco/bin/python -r "$PROJECT/requirements.txt"

@@ -35,7 +35,7 @@ def task(number):
 
 def right_places(completions, answer, **_):
     pairs = zip(map(str.strip, completions), answer, strict=True)
-    return [sum(map(str.__eq__, got, right)) / max(len(got), len(right)) for got, right in pairs]
+    return [sum(map(str.__eq__, got, right, strict=False)) / max(len(got), len(right)) for got, right in pairs]
 
 
 rows = Dataset.from_list([task(number) for number in range(64 + args.rows)])

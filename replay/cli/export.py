@@ -129,7 +129,7 @@ def _parse_size(text: str) -> int:
     try:
         if size_bytes := TypeAdapter(ByteSize).validate_python(text):
             return size_bytes
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise UsageError(f"--max-shard-size must be a size such as 500MB or 5GB, got {text!r}")
 

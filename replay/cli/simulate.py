@@ -240,7 +240,7 @@ def code_version() -> str:
             check=True,
             timeout=GIT_SECONDS_MAX,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         from importlib.metadata import version
 
         return f"version {version('decodiloco')}"

@@ -128,7 +128,7 @@ def _is_intact(store: BlobStore, key: str, manifest: Manifest) -> bool:
             read_small(store, key, manifest)
         else:
             read_whole(open_tensors(store, key, manifest))
-    except (BlobMissing, BlobCorrupt):
+    except BlobMissing, BlobCorrupt:
         return False
     return True
 

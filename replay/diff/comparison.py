@@ -214,7 +214,7 @@ def _next_state(state: RunState | None, envelope: Envelope) -> RunState | None:
         return None
     try:
         return fold(state, envelope)
-    except (ChainBroken, AssertionError, LookupError, ValueError):
+    except ChainBroken, AssertionError, LookupError, ValueError:
         return None
 
 

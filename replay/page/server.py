@@ -112,7 +112,7 @@ class PageRoutes:
             await response.prepare(request)
             async for message in updates.messages():
                 await asyncio.wait_for(response.write(message), PAGE_READER_SECONDS)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             if request.transport is not None:
                 request.transport.abort()
         finally:

@@ -75,7 +75,7 @@ class TapeComparator:
         description = _other_digest("delta", encoded.manifest, offer.manifest)
         try:
             recorded = read_tensors(self._store, key_of_offer(self._run, offer), offer.manifest)
-        except (BlobMissing, BlobCorrupt):
+        except BlobMissing, BlobCorrupt:
             row.deltas.unread += 1
             self._add_difference(row, position, offer, description)
             return None
@@ -100,7 +100,7 @@ class TapeComparator:
         try:
             key = key_of_checkpoint(self._run, stored)
             recorded = read_raw(self._store, key, stored.manifest)
-        except (BlobMissing, BlobCorrupt):
+        except BlobMissing, BlobCorrupt:
             row.checkpoints.unread += 1
         if recorded is not None and _same_moments(recomputed.arrays, recorded):
             row.checkpoints.identical += 1
@@ -179,7 +179,7 @@ class TapeComparator:
             blobs = self._versions.whole(version)
             for key, manifest in version.state_blobs:
                 read_tensors(blobs, key, manifest)
-        except (BlobMissing, BlobCorrupt, Disagreement):
+        except BlobMissing, BlobCorrupt, Disagreement:
             return False
         return True
 

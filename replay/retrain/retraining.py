@@ -225,7 +225,7 @@ def _check_cursors(records: Sequence[Envelope], corpus: Corpus, scope: RetrainSc
             continue
         try:
             recorded = str(unpack(event.cursor, CURSOR_BYTES_MAX)["text"])
-        except (Unreadable, TypeError, KeyError):
+        except Unreadable, TypeError, KeyError:
             continue  # a cursor of another trainer, or of the reader `bytes`
         if recorded != text_id:
             raise UsageError(

@@ -80,7 +80,7 @@ async def _print(tape: Tape, table: LiveTable) -> None:
             table.print_event(envelope)
 
 
-async def _next(records: AsyncGenerator[Envelope, None], closed: bool) -> Envelope | None:
+async def _next(records: AsyncGenerator[Envelope], closed: bool) -> Envelope | None:
     """The next record; None once a closed run has been quiet for QUIET_SECONDS."""
     try:
         async with asyncio.timeout(QUIET_SECONDS if closed else None):

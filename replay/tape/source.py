@@ -300,7 +300,7 @@ def _first_in_file(tape: Path) -> Envelope | None:
     """The first record of a tape file, or None if it cannot be read."""
     try:
         return next(read_tape_file(tape), None)
-    except (OSError, Failure):
+    except OSError, Failure:
         return None
 
 
@@ -335,7 +335,7 @@ def _path_kind(path: Path) -> Literal["folder", "file", "other", "nothing"]:
     """A pipe or a device is "other": reading it might block forever."""
     try:
         mode = path.stat().st_mode
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return "nothing"
     except (OSError, ValueError) as error:  # ValueError: a null byte
         raise PlaceUnknown(

@@ -8,7 +8,6 @@ from itertools import product
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import TypeVar
 
 import numpy as np
 
@@ -34,8 +33,6 @@ from streams.codec import encode_event
 from streams.envelope import Envelope
 from streams.errors import Failure
 from streams.events import FragmentMerged, RoundOpened
-
-T = TypeVar("T")
 
 BLOW_UP_FACTORS = (1e4, 1.5)  # a delta to be left out, and one to be clipped
 PARAMETER_MAX = 100.0  # healthy parameters are about standard normal
@@ -165,7 +162,7 @@ class ActiveFault:
         setattr(target, name, faulty)
         self.undo.callback(setattr, target, name, healthy)
 
-    def _add(self, target: list[T], *items: T) -> None:
+    def _add[T](self, target: list[T], *items: T) -> None:
         for item in items:
             target.append(item)
             self.undo.callback(target.remove, item)

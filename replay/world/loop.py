@@ -12,11 +12,9 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from heapq import heappop, heappush
 from itertools import count
-from typing import Any, TypeVarTuple
+from typing import Any
 
 from streams.errors import Failure
-
-Ts = TypeVarTuple("Ts")
 
 TICK_SECONDS = 1e-6  # each callback takes some time, so that a wait for a rounding error ends
 BUSY_CALLBACKS_MAX = 50_000  # in one `run_for`; a world runs half a second at a time
@@ -113,21 +111,23 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._scheduler.now + self._uptime_seconds
 
-    def call_soon(self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None) -> Any:
+    def call_soon[*Ts](
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
+    ) -> Any:
         handle = ScheduledCall(self, callback, args)
         self._scheduler.ready.append(handle)
         return handle
 
     call_soon_threadsafe = call_soon
 
-    def call_at(
+    def call_at[*Ts](
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> Any:
         return self._scheduler.add_timer(
             when - self._uptime_seconds, ScheduledCall(self, callback, args)
         )
 
-    def call_later(
+    def call_later[*Ts](
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Any = None
     ) -> Any:
         return self._scheduler.add_timer(
@@ -142,7 +142,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             task.cancel()
         return task
 
-    def run_in_executor(
+    def run_in_executor[*Ts](
         self, executor: Any, func: Callable[[*Ts], Any], *args: *Ts
     ) -> asyncio.Future[Any]:
         return asyncio.wrap_future((executor or self.executor).submit(func, *args), loop=self)

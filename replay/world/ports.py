@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from decodiloco.config import RunConfig
 from replay.invariants.state import AcknowledgedIsRecorded
@@ -26,8 +26,6 @@ from streams.events import LearnerMessage, learner_of, sender_of
 from streams.heartbeats import QUEUED_HEARTBEATS_MAX, Heartbeat
 from streams.inbox import InboxMessage
 from streams.tape import BATCH_MAX, Appended, AppendOutcome, AppendRefused, AppendUnknown
-
-T = TypeVar("T")
 
 APPEND = RequestKind("nats", "append", times.APPEND_SECONDS)
 READ = RequestKind("nats", "read", times.API_SECONDS)
@@ -45,7 +43,7 @@ class WorldConnection:
     network: Network
     server: WorldServer
 
-    async def request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
+    async def request[T](self, kind: RequestKind, operation: Callable[[], T]) -> T:
         """The result of an operation at the server. Raises ServerUnreachable at its time-out."""
         answer: asyncio.Future[T | Failure] = self.process.loop.create_future()
         self.network.request(self.process, kind, operation, partial(_resolve, answer))
@@ -54,7 +52,7 @@ class WorldConnection:
             raise result
         return result
 
-    async def pull(
+    async def pull[T](
         self, stream: WorldStream[T], after: int, learner: str | None = None
     ) -> tuple[list[T], int]:
         """Waits for items after an offset; returns those for this follower and the next offset."""
@@ -126,9 +124,7 @@ class WorldTape(_WorldPort):
         tape = self._server.tape
         return await self._connection.request(READ, lambda: tape.items[after : after + limit])
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         while True:
             records, after = await self._connection.pull(self._server.tape, after, learner)
             for envelope in records:
@@ -171,7 +167,7 @@ class WorldInbox(_WorldPort):
         self._process.reach(f"{message.kind} acknowledged")
         return sequence
 
-    async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
+    async def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
         while True:
             messages, after = await self._connection.pull(self._server.inboxes[self.region], after)
             for message in messages:
@@ -206,7 +202,7 @@ class WorldHeartbeats(_WorldPort):
             network.scheduler.call_later(seconds, self._server.publish, heartbeat)
             self._on_send(heartbeat)
 
-    async def listen(self) -> AsyncGenerator[Heartbeat, None]:
+    async def listen(self) -> AsyncGenerator[Heartbeat]:
         process = self._process
         queue: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
 
@@ -234,7 +230,7 @@ class WorldCalls(_WorldPort):
             async with asyncio.timeout(CALL.timeout_seconds):
                 reply = await self._connection.request(CALL, partial(self._forward, name, request))
                 return await reply
-        except (ServerUnreachable, TimeoutError):
+        except ServerUnreachable, TimeoutError:
             return None
 
     async def serve(self, name: str, handler: CallHandler) -> None:
@@ -268,7 +264,7 @@ def _resolve(future: asyncio.Future[Any], result: object) -> None:
         future.set_result(result)
 
 
-class WorldStream(Generic[T]):
+class WorldStream[T]:
     """Items in order, each for all followers or for those of one learner."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, ParamSpec, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 from greenlet import getcurrent, greenlet
 
@@ -20,9 +20,6 @@ from replay.world.loop import VirtualLoop, WorldScheduler
 Role = Literal["learner", "syncer", "merger", "opener"]
 
 START_TIME_SECONDS = 1_700_000_000.0
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -247,7 +244,7 @@ class VirtualExecutor(Executor):
         self._compute = compute
         self._queue: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         self._queue.append((future, partial(fn, *args, **kwargs)))
         if self._free:

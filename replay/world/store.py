@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from decodiloco.errors import StoreDenied, StoreUnreachable
 from decodiloco.store.backends.memory import MemoryStore
@@ -18,8 +18,6 @@ from replay.world.draws import Draws
 from replay.world.network import FAULT_SHARE, Network, RequestKind
 from replay.world.process import Process
 from streams.errors import Failure
-
-T = TypeVar("T")
 
 TIMEOUT_SECONDS = 2.0
 PUT = RequestKind("store", "put", TIMEOUT_SECONDS)
@@ -57,7 +55,7 @@ class WorldStore:
         self.damages: list[str] = []  # of new deltas: "corrupt", "torn" or "missing"
         self._damaged = damaged
 
-    def answer(self, draws: Draws, operation: Callable[[], T]) -> T:
+    def answer[T](self, draws: Draws, operation: Callable[[], T]) -> T:
         if self.denies:
             raise StoreDenied(f"store {self.blobs.url}: 403 Forbidden")
         if self.error_share and draws["store error"].random() < self.error_share:
@@ -170,7 +168,7 @@ class WorldStoreClient:
             seconds = self._process.machine.transfer_seconds
             self._process.compute(blob_kind(key), seconds, self._store.slowness)
 
-    def _request(self, kind: RequestKind, operation: Callable[[], T]) -> T:
+    def _request[T](self, kind: RequestKind, operation: Callable[[], T]) -> T:
         threads, store = self._process.threads, self._store
         store.network.request(
             self._process,

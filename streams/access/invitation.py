@@ -118,7 +118,7 @@ def read_invitation(path: Path | str) -> Invitation | None:
             return None
         with Path(path).open("rb") as file:
             payload = file.read(BYTES_MAX)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     is_marked = re.search(MARK + rb"[0-9]+:", payload.translate(None, _IGNORED))
     if not is_marked and not str(path).endswith(SUFFIX):
@@ -141,7 +141,7 @@ def parse_invitation(payload: bytes, name: str) -> Invitation:
             raise ValueError("wrong checksum")
         invitation = Invitation.model_validate_json(body)
         _ = invitation.identity, invitation.tls_context()
-    except (ValueError, TypeError, ssl.SSLError, UsageError):
+    except ValueError, TypeError, ssl.SSLError, UsageError:
         why = "it is incomplete" if found is None else "its text was changed"
         raise UsageError(
             f"invitation {name} is damaged: {why}. Copy it again; `decodiloco invite` rewrites it, "

@@ -128,7 +128,7 @@ class NatsHeartbeats:
         with suppress(NoAnswer):
             await link.publish(Message(subject, encode_heartbeat(heartbeat)))
 
-    async def listen(self) -> AsyncGenerator[Heartbeat, None]:
+    async def listen(self) -> AsyncGenerator[Heartbeat]:
         key = self._link.endpoint.key
         subject = heartbeat_filter(self.run, key.identity if key else None)
         while True:

@@ -47,7 +47,7 @@ async def follow_stream(
     filters: Sequence[str] = (),
     on_open: Callable[[], Awaitable[None]] | None = None,
     region: str = "",
-) -> AsyncGenerator[StreamMessage, None]:
+) -> AsyncGenerator[StreamMessage]:
     """Yields the messages after a sequence as they arrive, in order, none twice, without end.
 
     Survives lost connections and server restarts. A gap in the consumer's own numbering shows that

@@ -56,7 +56,7 @@ class JetStreamInbox:
         """Sends any bytes under any sender and kind, as a faulty or hostile client could."""
         return await self._publish(f"in.{self.run}.{self.region}.{sender}.{kind}", payload)
 
-    async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
+    async def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
         """See `Inbox.follow`; skips messages that have expired.
 
         Raises StreamMissing, and StreamUnfit if the inbox was recreated or ends before the cursor:

@@ -483,17 +483,11 @@ class TolerantClient(Client):
         readable = subject.decode(errors="replace").encode()
         await super()._process_msg(sid, readable, reply, data, headers)
 
-    async def _process_pong(self) -> None:
-        """nats-py's read loop dies of a PONG whose waiter has timed out or was cancelled."""
-        if self._pongs and self._pongs[0].done():
-            self._pongs[0] = asyncio.get_running_loop().create_future()
-        await super()._process_pong()
-
     async def _process_headers(self, headers: bytes) -> dict[str, str] | None:
         """Parses the headers of status messages only; records need none, and parsing is slow."""
         if not headers or not headers.startswith(_STATUS):
             return None
         try:
             return await super()._process_headers(headers)
-        except (ValueError, LookupError):
+        except ValueError, LookupError:
             return None

@@ -64,9 +64,7 @@ class _ReadOnlyTape(JetStreamTape):
 class PolledTape(_ReadOnlyTape):
     """The whole tape, requested record by record: for evaluators and viewers."""
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         """See `Tape.follow`; records arrive slightly later. Cannot filter by learner."""
         assert learner is None, "a learner follows with a LearnerTape"
         last_known = LastKnownRecord(self.run, self._stream, after)
@@ -93,9 +91,7 @@ class LearnerTape(_ReadOnlyTape):
         self._read_consumer = DurableConsumer(link, self._stream, to_read.name)
         self._read_lock = asyncio.Lock()
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         """See `Tape.follow`. Yields this learner's part, whatever `learner` is."""
         last_known = LastKnownRecord(
             self.run, self._stream, 0
@@ -142,7 +138,7 @@ class DurableConsumer:
 
 async def follow(
     consumer: DurableConsumer, on_open: Callable[[int], Awaitable[None]]
-) -> AsyncGenerator[StreamMessage, None]:
+) -> AsyncGenerator[StreamMessage]:
     """Yields all records of the consumer from the first on, in order, none twice.
 
     The stream's first record must match the consumer's filters. Raises ApiError (no such consumer),
@@ -244,9 +240,7 @@ async def _request(
     return queue
 
 
-async def _receive_batch(
-    queue: SubscriptionQueue, first: int
-) -> AsyncGenerator[StreamMessage, None]:
+async def _receive_batch(queue: SubscriptionQueue, first: int) -> AsyncGenerator[StreamMessage]:
     """Yields the messages of one request until it expires. Raises NoAnswer on a gap."""
     received = 0
     while received < BATCH_MESSAGES:

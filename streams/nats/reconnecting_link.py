@@ -180,7 +180,7 @@ class ReconnectingLink:
                 try:
                     self._use_link(await self._open_link())
                     break
-                except (InvitationRevoked, RunForked):
+                except InvitationRevoked, RunForked:
                     raise
                 except TransientError as error:
                     if not isinstance(error, ServerUnreachable):

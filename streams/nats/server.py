@@ -187,7 +187,7 @@ def find_binary() -> str:
 def _is_new_enough(binary: str) -> bool:
     try:
         said = subprocess.run([binary, "-v"], capture_output=True, timeout=START_SECONDS_MAX).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     version = re.search(rb"v([0-9]+)\.([0-9]+)", said)
     return version is not None and (int(version[1]), int(version[2])) >= VERSION_NEEDED
@@ -204,7 +204,7 @@ def _choose_port(folder: Path, port: int | None) -> int:
     kept = folder / "port"
     try:
         port = int(kept.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return -1
     if not _is_free(port):
         raise TransientError(

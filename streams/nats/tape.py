@@ -111,9 +111,7 @@ class JetStreamTape:
                 records.append(record)
         return records
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         """See `Tape.follow`. Raises StreamMissing, PermissionDenied and Corrupt."""
         last_known = LastKnownRecord(self.run, self._stream, after)
         filters = tape_filters(self.run, learner) if learner is not None else []

@@ -7,7 +7,7 @@ from urllib.parse import ParseResult
 from urllib.request import getproxies, proxy_bypass
 
 import aiohttp
-from nats.aio.client import Client
+from nats.aio.client import DEFAULT_BUFFER_SIZE, Client, Srv
 from nats.aio.transport import WebSocketTransport
 
 from streams.access.invitation import RUN_HEADER
@@ -36,7 +36,19 @@ class WebSocket(WebSocketTransport):
         self.refusal: TransientError | None = None
         self._endpoint = endpoint
         self._session = self._client
+        self._nats = client
         client._transport = self
+        vars(client)["_connect_to_server"] = self._connect_to_server
+
+    async def _connect_to_server(self, server: Srv) -> None:
+        """In place of the client's method, which would make a transport of its own."""
+        client, seconds = self._nats, self._nats.options["connect_timeout"]
+        if not client._tls_required:
+            await self.connect(server.uri, DEFAULT_BUFFER_SIZE, seconds)
+            return
+        uri = server.uri._replace(scheme="wss")
+        await self.connect_tls(uri, client.ssl_context, DEFAULT_BUFFER_SIZE, seconds)
+        client._transport_encrypted = True
 
     async def connect_tls(
         self,
@@ -45,8 +57,7 @@ class WebSocket(WebSocketTransport):
         buffer_size: int,
         connect_timeout: int,
     ) -> None:
-        if self._ws is not None or isinstance(uri, str):  # nats-py would upgrade it once more
-            return
+        assert isinstance(uri, ParseResult)
         proxy = None if proxy_bypass(uri.netloc) else getproxies().get("https")
         proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy
         key, headers = self._endpoint.key, {}

@@ -83,9 +83,7 @@ class TrappedTape:
             return AppendUnknown("the answer was lost")
         return outcome
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         async for envelope in self.tape.follow(after, learner):
             if isinstance(envelope.event, WindowClosed):
                 self.trap.at("window closed")
@@ -112,7 +110,7 @@ class TrappedInbox:
     def __getattr__(self, name):
         return getattr(self.inbox, name)
 
-    async def follow(self, after: int) -> AsyncGenerator[InboxMessage, None]:
+    async def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
         async for message in self.inbox.follow(after):
             if message.kind == DeltaOffered.kind:
                 self.trap.at("inbox read")

@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -29,7 +29,6 @@ from tests.support.scripted_run import ScriptedRun, config_of, open_scripted_run
 pytestmark = pytest.mark.long
 
 TAKEOVER_SECONDS = 1.0
-T = TypeVar("T")
 
 
 @pytest.fixture
@@ -72,7 +71,7 @@ def settings(folder: Path, server: NatsServer) -> Config:
     return write_config(folder, tables)
 
 
-async def unless_failed(learners: asyncio.Task[None], waited: Coroutine[Any, Any, T]) -> T:
+async def unless_failed[T](learners: asyncio.Task[None], waited: Coroutine[Any, Any, T]) -> T:
     """Awaits a result, but fails early if the scripted learners fail."""
     task = asyncio.ensure_future(waited)
     await asyncio.wait({learners, task}, timeout=60, return_when=asyncio.FIRST_COMPLETED)

@@ -181,5 +181,5 @@ def run_command(
 def _succeeds(command: Sequence[str], seconds: float = 30) -> bool:
     try:
         return subprocess.run(command, capture_output=True, timeout=seconds).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False

@@ -6,9 +6,12 @@ Our own image is always built from deploy/Dockerfile in the working tree.
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
+import sysconfig
+from importlib.metadata import version
 from pathlib import Path
 
 from streams.nats.server import find_binary
@@ -19,10 +22,12 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = "examples/scripts"
 OURS = "localhost/decodiloco:test"
 STAND_INS = {
-    "BASE_IMAGE": "localhost/decodiloco-base:bookworm",
+    "BASE_IMAGE": "localhost/decodiloco-base:python3.15",
     "NATS_IMAGE": "localhost/decodiloco-nats:test",
     "OBJECT_STORE_IMAGE": "localhost/decodiloco-object-store:test",
 }
+WITH_TORCH = f"localhost/decodiloco-torch:{version('torch').replace('+', '-')}"
+TORCH_PARTS = ("torch", "torch-*", "torchgen", "functorch", "nvidia*", "cuda*", "triton-*")
 # Prints a digest of the installed source.
 DIGEST = """
 import hashlib, pathlib, streams
@@ -52,12 +57,14 @@ def prepare_source(
     if why:
         assert engine.program == "podman", f"{why}; stand-ins are built with podman only"
         print(f"stand-ins are built from packages: {why}")
-        _run(str(Path(__file__).with_name("debian_image.sh")))
+        _run("env", f"PYTHON={sys.executable}", str(Path(__file__).with_name("debian_image.sh")))
         with_binary(engine, folder, STAND_INS["NATS_IMAGE"], Path(find_binary()))
         weed = Path(sys.executable).with_name("weed")
         with_binary(engine, folder, STAND_INS["OBJECT_STORE_IMAGE"], weed)
+        _add_torch(engine, folder)
     ours = f"{name}-{extras}" if extras else name
-    images = {**(STAND_INS if why else public), "DECODILOCO_IMAGE": ours}
+    images = {**STAND_INS, "BASE_IMAGE": WITH_TORCH} if why else public
+    images["DECODILOCO_IMAGE"] = ours
     source = _copy_source(folder / "source")
     _build_ours(engine, source, {**images, "EXTRAS": extras}, is_offline=bool(why))
     here = run_command([sys.executable, "-B", "-c", DIGEST], source, 60.0)
@@ -102,6 +109,23 @@ def with_binary(engine: Engine, folder: Path, image: str, binary: Path, *args: s
     engine.run("build", "--tag", image, str(context), seconds=BUILD_SECONDS_MAX)
 
 
+def _add_torch(engine: Engine, folder: Path) -> None:
+    """Builds a base image in which every venv finds this machine's torch, as in PyTorch's images.
+
+    Otherwise each stage of our image would copy the gigabytes of a CUDA build once more.
+    """
+    if engine.has(WITH_TORCH):
+        return
+    packages, library = Path(sysconfig.get_path("platlib")), Path(os.__file__).resolve().parent
+    parts = [f"/packages/{each.name}" for part in TORCH_PARTS for each in packages.glob(part)]
+    context = folder / "torch"
+    context.mkdir()
+    command = json.dumps(["cp", "--recursive", *parts, str(library)])
+    (context / "Dockerfile").write_text(f"FROM {STAND_INS['BASE_IMAGE']}\nRUN {command}\n")
+    options = ("--network=none", f"--volume={packages}:/packages:ro", "--tag", WITH_TORCH)
+    engine.run("build", *options, str(context), seconds=BUILD_SECONDS_MAX)
+
+
 def _copy_source(source: Path) -> Path:
     """The build context, so that wheels and settings are not written into the working tree."""
     copy_deploy(source / "deploy")
@@ -123,6 +147,9 @@ def _build_ours(engine: Engine, source: Path, settings: dict[str, str], is_offli
         pip = (sys.executable, "-m", "pip", "download", "--quiet", "-d", "deploy/wheels")
         download = [*pip, "-c", "constraints.txt", project, "hatchling"]
         run_command(download, source, BUILD_SECONDS_MAX)
+        for part in TORCH_PARTS:  # the base image has them
+            for wheel in (deploy / "wheels").glob(part):
+                wheel.unlink()
         settings = {**settings, "PIP_NO_INDEX": "1"}
         (deploy / "compose.override.yaml").write_text("services: {open: {build: {network: none}}}")
         if engine.is_podman_compose:

@@ -23,7 +23,7 @@ SYNCER = Heartbeat("syncer", "syncer-1", {"fence": 1, "position": 12, "leading":
 
 
 async def first_received(
-    heartbeats: Heartbeats, listener: AsyncGenerator[Heartbeat, None], heartbeat: Heartbeat
+    heartbeats: Heartbeats, listener: AsyncGenerator[Heartbeat], heartbeat: Heartbeat
 ) -> Heartbeat:
     """Repeats a heartbeat until the listener receives one, and returns that."""
     pending = asyncio.create_task(anext(listener))
@@ -56,7 +56,7 @@ async def test_sending_without_a_listener_succeeds(ports):
         await ports.heartbeats.send(LEARNER)
 
 
-async def positions_before(listener: AsyncGenerator[Heartbeat, None], end: Heartbeat) -> list[int]:
+async def positions_before(listener: AsyncGenerator[Heartbeat], end: Heartbeat) -> list[int]:
     positions = []
     while (heartbeat := await anext(listener)) != end:
         positions.append(heartbeat.count("position"))

@@ -7,7 +7,6 @@ import itertools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from streams.chain import Chain
 from streams.codec import decode_message
@@ -20,7 +19,6 @@ from tests.contract.ports import connected, until
 from tests.support.builders import offered
 
 LIMIT_SECONDS = 60.0
-T = TypeVar("T")
 
 
 @dataclass
@@ -104,7 +102,7 @@ async def _check_inbox(connection: Connection, load: WriteLoad) -> None:
     assert messages == stored, "a message was lost"
 
 
-async def _read(follower: AsyncGenerator[T, None], count: int) -> list[T]:
+async def _read[T](follower: AsyncGenerator[T], count: int) -> list[T]:
     async with asyncio.timeout(LIMIT_SECONDS):
         taken = [await anext(follower) for _ in range(count)]
     await follower.aclose()

@@ -252,7 +252,9 @@ def finish_script(device):
         final = [each.detach().cpu() for each in model.parameters()]
         step(optimizer)  # as on a batch that was read ahead
         session.step(loss=1.0)
-    assert all(map(torch.equal, final, (each.detach().cpu() for each in model.parameters())))
+    assert all(
+        map(torch.equal, final, (each.detach().cpu() for each in model.parameters()), strict=False)
+    )
     return copies
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import random
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any
 
@@ -69,6 +70,7 @@ TOML_FORMS = (
 )  # fmt: skip
 
 SLOTS_MAX = 200
+REPEATED_BYTES_MAX = 2**22  # or making an input would take longer than parsing it
 _PACKER = msgpack.Packer(use_bin_type=True)
 
 
@@ -159,7 +161,9 @@ class Mutator:
             case 1:
                 node.insert(at, self.scalar())
             case 2 if node:
-                node.extend(node[:1] * self.rng.choice((1, 3, 64, 1024)))
+                copies_max = max(1, REPEATED_BYTES_MAX // len(repr(node[0])))
+                copies = min(self.rng.choice((1, 3, 64, 1024)), copies_max)
+                node.extend([deepcopy(node[0]) for _ in range(copies)])
             case 3:
                 self.rng.shuffle(node)
             case 4:
@@ -218,7 +222,7 @@ def as_msgpack(value: Any) -> bytes:
     """Serialize mutated values, including Raw and Pairs."""
     try:
         return msgpack.packb(value, use_bin_type=True)
-    except (TypeError, OverflowError, ValueError):
+    except TypeError, OverflowError, ValueError:
         return _odd_msgpack(value)
 
 

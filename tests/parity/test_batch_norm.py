@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script as jit_script  # public up to torch 2.15
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -24,14 +25,14 @@ def script(process, reads_ahead):
     torch.manual_seed(0)
     rows = torch.randn(32 * 40, 4)
     model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4, momentum=0.01), nn.Linear(4, 4))
-    model[2].unused = torch.jit.script(nn.Linear(4, 4).requires_grad_(False))  # has other tables
+    model[2].unused = jit_script(nn.Linear(4, 4).requires_grad_(False))  # has other tables
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     loader = DataLoader(TensorDataset(rows), 32, shuffle=True)
     session = decodiloco.join(
         None, None, model, optimizer, data=loader, epochs=2, split_batches=True
     )
     errors = []
-    torch.jit.script(model)  # it would try to compile a hook
+    jit_script(model)  # it would try to compile a hook
 
     def validate():
         errors.append(float((model[0](rows).mean(0) - model[1].running_mean).abs().max()))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import resource
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -68,7 +69,7 @@ def isolated_node(script: str, folder: Path, variables: Mapping[str, str]) -> It
             start_new_session=True,  # Ctrl-C must not interrupt the cleanup
         )
     # Nor must the watchdog of tests/support, which finds processes by this limit.
-    psutil.Process(outer.pid).rlimit(psutil.RLIMIT_LOCKS, (psutil.RLIM_INFINITY,) * 2)
+    psutil.Process(outer.pid).rlimit(psutil.RLIMIT_LOCKS, (resource.RLIM_INFINITY,) * 2)
     with outer:
         assert outer.stdout is not None
         assert outer.stdout.readline() == b"ready\n", (folder / "node.log").read_text()

@@ -67,6 +67,9 @@ def scores(folder, base):
     ids = model.generate(**inputs, do_sample=True, top_k=0, max_new_tokens=12)
     answers = words.batch_decode(ids[:, inputs.input_ids.shape[1] :], skip_special_tokens=True)
     pairs = zip(answers, right, strict=True)
-    reward = sum(sum(map(str.__eq__, a, b)) / max(len(a), len(b)) for a, b in pairs) / HELD_OUT
+    reward = (
+        sum(sum(map(str.__eq__, a, b, strict=False)) / max(len(a), len(b)) for a, b in pairs)
+        / HELD_OUT
+    )
     loss = -torch.nn.functional.logsigmoid(margins).mean()
     return {"margin": margins.mean().item(), "loss": loss.item(), "reward": reward}

@@ -35,6 +35,7 @@ class Shape:
     reads_ahead: bool
     optimizers: int  # it reports each
     uses_every: bool
+    peeks: bool  # it looks at each epoch's first batch before its loop
 
     @classmethod
     def drawn(cls, draws):
@@ -65,6 +66,7 @@ class Shape:
             # missing one, so a script that also skips batches must report once for both.
             optimizers=1 if reads_ahead and continued else draws.choice([1, 1, 2]),
             uses_every=draws.random() < 0.5,
+            peeks=draws.random() < 0.2,
         )
 
     @property
@@ -122,7 +124,7 @@ def unconverted(shape):
 class Incarnation:
     """One start of a learner. `script` yields the rows of each step, before it reports that."""
 
-    cluster: "Cluster"
+    cluster: Cluster
     slot: int
     steps: list = field(default_factory=list)
     numbers: list = field(default_factory=list)
@@ -209,6 +211,8 @@ class Incarnation:
             self.send(events.EpochBegun())
             epoch = self.position.epoch
             handed = EpochBatches(None, self, self.position.epoch_length, has_own_length=True)
+            if shape.peeks:
+                next(iter(handed))
             for index, (number, is_last) in enumerate(self.read(handed)):
                 if number in shape.continued or not (
                     is_last or (index + 1) % shape.step_batches == 0
@@ -243,6 +247,13 @@ class Incarnation:
 
     def batches_left(self):
         return self.position.batches_left(False)
+
+    def begin_iteration(self):
+        starts_over = self.position.epoch_batches and not self.position.epoch_steps
+        if starts_over:
+            self.send(events.EpochRestarted())
+            self.rows = 0
+        return starts_over
 
     def next_batch(self):
         position = self.position

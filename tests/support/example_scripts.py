@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from decodiloco.session.policy import DRIFT_FRACTION_MAX
+from decodiloco.session.machine.pace import DRIFT_FRACTION_MAX
 from tests.scripts.ordinary import EXAMPLES
 
 SAVED = {"train.py": "model.safetensors", "train_transformers.py": "llama/model.safetensors"}

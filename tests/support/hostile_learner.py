@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -34,7 +34,6 @@ from streams.events import (
 from tests.support.builders import adopted, joined, offered
 
 STEPS, TOKENS = 4, 100
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -64,7 +63,7 @@ class RunObserver:
                     self.tape.append(envelope)
                     self._news.notify_all()
 
-    async def first(
+    async def first[T](
         self, found: Callable[[Envelope], T | None], after: int = 0, seconds: float = 60.0
     ) -> T:
         """Waits for the first record after a position for which `found` returns a value."""
@@ -99,12 +98,12 @@ class RunObserver:
             at = merges[-1].position
         return merges
 
-    def events_of(self, kind: type[T]) -> list[T]:
+    def events_of[T](self, kind: type[T]) -> list[T]:
         return [envelope.event for envelope in self.tape if isinstance(envelope.event, kind)]
 
 
 @asynccontextmanager
-async def following(backends: Backends, opening: Opening) -> AsyncGenerator[RunObserver, None]:
+async def following(backends: Backends, opening: Opening) -> AsyncGenerator[RunObserver]:
     follower = RunObserver(backends, opening)
     task = asyncio.create_task(follower.follow())
     try:

@@ -34,7 +34,7 @@ def reference_decode(payload: bytes) -> Envelope | None:
             assert is_short_text(inbox) and is_short_text(inbox_id) and is_count(sequence)
         assert type(fields) is dict
         event: Any = EVENT_BY_KIND[kind].model_validate(fields)
-    except (AssertionError, KeyError, TypeError, ValueError, RecursionError):
+    except AssertionError, KeyError, TypeError, ValueError, RecursionError:
         return None
     except msgpack.exceptions.UnpackException:
         return None

@@ -48,6 +48,8 @@ def _field_values(schema: dict[str, Any], annotation: Any) -> st.SearchStrategy[
     if "const" in schema:
         return st.just(schema["const"])
     match schema["type"]:
+        case "boolean":
+            return st.booleans()
         case "integer":
             return st.integers(schema["minimum"], schema["maximum"])
         case "number":

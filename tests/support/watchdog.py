@@ -9,6 +9,7 @@ the processes with that tag by pid.
 from __future__ import annotations
 
 import os
+import resource
 import secrets
 import subprocess
 import sys
@@ -28,13 +29,13 @@ def start_watchdog() -> Callable[[], object]:
         start_new_session=True,  # a signal to pytest's process group must not reach it
     )
     # In a nested test run, the outer watchdog must not kill this one before it has cleaned up.
-    _set_tag(watchdog.pid, psutil.RLIM_INFINITY)
+    _set_tag(watchdog.pid, resource.RLIM_INFINITY)
     _set_tag(os.getpid(), tag)
     return watchdog.communicate
 
 
 def _set_tag(pid: int, tag: int) -> None:
-    psutil.Process(pid).rlimit(psutil.RLIMIT_LOCKS, (tag, psutil.RLIM_INFINITY))
+    psutil.Process(pid).rlimit(psutil.RLIMIT_LOCKS, (tag, resource.RLIM_INFINITY))
 
 
 def _kill_tagged(tag: int, pytest_pid: int) -> int:

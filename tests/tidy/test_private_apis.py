@@ -18,7 +18,6 @@ ROWS = [
 ]
 LISTED = {name for _, names in ROWS for name in names}
 NO_APIS = {"_asdict", "_exit", "_fields", "_replace", "_file"}  # documented ones, and a suffix
-ONLY_WITH_CUDA = {"torch:_C"}
 NO_NAMES = ("decodiloco/monitor/", "streams/access/")  # their strings are suffixes and subjects
 
 
@@ -95,16 +94,14 @@ def has_name(owner, name: str) -> bool:
 def _has_source(kind: type) -> bool:
     try:
         return bool(inspect.getsourcefile(kind))
-    except (TypeError, OSError):
+    except TypeError, OSError:
         return False
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("owner", "names"), ROWS, ids=[owner for owner, _ in ROWS])
 def test_a_listed_name_exists(owner, names):
-    package = pytest.importorskip(re.split("[.:]", owner)[0])  # `make test-lowest` lacks some
-    if owner in ONLY_WITH_CUDA and package.version.cuda is None:
-        pytest.skip("a CPU build of torch lacks these names; `make test-lowest` checks them")
+    pytest.importorskip(re.split("[.:]", owner)[0])  # `make test-lowest` lacks some
     found = pkgutil.resolve_name(owner)
 
     assert [name for name in names if not has_name(found, name)] == []

@@ -341,7 +341,7 @@ class ModelState:
                 if len(pack(described)) > NOTES_BYTES_MAX // 16:
                     raise ValueError("too large")
                 notes[name] = described
-            except (ModelUnfit, OverflowError, ValueError):
+            except ModelUnfit, OverflowError, ValueError:
                 unfit.append(name)
         self._warn(
             unfit, "is lost at a restart: a checkpoint holds tensors, numbers, lists and dicts"

@@ -220,7 +220,10 @@ def _write(live: Any, stored: Any) -> Any:
     elif isinstance(live, np.ndarray):
         return np.array(stored, live.dtype)
     elif isinstance(live, list | tuple | deque | set) and isinstance(stored, list | tuple):
-        items = [*map(_write, live, stored), *(_write(None, item) for item in stored[len(live) :])]
+        items = [
+            *map(_write, live, stored, strict=False),
+            *(_write(None, item) for item in stored[len(live) :]),
+        ]
         if isinstance(live, tuple):
             return type(live)(*items) if hasattr(live, "_fields") else tuple(items)
         live.clear()

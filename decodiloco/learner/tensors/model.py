@@ -16,7 +16,6 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from threading import Lock
-from typing import Generic, TypeVar
 
 import numpy as np
 import torch
@@ -57,13 +56,12 @@ from decodiloco.store.keys import checkpoint_key, prefixes_of
 from decodiloco.store.run.opening import Opening
 from streams.manifest import Manifest
 
-T = TypeVar("T")
 Bases = Sequence[tuple[Version, Sequence[TensorBlob]]]
 """For each rank, the version on its disk and the patches since, oldest first."""
 
 
 @dataclass(eq=False)
-class Handle(Generic[T]):
+class Handle[T]:
     """A value of this rank. Other ranks keep theirs under `number` while this object lives."""
 
     value: T

@@ -273,10 +273,12 @@ class ParameterGuard:
     def _record_structure(self) -> None:
         """Records the model's structure for `_is_unchanged`, and its untrained parameters."""
         modules = self._module.modules()
-        tables = [table for module in modules for table in (module._parameters, module._modules)]
+        tables: list[Any] = [
+            table for module in modules for table in (module._parameters, module._modules)
+        ]
         # A scripted module has views instead.
         tables = [table for table in tables if isinstance(table, dict)]
-        self._links = [(members, *item) for members in tables for item in members.items()]
+        self._links = [(table, key, value) for table in tables for key, value in table.items()]
         self._sizes = [(members, len(members)) for members in tables]
         named = unwrapped_parameters(self._module)
         self._untrained = [

@@ -107,7 +107,7 @@ class MergeWindow:
         if min(values) == max(values):
             return float(values[0])
         weights = [delta.weight for delta in self.contributions]
-        return float(sum(map(mul, weights, map(Fraction, values))) / sum(weights))
+        return float(sum(map(mul, weights, map(Fraction, values), strict=False)) / sum(weights))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -99,7 +99,7 @@ def measure_disk(holds: str, where: str) -> DiskSpace:
         return DiskSpace(holds, where, used, max(0, limit - used))
     except OSError as error:
         raise TransientError(str(error)) from None
-    except (HTTPException, ValueError, LookupError, TypeError, OverflowError):
+    except HTTPException, ValueError, LookupError, TypeError, OverflowError:
         raise TransientError("it is not the monitoring port of NATS with JetStream") from None
 
 
@@ -157,7 +157,7 @@ class TimedStore:
             raise StoreUnreachable(f"{self.url} at {parts.netloc} refuses connections") from None
         except TimeoutError:
             raise self._silence() from None
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return  # the S3 client has the better message
 
     def _in_time(self, call: Callable[[], Any]) -> Any:

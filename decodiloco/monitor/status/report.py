@@ -64,7 +64,7 @@ def status_report(
     `heartbeats` are the newest by `role/id`; `now_seconds` is Unix time, like the tape's times.
     """
     state, shares = view.state, merged_shares(view.state, heartbeats, view.activity)
-    learners = [
+    learners: list[dict[str, Any]] = [
         _learner_report(view, state.learners[id_], heartbeats.get(f"learner/{id_}"), now_seconds)
         | each.as_plain()
         for id_, each in shares.items()

@@ -15,7 +15,6 @@ from functools import partial
 from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 from decodiloco.config.origins import redacted_text
 from decodiloco.connect.archive import ArchiveReader
@@ -52,7 +51,6 @@ TRACK_POLL_SECONDS = 1.0  # for more events for a tracker; then: `track` reads t
 TRACK_LOG_SECONDS = 10.0  # for the next progress line of `track`; then: it is logged
 TRACK_EVALUATION_SECONDS = 600.0  # for the evaluation of a closed run; then: `track` exits
 
-T = TypeVar("T")
 
 ROLE = "track"
 
@@ -177,7 +175,7 @@ class TrackerThread:
         self.name = name
         self._executor = ThreadPoolExecutor(1, name)
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def call[T](self, work: Callable[[], T]) -> T:
         """Raises TransientError for any error: each package has its own exception classes."""
         try:
             return await asyncio.wrap_future(self._executor.submit(work))

@@ -39,6 +39,10 @@ class DataCursor(NamedTuple):
     samples_per_batch: int
     state: bytes
 
+    def start_of(self, passes: int) -> DataCursor:
+        """The cursor after so many whole passes."""
+        return self._replace(passes=passes, batches=0, state=b"")
+
 
 class ResumableBatches:
     """Yields the batches after `cursor`, pass after pass. Give it `session.slot` and `.cursor`.
@@ -90,10 +94,6 @@ class ResumableBatches:
         self._passes.draw_apart(offset)
         return self
 
-    def start_of(self, passes: int) -> DataCursor:
-        """Returns the cursor after so many whole passes."""
-        return self._at._replace(passes=passes, batches=0, state=b"")
-
     def seek(self, passes: int, batches: int) -> None:
         """Starts at the place where a trainer's own checkpoint was made."""
         self._at = self._at._replace(passes=passes, batches=batches)
@@ -116,7 +116,7 @@ class ResumableBatches:
                     "empty and can be iterated repeatedly"
                 )
             self.pass_length = self._at.batches
-            self._at = self.start_of(self.passes + 1)
+            self._at = self._at.start_of(self.passes + 1)
             self._batches = None
 
     def _open_pass(self) -> Iterator[Any]:
@@ -302,5 +302,5 @@ def _decode_state(encoded: bytes) -> Any:
     """The inverse of `_encode_state`. Raises UsageError for any other bytes."""
     try:
         return json.loads(zlib.decompress(encoded))
-    except (zlib.error, ValueError, RecursionError):
+    except zlib.error, ValueError, RecursionError:
         raise foreign_cursor(encoded) from None

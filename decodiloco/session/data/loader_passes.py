@@ -187,7 +187,8 @@ class LoaderPasses:
             accelerate = importlib.import_module("accelerate")
             if skipped >= len(self._loader):
                 return iter(())
-            return iter(accelerate.skip_first_batches(self._loader, skipped))
+            rest: Iterable[Any] = accelerate.skip_first_batches(self._loader, skipped)
+            return iter(rest)
         if skipped:
             REAL_HOST.logger("learner").info("reading the data up to the cursor", batches=skipped)
         return islice(self._reader, skipped, None)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from decodiloco.errors import warn
-from decodiloco.session.data.data_order import DataSource, ResumableBatches
+from decodiloco.session.data.data_order import DataCursor, DataSource, ResumableBatches
 from decodiloco.session.data.loader_passes import rank_seed
 from decodiloco.session.data.randomness import seed_alike
 from decodiloco.session.loops.handed_loader import EpochBatches
@@ -164,7 +164,7 @@ class EpochLoop(SharedLoop):
         position = self.position
         passes = round(position.in_passes(position.epoch_start(position.epoch)))
         if passes > self._batches.passes and isinstance(self._data, Iterable):
-            self._read_from(self._batches.start_of(passes))
+            self._read_from(DataCursor(*self._batches.cursor).start_of(passes))
 
     def _check_epoch(self, handed: EpochBatches) -> None:
         """Raises UsageError if an epoch had no step, and warns if it is not the script's."""

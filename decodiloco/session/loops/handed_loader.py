@@ -7,7 +7,7 @@ script has asked for it before the first batch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy, deepcopy
 from typing import Any, Protocol
 from weakref import WeakSet
@@ -129,7 +129,8 @@ class EpochBatches(LoaderProxy):
         if self.is_used_up:
             self._has_own_length = False
         if self.is_used_up or self._source.is_evaluating():
-            return iter(self._loader)
+            batches: Iterable[Any] = self._loader
+            return iter(batches)
         iterator = _EpochIterator(self)
         self._iterators.add(iterator)
         return iterator

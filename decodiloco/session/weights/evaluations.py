@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from decodiloco.session.loops.alone_loop import AloneLoop
     from decodiloco.session.loops.loop import SharedLoop
 
-T = TypeVar("T")
 Modes = dict[torch.nn.Module, bool]  # `training` of each module
 
 # In torch's errors for a backward pass, a hook or `retain_grad` on a tensor without a graph.
@@ -76,7 +75,7 @@ class Evaluations:
                 "the run with the setting evaluates_reward = true"
             )
 
-    def evaluate(self, name: str, call: Call[T]) -> T:
+    def evaluate[T](self, name: str, call: Call[T]) -> T:
         """Makes the call on the merged weights, and records what it returns under `name`."""
         if self._is_alone:
             with self.merged_weights():
@@ -163,7 +162,7 @@ class Evaluations:
             raise UsageError("this learner has left the run, and has no merged weights")
         warn("this learner has left the run after a signal, so the model has its own weights")
 
-    def _run_explained(self, call: Call[T]) -> T:
+    def _run_explained[T](self, call: Call[T]) -> T:
         """Makes the call. An error that it would not raise alone says which line to change."""
         try:
             result = call.run()
@@ -203,7 +202,7 @@ class Evaluations:
         if self._is_recorded:
             self._record({name: float(value)}, name, None)
 
-    def _record(self, values: Mapping[str, float], name: str, call: Call[T] | None) -> None:
+    def _record[T](self, values: Mapping[str, float], name: str, call: Call[T] | None) -> None:
         """Sends the results of one call, which the script has given this `name` or none."""
         if not self._is_recorded:
             return

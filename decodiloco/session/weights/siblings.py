@@ -74,7 +74,7 @@ class FileTurns:
             try:
                 self._lock(fcntl.LOCK_EX | fcntl.LOCK_NB, turn)
                 return
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 if not look:
                     REAL_HOST.logger("learner").info("waiting for another script's file writes")
                 time.sleep(TURN_POLL_SECONDS)

@@ -13,14 +13,12 @@ import operator
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from numbers import Real
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from decodiloco.errors import warn
 from decodiloco.learner.merged_model import Result
 from streams.errors import UsageError
 from streams.event_parts import METRIC_NAME_LENGTH_MAX
-
-T = TypeVar("T")
 
 LOSS_KEYS = ("val_loss", "eval_loss", "val", "loss")
 SCORE_KEYS = ("score", "accuracy", "val_acc", "acc", "acc1")
@@ -46,7 +44,7 @@ class Criterion:
 
 
 @dataclass(frozen=True, eq=False)
-class Call(Generic[T]):
+class Call[T]:
     """A script's evaluation function with its arguments."""
 
     function: Callable[..., T]
@@ -65,7 +63,9 @@ class Call(Generic[T]):
         """Whether it passes the same objects to the same function."""
         own = [*self.args, *self.kwargs.values()]
         others = [*other.args, *other.kwargs.values()]
-        has_same_arguments = len(own) == len(others) and all(map(operator.is_, own, others))
+        has_same_arguments = len(own) == len(others) and all(
+            map(operator.is_, own, others, strict=False)
+        )
         return has_same_arguments and self.function == other.function
 
 
@@ -256,7 +256,7 @@ def _number_in(result: Any) -> float | None:
     """The result as a number, or the first item of a tuple; None if it is neither."""
     try:
         return float(result[0] if isinstance(result, tuple) else result)
-    except (TypeError, ValueError, IndexError, RuntimeError):
+    except TypeError, ValueError, IndexError, RuntimeError:
         return None
 
 

@@ -127,7 +127,7 @@ class LocalStore:
         with self._translate_errors(what), self.progress.track():
             try:
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 raise BlobMissing(f"blob {key} is not in {self.url}") from None
             try:
                 status = os.fstat(descriptor)
@@ -180,7 +180,7 @@ class LocalStore:
         """The keys below `prefix`, without a stat for each."""
         try:
             entries = os.scandir(self.folder / prefix)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         with entries:
             for entry in entries:
@@ -198,7 +198,7 @@ class LocalStore:
         folder = self.folder / prefix
         try:
             names = os.listdir(folder)  # noqa: PTH208  # a Path for each takes many times as long
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return
         names = [name for name in names if name > after or after.startswith(name)]
         heapq.heapify(names)
@@ -282,7 +282,7 @@ class StagedFile(FileBuffer):
 def _file_size(path: Path) -> int | None:
     try:
         status = path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     return status.st_size if S_ISREG(status.st_mode) else None
 

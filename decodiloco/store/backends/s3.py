@@ -120,7 +120,7 @@ class S3Store:
         path = self._object_key(key)
         try:
             response = self._call(key, "head_object", Key=path)
-        except (BlobMissing, StoreDenied, RequestRefused):
+        except BlobMissing, StoreDenied, RequestRefused:
             # A HEAD response has no body. Only a GET names a missing bucket, the cause of a
             # denial, or the server's region, which botocore uses from then on.
             try:
@@ -158,7 +158,7 @@ class S3Store:
         objects = [{"Key": self._object_key(key)} for key in keys]
         try:
             response = self._call(keys[0], "delete_objects", Delete={"Objects": objects})
-        except (StoreDenied, RequestRefused):  # some servers lack the request, or its checksum
+        except StoreDenied, RequestRefused:  # some servers lack the request, or its checksum
             self._can_delete_batches = False
             return keys
         deleted = response.get("Deleted", ())
@@ -181,7 +181,7 @@ class S3Store:
         if response.get("DeleteMarker"):
             try:
                 self._delete_versions(key, path)
-            except (StoreDenied, RequestRefused):
+            except StoreDenied, RequestRefused:
                 # With versioning suspended, the marker "null" has replaced the blob.
                 remedies = [] if response.get("VersionId") == "null" else [VERSIONS_REMEDY]
         return DeletionProbe(remedies, storage_class)

@@ -27,7 +27,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from random import SystemRandom  # the global generator is the trainer's, and in checkpoints
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from aiobotocore.httpsession import AIOHTTPSession
@@ -54,7 +54,6 @@ S3_PAUSE_SECONDS_MAX = 2.0  # for an S3 server that failed, longest pause; then:
 # For new credentials while access is denied; then: they are read again.
 S3_CREDENTIALS_SECONDS = 2.0
 
-T = TypeVar("T")
 
 # Wider than AWS's rule for new buckets: other makers allow `_` and longer names.
 _BUCKET = re.compile(r"[a-z0-9][a-z0-9._-]{1,253}[a-z0-9]")
@@ -174,7 +173,7 @@ class S3Client:
         files.retries = 1
         return files
 
-    def _send(
+    def _send[T](
         self, where: str, path: str, size_bytes: int, send: Callable[[S3FileSystem], Awaitable[T]]
     ) -> T:
         moved_seconds = time.monotonic()
@@ -193,7 +192,7 @@ class S3Client:
 
             return self._retry(where, attempt, lambda: moved_seconds)
 
-    def _retry(
+    def _retry[T](
         self, where: str, attempt: Callable[[S3FileSystem], T], moved_at: Callable[[], float]
     ) -> T:
         """Retry transient errors with exponential backoff and jitter until the time limit.
@@ -245,7 +244,7 @@ class S3Client:
 
         try:
             key: object | None = sync(self._files.loop, resolve, timeout=self._silence_seconds_max)
-        except (BotoCoreError, ClientError, OSError, RuntimeError, ValueError):
+        except BotoCoreError, ClientError, OSError, RuntimeError, ValueError:
             return None
         return key
 
@@ -351,7 +350,7 @@ class WatchedAttempt:
     _first: tuple[int, int] | None = None
     _last: tuple[int, int] | None = None
 
-    async def run(
+    async def run[T](
         self, request: Callable[[], Awaitable[T]], probe: Callable[[], Awaitable[bool]]
     ) -> T:
         """The response, or ConnectionError. `probe` tells whether the server answers at all."""

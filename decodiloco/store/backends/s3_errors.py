@@ -194,7 +194,7 @@ def server_time(response: Mapping[str, Any]) -> float | None:
         return parsedate_to_datetime(
             str(response["ResponseMetadata"]["HTTPHeaders"]["date"])
         ).timestamp()
-    except (KeyError, ValueError, OverflowError):
+    except KeyError, ValueError, OverflowError:
         return None
 
 

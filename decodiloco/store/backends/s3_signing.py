@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from aiobotocore.session import AioSession
 from botocore.auth import AUTH_TYPE_MAPS, S3SigV4Auth
@@ -16,7 +16,6 @@ from botocore.handlers import set_operation_specific_signer
 
 SIGNER = "s3v4-decodiloco"
 
-T = TypeVar("T")
 
 _body_sha256: ContextVar[str] = ContextVar("body_sha256")
 
@@ -28,7 +27,7 @@ def use_given_hashes(session: AioSession) -> None:
         session.register(f"choose-signer.s3.{operation}", _choose_signer)
 
 
-async def with_body_hash(sha256: str, request: Awaitable[T]) -> T:
+async def with_body_hash[T](sha256: str, request: Awaitable[T]) -> T:
     """Awaits a request, which must have a task of its own. The hash is in hex digits."""
     _body_sha256.set(sha256)
     return await request

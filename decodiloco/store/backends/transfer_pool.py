@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from typing import TypeVar
 
 from decodiloco.process.resources import free_memory_bytes, usable_cores
 
@@ -21,8 +20,6 @@ CONNECTIONS_PER_CORE = 2
 CONNECTION_BYTES = 32 * 1024 * 1024  # a part, and the client's copy of it
 FREE_MEMORY_FRACTION = 1 / 8
 FAST_BYTES_PER_SECOND = 8e6  # of one connection, so a pool grows from 256 Mbit/s on
-
-T = TypeVar("T")
 
 
 def host_connections() -> int:
@@ -44,7 +41,7 @@ class TransferPool:
         self._parts_queued = 0
         self._parts_ended = 0
 
-    def map(self, move: Callable[[int, int], T], starts: range) -> list[T]:
+    def map[T](self, move: Callable[[int, int], T], starts: range) -> list[T]:
         """Calls `move(start, stop)` for each part of a range of bytes, and returns the results.
 
         Parts are queued as connections come free, so that a patch does not wait behind a whole
@@ -68,7 +65,7 @@ class TransferPool:
     def close(self) -> None:
         self._threads.shutdown()
 
-    def _move_in_turn(self, move: Callable[[int, int], T], start: int, stop: int) -> T:
+    def _move_in_turn[T](self, move: Callable[[int, int], T], start: int, stop: int) -> T:
         with self._changed:
             turn = self._parts_queued
             self._parts_queued += 1

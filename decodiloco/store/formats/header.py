@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
+import msgspec
+
 from decodiloco.errors import BlobCorrupt
 from streams.value import Value
 
@@ -28,13 +30,15 @@ CACHED_HEADERS_MAX = 128
 
 ITEM_BYTES = {"F32": 4, "BF16": 2, "I64": 8, "U8": 1}
 
+# Typed, so that deep nesting is refused before it takes memory.
+_TABLE = msgspec.json.Decoder(dict[str, dict[str, str | list[int]]])
+_METADATA = msgspec.json.Decoder(dict[str, int | str | list[int | str | list[int]] | None])
 _PARSE_ERRORS = (
     ValueError,
     TypeError,
     KeyError,
     AttributeError,
     OverflowError,
-    RecursionError,
     AssertionError,
 )
 
@@ -121,7 +125,7 @@ def parse_header(payload: bytes, key: str) -> BlobHeader:
 
 def _parse_canonical(payload: bytes) -> tuple[BlobHeader, bool]:
     """The header in these bytes, and whether it is in canonical form."""
-    header = _header_from_json(json.loads(payload[LENGTH_BYTES:]))
+    header = _header_from_json(_TABLE.decode(payload[LENGTH_BYTES:]))
     return header, render_header(header) == payload
 
 
@@ -131,7 +135,7 @@ _parse_canonical_cached = lru_cache(CACHED_HEADERS_MAX)(_parse_canonical)
 
 def _header_from_json(table: Any) -> BlobHeader:
     """Build a header from parsed JSON. The caller's round trip catches what is not checked here."""
-    metadata = json.loads(table.pop("__metadata__")[METADATA_KEY])
+    metadata = _METADATA.decode(table.pop("__metadata__")[METADATA_KEY])
     if len(table) > TENSORS_MAX or metadata["format"] != FORMAT:
         raise ValueError("too many tensors, or another format")
     specs = []
@@ -142,7 +146,7 @@ def _header_from_json(table: Any) -> BlobHeader:
         lay_out(specs),
         tuple(bytes.fromhex(chunk) for chunk in metadata["chunks"]),
         None if squares is None else tuple(float.fromhex(value) for value in squares),
-        None if shapes is None else tuple(map(_checked_shape, table, shapes)),
+        None if shapes is None else tuple(map(_checked_shape, table, shapes, strict=False)),
         tuple(metadata.get("active", ())),
         int(metadata["checksum"], 16) if "checksum" in metadata else None,
     )

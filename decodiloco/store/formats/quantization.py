@@ -80,7 +80,7 @@ class BlockQuantizer:
         # In a block of zeros the maximum may be -0.0, whose bits would count as too large below.
         peaks = np.abs(peaks)
         with np.errstate(all="ignore"):
-            scale_bits = to_bf16(peaks / np.float32(self.code_max))
+            scale_bits = to_bf16(np.divide(peaks, self.code_max, dtype=np.float32))
         scale_bits[~(scale_bits <= SCALE_MAX)] = BF16_NAN  # includes infinity
         scale_bits[scale_bits < BF16_NORMAL_MIN] = 0
         scales = from_bf16(scale_bits)

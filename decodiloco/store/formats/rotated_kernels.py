@@ -173,7 +173,7 @@ def _subtract(_context, _base, _live, _target, _growth, _rounding):
         factor = block.pick(block.broadcast(rounding), range(_GROWTH_LANES))
         offsets = [target.type(4 * lane) for lane in range(0, BLOCK, _GROWTH_LANES)]
         places = [build.add(growth, offset) for offset in offsets[:3]]
-        grown, gain, loss = map(block.load, places, (wide, floats, floats))
+        grown, gain, loss = map(block.load, places, (wide, floats, floats), strict=False)
         for offset in offsets:
             base, live = (block.load(build.add(at, offset), floats) for at in (base_at, live_at))
             block.store(build.fsub(base, live), build.add(target, offset))

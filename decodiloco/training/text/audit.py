@@ -120,7 +120,7 @@ class FieldAudit:
             changed = replace(document, text=text, is_chat=is_chat)
             if text == document.text or self._outcome(changed) == outcome:
                 return leaves
-        except (NotText, UsageError):
+        except NotText, UsageError:
             pass
         if half := len(groups) // 2:
             halves = (groups[:half], groups[half:])

@@ -287,7 +287,7 @@ def _json_lines(text: IO[str], name: str, form: RecordFormat) -> Iterator[Docume
             continue
         try:
             record = json.loads(line.removeprefix("\ufeff"), strict=False)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             record = None
         if not isinstance(record, dict):
             raise NotText(f"line {number} is not a JSON object; write one a line, or one array")

@@ -21,7 +21,7 @@ from fnmatch import fnmatchcase
 from functools import cache
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import fsspec
 from blake3 import blake3
@@ -48,7 +48,6 @@ CACHE_SHARE_MAX = 0.25  # of the space that would be free without the cache
 REQUEST_BYTES_MIN = 2**16
 AHEAD_BYTES_MAX = 4 * 2**20
 _RANGE = re.compile(r"(\d+)-(\d+)")
-_T = TypeVar("_T")
 
 
 class SourceAway(TransientError):
@@ -362,7 +361,7 @@ def _cached_range(folder: Path, offset: int) -> tuple[int, bytes] | None:
     return None
 
 
-def wait_out(read: Callable[[], _T], seconds_max: float) -> _T:
+def wait_out[T](read: Callable[[], T], seconds_max: float) -> T:
     """Repeats `read` while it raises SourceAway, for `seconds_max` from its first failure."""
     log, began_seconds = get_logger("trainer"), None
     while True:

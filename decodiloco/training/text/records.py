@@ -66,7 +66,7 @@ def array_items(text: IO[str]) -> Iterator[tuple[Any, str]]:
             try:
                 value, end = decoder.raw_decode(buffer, at)
                 break
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 if len(buffer) - at > RECORD_CHARACTERS_MAX or not read_more():
                     raise NotText(
                         f"record {number} of the JSON array is not valid JSON, or has over "
@@ -241,5 +241,5 @@ def decoded(value: Any) -> Any:
     try:
         is_nested = isinstance(value, str) and value.lstrip().startswith(("[", "{"))
         return json.loads(value, strict=False) if is_nested else value
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return value

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
@@ -343,4 +343,6 @@ def _shared_start(first: str, second: str) -> int:
 
 
 def _prefix_length(first: str, second: str) -> int:
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are no paths)
+    """By bisection, so that C compares the characters."""
+    lengths = range(1, min(len(first), len(second)) + 1)
+    return bisect_left(lengths, True, key=lambda length: first[:length] != second[:length])

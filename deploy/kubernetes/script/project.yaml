@@ -22,7 +22,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: project
-      image: python:3.11-slim-bookworm
+      image: python:3.15-slim-bookworm
       command: [sleep, infinity]
       workingDir: /project
       resources:

@@ -168,7 +168,7 @@ def _is_same_average(recipe, one, other):
 
     Another may have stopped early, or have skipped its last batch.
     """
-    if all(map(torch.equal, one, other)):
+    if all(map(torch.equal, one, other, strict=False)):
         return True
     lower, higher = sorted(each[0].item() for each in (one, other))
     return (recipe.stop != "none" or recipe.skips) and math.isclose(

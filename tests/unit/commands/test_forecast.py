@@ -111,7 +111,9 @@ def test_a_line_down_that_the_limits_cannot_mend_is_fatal():
 def test_the_bound_comes_with_the_setting_that_helps(settings, up, bound, advice):
     plain = outlook(opening_of(**settings), up, 0.1).as_json()
     assert plain["bound"] == bound
-    assert all(map(str.startswith, plain["advice"], advice)) and len(advice) == len(plain["advice"])
+    assert all(map(str.startswith, plain["advice"], advice, strict=False)) and len(advice) == len(
+        plain["advice"]
+    )
 
 
 def test_the_released_keys_count_in_the_real_step_time():
@@ -203,7 +205,9 @@ def test_the_forecast_answers_latency_with_h_and_bytes_with_the_codec(
     plain = outlook_of(outlook(opening, 1, 1).outline, line, 0.0, None, None).as_json()
 
     assert tuple(plain["settled"].values()) == settled and plain["round_trip_seconds"] == 0.15
-    assert all(map(str.startswith, plain["advice"], advice)) and len(advice) == len(plain["advice"])
+    assert all(map(str.startswith, plain["advice"], advice, strict=False)) and len(advice) == len(
+        plain["advice"]
+    )
 
 
 @pytest.mark.parametrize(("end", "steps"), [(str(60 * STEP_TOKENS), 30), ("none", None)])

@@ -8,6 +8,8 @@ from itertools import cycle
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script  # public up to torch 2.15
+from torch.jit._trace import trace
 from torch.nn.functional import batch_norm
 from torch.utils.checkpoint import checkpoint
 
@@ -282,7 +284,7 @@ def test_layers_may_lose_their_statistics_on_the_way():
 
 
 def test_a_scripted_part_keeps_its_mode():
-    model = nn.Sequential(torch.jit.script(nn.Dropout()), norm())
+    model = nn.Sequential(script(nn.Dropout()), norm())
     estimator, _ = trained(model)
     model.eval()
 
@@ -433,6 +435,6 @@ def test_a_trace_in_training_mode_has_no_pool():
     layer, batches = norm(), torch.randn(3, 8, 3)
     in_steps(PooledNorms(layer, ModelHooks(), lambda: 1 / 4), layer, batches)
 
-    traced = torch.jit.trace(layer, batches[0])
+    traced = trace(layer, batches[0])
 
     assert traced(batches[1]).equal(copy.deepcopy(layer)(batches[1]))

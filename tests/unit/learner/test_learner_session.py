@@ -42,7 +42,7 @@ def test_a_session_joins_a_closed_run_as_finished():
         loop.train_to_end()
     late = cluster.join("b")
     assert (late.session.finished, late.session.incarnation, late.session.slot) == (True, 0, 0)
-    assert all(map(torch.equal, loop.model.parameters(), late.model.parameters()))
+    assert all(map(torch.equal, loop.model.parameters(), late.model.parameters(), strict=False))
 
 
 def test_a_restarted_learner_reads_only_what_its_snapshot_lacks(tmp_path, monkeypatch):
@@ -88,7 +88,7 @@ def test_two_learners_end_on_the_same_model():
                 loop.train()
             if a.session.finished and b.session.finished:
                 break
-    assert all(map(torch.equal, a.model.parameters(), b.model.parameters()))
+    assert all(map(torch.equal, a.model.parameters(), b.model.parameters(), strict=False))
 
 
 @pytest.mark.parametrize("reads_rate", [False, True])

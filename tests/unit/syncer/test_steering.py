@@ -68,7 +68,9 @@ def test_a_later_end_prolongs_the_run_without_a_jump_of_the_rate():
     rates = [learning_rate(after, step, 0) for step in range(4, 101)]
     assert not driver.commands(BeginClosing)
     assert rates[0] == pytest.approx(learning_rate(before, 4, 0), rel=1e-3)
-    assert max(map(abs, map(float.__sub__, rates, rates[1:]))) < 0.06 * after.training.lr
+    assert (
+        max(map(abs, map(float.__sub__, rates, rates[1:], strict=False))) < 0.06 * after.training.lr
+    )
     assert max(rates) > 0.9 * after.training.lr and rates[-1] == pytest.approx(rates[0], rel=1e-3)
 
 

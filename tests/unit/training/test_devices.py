@@ -152,7 +152,7 @@ def test_mps_with_a_stream_class_is_still_not_taken_for_a_gpu(monkeypatch):
 @pytest.mark.parametrize(
     ("capability", "build"),
     [
-        ((7, 0), "torch 2.14 or older, built for CUDA 12.6"),
+        ((7, 0), "built for CUDA 12"),
         ((13, 0), "lists it"),
     ],
 )

@@ -230,9 +230,7 @@ class PausedTape(MemoryTape):
         self._position = position
         self._resumed = asyncio.Event()
 
-    async def follow(
-        self, after: int, learner: str | None = None
-    ) -> AsyncGenerator[Envelope, None]:
+    async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         async for envelope in super().follow(after, learner):
             if envelope.position > self._position:
                 await self._resumed.wait()

@@ -336,7 +336,7 @@ def test_a_marker_anywhere_is_in_the_tokens_or_in_the_report(tmp_path, name):
             (document,) = read_records(tmp_path / rng.choice(["a.jsonl", "a.parquet"]), [record])
             encoder = chats if document.is_chat else plain
             sequences = encoder.sequences(document)
-        except (UsageError, pyarrow.ArrowException):
+        except UsageError, pyarrow.ArrowException:
             continue
         audits[encoder].unused.clear()  # it keeps what it has learned of earlier records
         audits[encoder].add([document])

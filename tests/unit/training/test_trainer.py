@@ -57,7 +57,7 @@ def test_the_same_steps_from_the_same_start_give_the_same_parameters():
             train_one_step(gpt, optimizer, torch.from_numpy(batches.next_batch()), clip=1.0)
         return [parameter.detach() for parameter in gpt.parameters()]
 
-    assert all(map(torch.equal, trained(), trained()))
+    assert all(map(torch.equal, trained(), trained(), strict=False))
 
 
 def test_random_states_follow_from_the_run_s_seed_and_the_learner():
