@@ -27,7 +27,7 @@ from decodiloco.open_run import open_run
 from decodiloco.session.alone import AloneMember, is_alone
 from decodiloco.session.data.loader_workers import shield_workers
 from decodiloco.session.join import join
-from decodiloco.session.machine.events import Resumed
+from decodiloco.session.machine import events
 from decodiloco.session.machine.length import ScriptLength
 from decodiloco.session.optimizer.schedules import FollowedSchedule, followable
 from decodiloco.session.policy import OwnLength, SharedLength
@@ -85,6 +85,8 @@ class TrainerDriver:
         self.is_shared = config is None
         self.exits = ExitStack()  # undoes all that one training has started
         self.schedules: dict[Any, FollowedSchedule] = {}  # by scheduler, if the length is shared
+        self.epoch_periods: dict[FollowedSchedule, int] = {}  # of those that go by epochs
+        self.epochs_max = sys.maxsize  # the trainer's own limit, which may be above its length
         self.leave: LeaveReason | None = None  # for the next report
         self.policy: SharedLength | None = None  # if the trainer counts the script's steps
         self._shared: SharedLength | None = None  # also if it does not
@@ -117,8 +119,23 @@ class TrainerDriver:
         """Whether this learner has more steps than the script, as in a run with a later end."""
         return self._shared is not None and self._shared.position.total > self._shared.length.steps
 
+    @property
+    def has_cuts(self) -> bool:
+        """Whether the script has left an epoch of a shared length early."""
+        return self._shared is not None and self._shared.position.has_cuts
+
+    @property
+    def script_epochs(self) -> float:
+        """The epochs of a shared length that are done. One that was cut counts as whole."""
+        progress = self.session.progress
+        if self._shared is not None and self.has_cuts:
+            progress += self._shared.position.cut_batches / self._shared.position.total
+        return min(progress * self.session.length.epochs, self.epochs_max)
+
     def has_had_all_epochs(self, done: int) -> bool:
         """Of a shared length. It is true before the last step if the script cuts epochs short."""
+        if self.has_cuts:
+            return done >= self.epochs_max
         length = self.session.length
         return bool(length.batches) and done >= length.epochs and not self.is_stretched
 
@@ -211,7 +228,7 @@ class TrainerDriver:
         if self.policy is None:
             return own
         marked = tuple(int(period) for period in periods if period)
-        return self.policy.tracker.send(Resumed(marked, self.policy.hear())).step
+        return self.policy.tracker.send(events.Resumed(marked, self.policy.hear())).step
 
     def begin(self, restores: bool) -> None:
         """After the trainer's start hooks. With `restores`, what they did to state is undone."""
@@ -223,9 +240,37 @@ class TrainerDriver:
         self.progress.check()
 
     def next_epoch(self, done: int) -> int:
-        """`done` epochs are behind this learner."""
-        self._new_epoch = self.session.next_epoch(done)
+        """As `begin_epoch`, for a trainer whose schedulers may go by epochs."""
+        self._new_epoch = self.begin_epoch(done)
         return self._new_epoch
+
+    def begin_epoch(self, done: int) -> int:
+        """Returns the script's epoch, from 0. `done` epochs are behind this learner."""
+        if (shared := self._epoch_policy) is None:
+            return self.session.next_epoch(done)
+        position = shared.tracker.send(events.EpochBegun())
+        shared.report.note_counts(position, reads_ahead=False, totals=())
+        return min(position.epoch, self.epochs_max - 1)
+
+    def end_epoch(self, is_cut: bool) -> None:
+        """Call it before the epoch's last evaluation and save, which may need the final model.
+
+        The epoch `is_cut` if the script has left it before its last batch.
+        """
+        if (shared := self._epoch_policy) is None:
+            return
+        position = shared.tracker.send(events.EpochEnded(is_cut))
+        if is_cut:
+            shared.taken_rows.clear()  # no step follows on these batches
+        if is_cut and position.own_fraction < 1:
+            warn(
+                "the script leaves an epoch early, but each learner makes only some of the steps, "
+                "so its epochs may be longer than they are alone; pass split_batches=True, or "
+                "compare the trainer's batch_idx or state.epoch with >="
+            )
+        if position.has_cuts and position.epochs_done >= self.epochs_max:
+            shared.tracker.send(events.LastBatchTaken())
+            self.finish()
 
     def before_batch(self) -> None:
         self._move("before_batch")
@@ -235,7 +280,7 @@ class TrainerDriver:
         for schedule in self.schedules.values():
             if self._new_epoch is not None and self.session.length.batches:
                 schedule.begin_epoch(self._new_epoch, is_placed)
-            schedule.follow(None if is_placed else self.session.progress)
+            schedule.follow(None if is_placed else self._progress_of(schedule))
         self._new_epoch = None
 
     def after_batch(self) -> None:
@@ -280,6 +325,22 @@ class TrainerDriver:
             return
         with self.session.merged_weights() as report:
             report(float(metrics[key]), name)
+
+    @property
+    def _epoch_policy(self) -> SharedLength | None:
+        """The policy whose position follows the trainer's epochs, if there is one."""
+        shared = self._shared
+        return shared if shared and shared.is_as_script and shared.position.total else None
+
+    def _progress_of(self, schedule: FollowedSchedule) -> float:
+        """After a cut, the epochs are ahead of the steps, and may be more than were planned."""
+        if not (self._shared and self.has_cuts and schedule in self.epoch_periods):
+            return self.session.progress
+        count = (
+            min(self._shared.position.epoch, self.epochs_max - 1) // self.epoch_periods[schedule]
+        )
+        schedule.total = max(schedule.total, count + 1)
+        return count / schedule.total
 
     def _move(self, call: str) -> None:
         assert self.phase in TRANSITIONS[call], f"`{call}` came in phase {self.phase.name}"

@@ -81,6 +81,7 @@ class LightningLearner(_EitherCallback):
     _pending: MicroBatches  # of the step that is not reported yet
     _divided: DividedSteps
     _global_step: int  # before the current batch
+    _is_in_batch = False  # still so at an epoch's end if `on_train_batch_start` has returned -1
     _resumed_batches: int  # of the epoch that a restart continues, until that begins
 
     def __init__(
@@ -159,6 +160,7 @@ class LightningLearner(_EitherCallback):
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         if self._driver.has_joined:
             self._global_step = trainer.global_step
+            self._is_in_batch = True
             if self._feed is not None:
                 self._cursor = self._feed.take_cursor()
             self._driver.before_batch()
@@ -176,6 +178,7 @@ class LightningLearner(_EitherCallback):
             by_batches = (trainer.fit_loop.total_batch_idx + 1) / batches
             driver.alone.advance(max(0, by_batches, trainer.global_step / trainer.max_steps))
             return
+        self._is_in_batch = False
         loss = (outputs or {}).get("loss")
         if loss is not None:  # Lightning has divided it
             self._pending.add(self._count_tokens(batch), loss * trainer.accumulate_grad_batches)
@@ -258,6 +261,9 @@ class LightningLearner(_EitherCallback):
             if schedule := self._driver.schedules.get(each.scheduler):
                 intervals = steps if each.interval == "step" else length.epochs
                 schedule.total = intervals / each.frequency
+                if each.interval == "epoch":
+                    self._driver.epoch_periods[schedule] = each.frequency
+        self._driver.epochs_max = trainer.max_epochs if trainer.max_epochs > 0 else sys.maxsize
         scheduled = _import(trainer, "callbacks").GradientAccumulationScheduler
         is_scheduled = any(isinstance(each, scheduled) for each in trainer.callbacks)
         if is_scheduled or not (steps and trainer.lightning_module.automatic_optimization):
@@ -371,6 +377,11 @@ class LightningLearner(_EitherCallback):
             self._divided.before_batch(self._trainer, self._driver.policy)
 
     def _after_batches(self, end: Callable[[], None]) -> None:
+        self._driver.end_epoch(is_cut=self._is_in_batch)
+        if self._is_in_batch and self._driver.has_cuts:
+            self._pending = MicroBatches()  # Lightning drops their gradients
+            self._divided.note_cut(self._trainer)
+        self._is_in_batch = False
         end()
         self._report()
         if self._driver.has_had_all_epochs(self._trainer.current_epoch):

@@ -6,7 +6,6 @@ import math
 from typing import Any
 
 from decodiloco.integrations.progress import TrainerCounters
-from decodiloco.session.machine.position import Position
 from decodiloco.session.policy import SharedLength
 
 
@@ -20,6 +19,7 @@ class DividedSteps:
         self.is_due_by_end = True  # whether the script alone validates in the rest of this epoch
         self._is_first = True  # this incarnation has had no batch yet
         self._reached = 0  # the most batches that it has counted
+        self._unread = 0  # batches of earlier epochs that the script has left early
         self._owes_validation = False  # one was due after a batch of another learner
 
     def before_batch(self, trainer: Any, policy: SharedLength | None) -> None:
@@ -27,10 +27,13 @@ class DividedSteps:
             return
         batches, size = trainer.fit_loop.epoch_loop.batch_progress, trainer.accumulate_grad_batches
         epoch, length = trainer.current_epoch, epoch_length(trainer)
+        if self._is_first and length:  # an estimate, since the run knows only of whole steps
+            self._unread = policy.position.cut_steps * size
+        start = epoch * length - self._unread  # the batches of the script before this epoch
         if (done := batches.current.ready) % size:
             done, self._left_out = done + self._left_out, 0
         else:
-            step = _step_in_epoch(policy.position, epoch, math.ceil(length / size))
+            step = policy.position.step_in_epoch(epoch, math.ceil(length / size))
             if not (done or policy.length.batch.is_divisible or self._is_first):
                 step = 0  # hooks test `batch_idx` for an epoch's first batch
             self._is_first = False
@@ -38,29 +41,27 @@ class DividedSteps:
             count = min(size, length - done) if length else size
             own = policy.take_batches(count)
             self._left_out, self.scale = count - own, count / own
-            self.is_repeat = epoch * length + done + count == self._reached
+            self.is_repeat = start + done + count == self._reached
         set_count(batches.current, done)
-        set_count(batches.total, total := epoch * length + done)
+        set_count(batches.total, total := start + done)
         trainer.fit_loop._data_fetcher.fetched = done  # it ends the epoch at the loader's length
-        origin = epoch * length if trainer.check_val_every_n_epoch else 0
+        origin = start if trainer.check_val_every_n_epoch else 0
         if not self.is_repeat:
             before, every = max(0, self._reached - origin), trainer.val_check_batch
             self._owes_validation = bool(every) and before // every < (total - origin) // every
             self._reached = total + 1
             if policy.is_as_script and length and every:
-                end = (epoch + 1) * length
+                end = start + length
                 self.is_due_by_end = (total - origin) // every < (end - origin) // every
+
+    def note_cut(self, trainer: Any) -> None:
+        """The script has left the epoch at the current batch, which Lightning counts as done."""
+        ready = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        self._unread += epoch_length(trainer) - ready
 
     def take_validation(self) -> bool:
         is_owed, self._owes_validation = self._owes_validation, False
         return is_owed
-
-
-def _step_in_epoch(position: Position, epoch: int, epoch_steps: int) -> int:
-    """The number of the next step within its epoch. A stream is one epoch, of 0 `epoch_steps`."""
-    if not epoch_steps:
-        return position.step
-    return min(position.script_batch - epoch * epoch_steps, epoch_steps - 1)
 
 
 def epoch_length(trainer: Any) -> int:

@@ -186,6 +186,10 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             self._driver.finish()
         if self._driver.has_joined and control.should_epoch_stop:  # else training stops within it
             self._epoch_goes_on = self._needs_more_batches(control)
+            if not (self._epoch_goes_on or control.should_training_stop):
+                is_read = self._at.batches == self._at.length
+                is_whole = is_read or self.session.is_epoch_over(self._at.epochs)
+                self._driver.end_epoch(is_cut=not is_whole)
             self._at = self._at._replace(
                 epochs=self._at.epochs + (not self._epoch_goes_on), batches=0
             )
@@ -225,6 +229,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         steps = self._trainer.state.max_steps
         for schedule in self._driver.schedules.values():
             schedule.total = steps
+        self._driver.epochs_max = self._script_epochs
         source = loader if self._data is None else self._data
         data = measure_data(source, self._step.count_tokens, self._split_batches)
         accumulated = self._trainer.args.gradient_accumulation_steps
@@ -242,7 +247,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
         at = driver.resume(at.scaled(length), loaded_steps)
         periods = (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps)
         state.global_step = driver.resume_steps(steps, [n for by, n in periods if by == "steps"])
-        self._set_place(state, at._replace(epochs=self.session.next_epoch(at.epochs)))
+        self._set_place(state, at._replace(epochs=driver.begin_epoch(at.epochs)))
         self._files.check_best(state)
         data = loader if self._data is None else self._data
         repeats = self._generations.repeats if self._generations and self._data is None else 1
@@ -342,7 +347,7 @@ class TransformersLearner(TrainerCallback):  # type: ignore[misc]  # mypy skips 
             if self._at.batches:
                 return  # `on_epoch_end` and a second call are still to come
             control.should_training_stop |= self._driver.has_had_all_epochs(self._at.epochs)
-            self._at = self._at._replace(epochs=self.session.next_epoch(self._at.epochs))
+            self._at = self._at._replace(epochs=self._driver.begin_epoch(self._at.epochs))
             control.should_training_stop |= self._is_at_limit(self._trainer.state)
         self._report()
         if control.should_training_stop:  # before it loads its best model

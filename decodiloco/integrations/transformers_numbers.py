@@ -62,7 +62,8 @@ class TrainerNumbers:
 
     def _follow_run(self, state: Any) -> None:
         session, policy = self._driver.session, self._driver.policy
-        state.epoch = session.progress * session.length.epochs
+        if not (policy and policy.position.is_as_alone):  # else its batches tell it exactly
+            state.epoch = self._driver.script_epochs
         if policy is None:
             self._estimate_max_steps(state, session.progress)
             return

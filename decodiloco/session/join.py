@@ -214,7 +214,6 @@ def _shared_session(
     trained.state.plateaus = [
         PlateauState(plateau) for plateau in given if isinstance(plateau, ReduceLROnPlateau)
     ]
-    verdicts = [plateau.scheduler.last_epoch for plateau in trained.state.plateaus]
     followed = followable(given)
     passed = None if scheduler is None else [*map(FollowedSchedule, followed)]
     counts = [*map(step_count, followed)]
@@ -224,7 +223,7 @@ def _shared_session(
         return Session(trained, policy, criterion=criterion)
     if policy.member.view.is_restart and not policy.stages.launch.member:
         _warn_of_restart(trained)
-        _warn_of_repeated_verdict(policy, verdicts)
+        _warn_of_repeated_verdict(policy, trained.state.plateaus)
     schedules = LoopSchedules(policy, passed, stepping.interval)
     if data is None:
         numbers = StepLoop(policy, count_tokens, schedules)
@@ -247,17 +246,15 @@ def _warn_of_restart(trained: UserModel) -> None:
     )
 
 
-def _warn_of_repeated_verdict(policy: SharedLength, verdicts: Collection[int]) -> None:
-    """Warns if a plateau scheduler that the script has loaded is an epoch ahead of the run.
-
-    `verdicts` are the steps that each had made before the join.
-    """
+def _warn_of_repeated_verdict(policy: SharedLength, plateaus: list[PlateauState]) -> None:
+    """Warns if a plateau scheduler has come back an epoch ahead of the run."""
     epoch = policy.next_epoch(policy.position.origin.epoch)
-    if policy.length.has_epochs and epoch + 1 in verdicts:
+    is_ahead = any(plateau.scheduler.last_epoch == epoch + 1 for plateau in plateaus)
+    if policy.length.has_epochs and is_ahead and epoch + 1 < policy.length.epochs:
         warn(
-            "the script has loaded a ReduceLROnPlateau that has judged the epoch in which this "
-            "learner resumes, so that epoch counts twice and the rate may fall early; do not load "
-            "it from your own checkpoint, since the run restores it"
+            "the ReduceLROnPlateau has already judged the epoch in which this learner resumes, so "
+            "that epoch counts twice and the rate may fall early. If the script loads it from its "
+            "own checkpoint, leave that to the run"
         )
 
 

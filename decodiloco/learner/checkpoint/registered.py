@@ -97,6 +97,12 @@ class RegisteredState:
         values = (abs(leaf) for leaf in others if isinstance(leaf, float))
         return len(others) < len([*leaves(read)]) or abs(self.lowest_loss) in values
 
+    def best_number(self) -> float | None:
+        """The number that is named as the best result, if there is exactly one."""
+        named = (value for key, value in self.entries.items() if BEST_NAME.search(str(key)))
+        numbers = [value for value in named if isinstance(value, float)]
+        return numbers[0] if len(numbers) == 1 else None
+
     def copies(self) -> dict[str, Pairs]:
         """The entries that are copies of the weights, each paired with the model's tensors.
 

@@ -47,7 +47,7 @@ class Position(Value, kw_only=True):
     accumulation: int = 1  # batches in a step, as declared
     own_batches: int = 1  # of those that a trainer accumulates for its current step
 
-    # The current epoch of a plain loop.
+    # The current epoch. A trainer tells of its epochs, but not of their batches.
     epochs_done: int = 0
     epoch_batches: int = 0  # taken in it
     epoch_steps: int = 0
@@ -89,7 +89,8 @@ class Position(Value, kw_only=True):
     def stepless(self) -> int:
         """Batches that have made no step, as after a `continue`. Short steps make it negative."""
         inherited = round(self.origin.stepless * self.division.steps_factor)
-        return inherited + self.trained - self.accumulation * (self.steps + self.extra_steps)
+        counted = self.trained - self.surplus
+        return inherited + counted - self.accumulation * (self.steps + self.extra_steps)
 
     @property
     def steps_max(self) -> int:
@@ -149,6 +150,8 @@ class Position(Value, kw_only=True):
 
     @property
     def is_over(self) -> bool:
+        if self.length.trainer_steps and self.has_last_batch:  # it has cut its epochs short
+            return True
         return 0 < self.total <= self.done
 
     @property
@@ -226,7 +229,7 @@ class Position(Value, kw_only=True):
     def epoch_start(self, epoch: int) -> int:
         """The count at which an epoch begins, if none before it was cut short."""
         length = self.length
-        if epoch >= length.epochs:
+        if epoch >= length.epochs and not length.trainer_steps:  # see `epochs_max`
             return self.total
         epoch_steps = (length.trainer_steps or length.batches) / length.epochs
         start = math.ceil(epoch * epoch_steps * self.total / (length.steps or 1) - 1e-6)
@@ -238,13 +241,38 @@ class Position(Value, kw_only=True):
 
     def epoch_at(self, count: int) -> int:
         """The epoch that the batch after `count` others belongs to."""
-        epochs = range(1, math.ceil(self.length.epochs))
+        epochs = range(1, self.epochs_max)
         return bisect_right(epochs, count + self.cut_batches, key=self.epoch_start)
+
+    @property
+    def epochs_max(self) -> int:
+        """The epochs that the count reaches. Cut epochs leave a trainer steps for further ones."""
+        if not (self.length.trainer_steps and self.has_cuts):
+            return math.ceil(self.length.epochs)
+        count = self.total + self.left_out_before(self.epochs_done)
+        return math.ceil(self.length.epochs * count / self.total - 1e-6)
+
+    @property
+    def has_cuts(self) -> bool:
+        """Whether the script has left any epoch early."""
+        return self.is_cut or self.cut_batches > 0
 
     @property
     def cut_batches(self) -> int:
         """Batches that no learner will count, since the script has left their epoch."""
         return self.left_out
+
+    @property
+    def cut_steps(self) -> int:
+        """`cut_batches` in a trainer's own steps."""
+        return self.cut_batches * self.length.steps // self.total
+
+    def step_in_epoch(self, epoch: int, epoch_steps: int) -> int:
+        """The number of a trainer's next step within its epoch; a stream has 0 `epoch_steps`."""
+        if not epoch_steps:
+            begun = self.epoch_start(epoch) - self.cut_batches if self.has_cuts else 0
+            return self.step - self.in_script(begun)
+        return min(self.script_batch + self.cut_steps - epoch * epoch_steps, epoch_steps - 1)
 
     def left_out_before(self, epoch: int) -> int:
         """What `left_out` becomes when this epoch begins.
@@ -259,7 +287,7 @@ class Position(Value, kw_only=True):
         """The script's epoch for a learner that has ended `done` epochs itself."""
         if not self.total:
             return done
-        return min(max(done, self.epoch_at(self.done)), math.ceil(self.length.epochs) - 1)
+        return min(max(done, self.epoch_at(self.done)), self.epochs_max - 1)
 
     @property
     def has_epochs_left(self) -> bool:

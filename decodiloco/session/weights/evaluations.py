@@ -83,6 +83,9 @@ class Evaluations:
         with self._evaluation_mode(), self.merged_weights(), torch.no_grad():
             result = self._run_explained(call)
             self._record(self._results.read(result, name, call), name, call)
+            if result is None:
+                self.best.look()
+                self.best.follow_own()
         return result
 
     @contextmanager
@@ -104,6 +107,7 @@ class Evaluations:
         is_shown = not (view.is_finished or is_loaded)
         if is_shown:
             self._weights.show()
+            self._results.note_shown(self._member.view.clock[0])
         elif self._end and self._end.state is State.TRAINING:
             warn("the script has replaced the weights, so those are evaluated, but not recorded")
         try:
@@ -114,6 +118,8 @@ class Evaluations:
 
     def resume_training(self) -> None:
         self._left_modes = {}
+        self._results.note_resumed()
+        self.best.look()
 
     def end_training(self) -> None:
         """Gives a script that stops after an evaluation the modes that it would have alone."""

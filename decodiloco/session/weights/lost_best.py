@@ -28,6 +28,7 @@ class LostBestWatch:
         self._path = Path(stage_file).with_suffix(".lowest") if stage_file else None
         # Whether the script's best loss is worse than one that it has forgotten.
         self._is_replaced = False
+        self._own_before: float | None = None  # see `follow_own`
         self.may_save = True  # until the script hears that another learner is the main one
         with suppress(OSError, ValueError):
             if self._path and is_restart:
@@ -45,11 +46,22 @@ class LostBestWatch:
             with suppress(OSError):  # a full disk must not end the training
                 self._path.write_text(repr(loss), "ascii")
 
+    def follow_own(self) -> None:
+        """For an evaluation without a result: if the script's best then falls, that is the loss."""
+        self._own_before = self._state.best_number()
+
+    def look(self) -> None:
+        """Call it when the script has dealt with its last evaluation."""
+        before, self._own_before = self._own_before, None
+        if before is not None and (own := self._state.best_number()) is not None and own < before:
+            self.note(own)
+
     def warn_if_replaced(self, sign: int) -> None:
         """Warns once if a worse model may have replaced the best file. `sign` is -1 for a score.
 
         Call it at the end, since a better model may yet come.
         """
+        self.look()
         was_replaced = self._is_replaced
         self._is_replaced = False
         if was_replaced and self.may_save and self._state.has_best():

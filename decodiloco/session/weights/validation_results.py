@@ -28,6 +28,8 @@ SAME_RESULT_FRACTION = 1e-4  # by which a GPU's sums may differ from one call to
 EARLY_PROGRESS = 0.1  # from a later start, a true loss may only rise
 RISING_EVALUATIONS = 3  # after the first, before a result is suspected of being a score
 SERIES_MAX = 64  # evaluations that are remembered, besides the newest
+# A result that stays this close to the training loss, and rises no more, is a loss that has settled.
+SETTLED_GAP, SETTLED_RISE = 0.5, 0.05
 TRAINING_GAIN_MIN = 0.05  # the fraction by which the training loss must have fallen meanwhile
 
 
@@ -93,6 +95,8 @@ class ValidationResults:
         self._names: list[str] = []  # of the other results so far
         # By name, the first result for the current weights, and the call that has returned it.
         self._current: dict[str, tuple[float, Call[Any] | None]] = {}
+        self._merges = 0  # of the run, at the last evaluation
+        self._has_resumed = False  # since then
         self._is_final = False  # whether the current weights are the final ones
         self._evaluations = 0  # of different weights
         self._warned: set[str] = set()  # the kinds of warning that were given
@@ -107,6 +111,17 @@ class ValidationResults:
         self._sum += loss
         self._steps += 1
         self._current.clear()
+
+    def note_resumed(self) -> None:
+        """The script has gone on to a batch or an epoch, though perhaps without a step."""
+        self._has_resumed = True
+
+    def note_shown(self, merges: int) -> None:
+        """Weights that are shown after that may be those of a later merge."""
+        if self._has_resumed and merges != self._merges:
+            self._current.clear()
+        self._has_resumed = False
+        self._merges = merges
 
     def read(self, result: Any, name: str, call: Call[Any]) -> dict[str, float]:
         """Returns the numbers in what `call` has returned, by name. Nothing gets no warning."""
@@ -236,7 +251,9 @@ class ValidationResults:
         lowest_result, _ = min(later)
         has_trained = last_loss < first_loss - TRAINING_GAIN_MIN * abs(first_loss)
         has_risen = lowest_result >= first_result and last_result > first_result
-        if has_trained and has_risen:
+        is_near_loss = math.isclose(last_result, last_loss, rel_tol=SETTLED_GAP)
+        has_settled = is_near_loss and math.isclose(last_result, first_result, rel_tol=SETTLED_RISE)
+        if has_trained and has_risen and not has_settled:
             warn(
                 f"the result of `{name}` rises while the training loss falls. If it is not a loss, "
                 "pass greater_is_better=True to join, or the worst model counts as the best"

@@ -17,7 +17,7 @@ from tests.support.cases import sampled
 pytestmark = pytest.mark.long
 
 SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 537, 573, 581, 2023
-SEEDS += tuple(range(WIDE_SEEDS, WIDE_SEEDS + 4))
+SEEDS += (*range(WIDE_SEEDS, WIDE_SEEDS + 4), 20093, 20265, 20297, 20298)
 
 
 @pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151, 2023, WIDE_SEEDS + 1))
@@ -34,9 +34,13 @@ def test_a_plateau_schedule_agrees_or_the_verdict_that_a_kill_has_cost_is_named(
     assert compare(replace(Recipe.drawn(346), kill=kill)) == (named, [])
 
 
-@pytest.mark.parametrize("seed", sampled((680, 2076, 2178, 3025), 2178, 3025))
+@pytest.mark.parametrize("seed", sampled((680, 2076, 2178, 3025, 20312), 2178, 3025))
 def test_a_rate_that_a_restart_within_an_epoch_changes_is_named_with_its_cause(seed):
     assert compare(Recipe.drawn(seed)) == (["rate"], [])
+
+
+def test_a_best_file_that_a_kill_has_cost_is_named_also_if_the_evaluation_returns_nothing():
+    assert compare(Recipe.drawn(20152)) == (["file"], [])
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
