@@ -287,6 +287,7 @@ class Session:
         is_training = not (self._evaluations.is_running or self.has_left_early)
         if isinstance(self._loop, SharedLoop) and is_training and self._loop.is_extra_step():
             self._weights.hide(has_stepped=True)
+            self._evaluations.note_extra_step()
             if self.finished:
                 self._weights.restore_final()
             self._weights.mark()

@@ -107,7 +107,6 @@ class Evaluations:
         is_shown = not (view.is_finished or is_loaded)
         if is_shown:
             self._weights.show()
-            self._results.note_shown(self._member.view.clock[0])
         elif self._end and self._end.state is State.TRAINING:
             warn("the script has replaced the weights, so those are evaluated, but not recorded")
         try:
@@ -116,9 +115,11 @@ class Evaluations:
         finally:
             self._after_evaluation(is_shown)
 
+    def note_extra_step(self) -> None:
+        self._results.note_new_weights()
+
     def resume_training(self) -> None:
         self._left_modes = {}
-        self._results.note_resumed()
         self.best.look()
 
     def end_training(self) -> None:

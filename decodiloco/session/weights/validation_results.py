@@ -95,8 +95,6 @@ class ValidationResults:
         self._names: list[str] = []  # of the other results so far
         # By name, the first result for the current weights, and the call that has returned it.
         self._current: dict[str, tuple[float, Call[Any] | None]] = {}
-        self._merges = 0  # of the run, at the last evaluation
-        self._has_resumed = False  # since then
         self._is_final = False  # whether the current weights are the final ones
         self._evaluations = 0  # of different weights
         self._warned: set[str] = set()  # the kinds of warning that were given
@@ -110,18 +108,11 @@ class ValidationResults:
         """Adds a step's training loss to the mean since the last evaluation."""
         self._sum += loss
         self._steps += 1
+        self.note_new_weights()
+
+    def note_new_weights(self) -> None:
+        """Also for a step that is not reported, as on a batch that was read ahead."""
         self._current.clear()
-
-    def note_resumed(self) -> None:
-        """The script has gone on to a batch or an epoch, though perhaps without a step."""
-        self._has_resumed = True
-
-    def note_shown(self, merges: int) -> None:
-        """Weights that are shown after that may be those of a later merge."""
-        if self._has_resumed and merges != self._merges:
-            self._current.clear()
-        self._has_resumed = False
-        self._merges = merges
 
     def read(self, result: Any, name: str, call: Call[Any]) -> dict[str, float]:
         """Returns the numbers in what `call` has returned, by name. Nothing gets no warning."""

@@ -135,7 +135,7 @@ _parse_canonical_cached = lru_cache(CACHED_HEADERS_MAX)(_parse_canonical)
 
 def _header_from_json(table: Any) -> BlobHeader:
     """Build a header from parsed JSON. The caller's round trip catches what is not checked here."""
-    metadata = _METADATA.decode(table.pop("__metadata__")[METADATA_KEY])
+    metadata: Any = _METADATA.decode(table.pop("__metadata__")[METADATA_KEY])
     if len(table) > TENSORS_MAX or metadata["format"] != FORMAT:
         raise ValueError("too many tensors, or another format")
     specs = []
