@@ -152,13 +152,19 @@ def new_program(name: str, summary: str, **options: Any) -> typer.Typer:
     return app
 
 
+def _skip_last_collections() -> None:
+    """With torch loaded, they take a second. But without them Triton reports leaks on stderr."""
+    if "triton" not in sys.modules:
+        gc.freeze()
+
+
 def run_program(app: typer.Typer) -> None:
     """Runs the command in `sys.argv`. A Failure becomes a line on stderr and its exit code."""
     name = app.info.name
     end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)  # a user's command may follow
     ours, rest = sys.argv[1:end], sys.argv[end:]
     debug = "--debug" in ours
-    atexit.register(gc.freeze)  # with torch loaded, the collections at exit would take a second
+    atexit.register(_skip_last_collections)
     try:
         check_system()
         app([*(each for each in ours if each != "--debug"), *rest], prog_name=name)

@@ -9,6 +9,7 @@ work it takes. The `Opening` is what the run was created with.
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -82,6 +83,11 @@ def join_member(
     membership: type[Membership] = Membership,
 ) -> Member:
     """Joins as a whole learner, or as one of its ranks."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):  # it would end its parent
+        raise UsageError(
+            "a new process, such as a loader's worker, runs the script again and has reached "
+            '`join`; put the training below `if __name__ == "__main__":`'
+        )
     Launch.read().wait_while_held()
     mark_kept(trained.module, trained.masters.values())
     if ranks is not None:

@@ -202,7 +202,7 @@ def test_keys_clicks_and_tables_work_in_a_report(page, tmp_path):
     for key, step in (("Home", 0), ("ArrowRight", 1), ("ArrowRight", 2), ("ArrowLeft", 1)):
         page.keyboard.press(key)
         expect(page.locator("#step")).to_have_text(str(step))
-    for figure in page.locator("figure").all():
+    for figure in page.locator("figure:visible").all():  # that of a score is hidden
         figure.get_by_role("button").press("Enter")
         expect(figure.get_by_role("table").last.get_by_role("rowheader")).to_have_text(["1"])
     page.evaluate("scrollTo(0, 0)")

@@ -32,3 +32,22 @@ def test_a_worker_is_quiet_about_an_interrupted_transfer_and_its_scripts_earlier
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True)
 
     assert (done.returncode, done.stderr) == (0, "")
+
+
+UNGUARDED = """
+import multiprocessing
+from decodiloco.session.run_entry import join_member
+
+if __name__ != "__main__":
+    join_member(None, "a", None, None, None)
+multiprocessing.Process().start()
+"""
+
+
+@pytest.mark.long
+def test_a_process_that_imports_an_unguarded_script_does_not_join_in_its_place(tmp_path):
+    (script := tmp_path / "train.py").write_text(UNGUARDED)
+
+    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=120)
+
+    assert 'put the training below `if __name__ == "__main__":`' in done.stderr

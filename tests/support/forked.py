@@ -46,10 +46,11 @@ class ForkedProcess:
         outputs = (stdout, stderr or stdout)
         for path in outputs:
             path.touch()
-        self._process = CONTEXT.Process(
-            target=_main, args=(self.args, outputs, dict(env or os.environ), limits)
-        )
         with _LOCK:
+            forkserver.ensure_running()
+            key = forkserver._forkserver._forkserver_authkey
+            given = self.args, outputs, dict(env or os.environ), limits, key
+            self._process = CONTEXT.Process(target=_main, args=given)
             self._process.start()
         self.pid = self._process.pid
 
@@ -120,7 +121,7 @@ def json_output(done: subprocess.CompletedProcess[str], exit_code: int = 0) -> d
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def _main(argv, outputs, environment, limits) -> None:
+def _main(argv, outputs, environment, limits, server_key) -> None:
     if limits.get("own_session"):
         os.setsid()
     if limits.get("stdin"):
@@ -136,7 +137,9 @@ def _main(argv, outputs, environment, limits) -> None:
         resource.setrlimit(resource.RLIMIT_AS, (total, total))
     if "file_bytes" in limits:
         resource.setrlimit(resource.RLIMIT_FSIZE, (limits["file_bytes"],) * 2)
-    forkserver._forkserver.ensure_running = lambda: None  # or this fork would start another one
+    # Or this fork would start another server.
+    forkserver.ensure_running = forkserver._forkserver.ensure_running = lambda: None
+    forkserver._forkserver._forkserver_authkey = server_key
     asyncio.create_subprocess_exec = SupervisedFork.start
     if argv[0] != "replay.cli":  # `retrain` waits for nobody
         pace_steps()

@@ -87,7 +87,7 @@ LEFT_OUT = {
     "not finite:": infinite,
     "wrong shape": other_shape,
     "wrong tensors": other_tensors,
-    "wrong tensors:": unencodable_names,
+    "corrupt: blob": unencodable_names,
     "corrupt: blob tiny": other_digest,
     "corrupt:": other_dtype,
     "corrupt: ": broken_chunk,

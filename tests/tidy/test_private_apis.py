@@ -18,6 +18,7 @@ ROWS = [
 ]
 LISTED = {name for _, names in ROWS for name in names}
 NO_APIS = {"_asdict", "_exit", "_fields", "_replace", "_file"}  # documented ones, and a suffix
+SET_FROM_OUTSIDE = {"_inheriting"}  # for a while; tests/scripts/test_loader_workers.py relies on it
 NO_NAMES = ("decodiloco/monitor/", "streams/access/")  # their strings are suffixes and subjects
 
 
@@ -104,4 +105,4 @@ def test_a_listed_name_exists(owner, names):
     pytest.importorskip(re.split("[.:]", owner)[0])  # `make test-lowest` lacks some
     found = pkgutil.resolve_name(owner)
 
-    assert [name for name in names if not has_name(found, name)] == []
+    assert [name for name in names if not has_name(found, name)] == [*SET_FROM_OUTSIDE & {*names}]

@@ -18,6 +18,7 @@ LINUX_ONLY = {
 for module, names in LINUX_ONLY.items():
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count
 
 _find_symbol = ctypes.CDLL.__getitem__
 
