@@ -129,6 +129,7 @@ class Event:
 class Stream:
     def __init__(self, device=None, priority=0):
         self.device, self.seen, self.freed = torch.device("sim", _index(device)), {}, []
+        self.stream_id, self.device_index, self.device_type = 0, self.device.index, 0  # for FSDP2
 
     def record_event(self, event=None):
         return (event or Event()).record(self)

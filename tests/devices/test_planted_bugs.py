@@ -65,7 +65,8 @@ def plant(function, old, new):
     source = textwrap.dedent(inspect.getsource(function))
     assert source.count(old) == 1, f"{function.__qualname__} no longer has {old}"
     module = compile(source.replace(old, new), "planted", "exec")
-    function.__code__ = next(each for each in module.co_consts if inspect.iscode(each))
+    codes = filter(inspect.iscode, module.co_consts)  # that of its annotations is among them
+    function.__code__ = next(each for each in codes if each.co_name == function.__name__)
 
 
 @pytest.fixture(scope="module")

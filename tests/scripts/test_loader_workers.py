@@ -6,7 +6,7 @@ import sys
 import pytest
 
 SCRIPT = """
-import shutil, socket, torch
+import os, shutil, socket, torch
 from multiprocessing import resource_sharer, util
 from decodiloco.session.data.loader_workers import shield_workers
 
@@ -24,6 +24,7 @@ with socket.socket(socket.AF_UNIX) as transfer:  # an exception interrupts the t
 next(batches)
 shutil.rmtree(folder)  # the script exits first, as it may once its fork server has died
 del batches
+os.mkdir(folder)  # for the script's own exit
 """
 
 

@@ -53,6 +53,7 @@ class Example:
 
 def serve(pipe):
     os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1", CUDA_VISIBLE_DEVICES="")
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # or a CUDA build could not fork afterwards
     torch.set_num_threads(1)
     gc.disable()
     for name in LIBRARIES:

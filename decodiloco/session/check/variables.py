@@ -6,7 +6,6 @@ Under `up --check`, it *looks* at the variables of the calling functions after a
 from __future__ import annotations
 
 import inspect
-import sys
 import weakref
 import zlib
 from collections import deque
@@ -134,13 +133,8 @@ def _variables(seen: set[int]) -> Iterator[tuple[str, Any]]:
     while frame := frame and frame.f_back:
         is_ours = frame.f_globals.get("__name__", "").startswith("decodiloco.")
         if not (is_ours or "/lib/python" in frame.f_code.co_filename):
-            own = frame.f_locals
-            queue.extend((*entry, 0) for entry in [*own.items(), *frame.f_globals.items()])
-            # A function's are a snapshot, which would keep its tensors alive. Unless the script or
-            # a debugger holds it, only the frame, `own` and the count refer to it.
-            is_snapshot = type(own) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-            if is_snapshot and sys.getrefcount(own) <= 3:
-                own.clear()
+            variables = [*frame.f_locals.items(), *frame.f_globals.items()]
+            queue.extend((*entry, 0) for entry in variables)
     while queue:
         name, value, depth = queue.popleft()
         if id(value) in seen or name.startswith("__"):
@@ -152,7 +146,8 @@ def _variables(seen: set[int]) -> Iterator[tuple[str, Any]]:
             items = dict.items(value) if issubclass(kind, dict) else enumerate(value)
             members = ((f"{name}[{k if type(k) in (str, int) else id(k)!r}]", v) for k, v in items)
         elif kind.__dictoffset__ and kind.__module__.partition(".")[0] not in OPAQUE_PACKAGES:
-            members = ((f"{name}.{key}", entry) for key, entry in vars(value).items())
+            attributes = getattr(value, "__dict__", {})  # some classes in C hide theirs
+            members = ((f"{name}.{key}", entry) for key, entry in attributes.items())
         if depth < DEPTH_MAX and (listed := [*islice(members, MEMBERS_MAX)]):
             seen.add(id(value))
             queue.extend((*entry, depth + 1) for entry in listed)

@@ -38,6 +38,12 @@ def load_devices():
         plant(CapturedState.encode, "to_array(tensor)", "to_array(0 * tensor)")
 
 
+def load_at_start(event, _):
+    """Extensions in Rust cannot be loaded while `site` runs."""
+    if event in ("cpython.run_module", "cpython.run_file", "cpython.run_command"):
+        load_devices()
+
+
 if CHECK or ARGUMENTS[:1] == ["doctor"] or "--learners=2" in ARGUMENTS:  # the others need no torch
     sys.path.append(str(Path(__file__).parents[3]))
-    load_devices()
+    sys.addaudithook(load_at_start)
