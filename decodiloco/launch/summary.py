@@ -36,7 +36,9 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
     state, report = progress.state, progress.report(0.0)
     learners = report["learners"]
     outages = [outage for outage in progress.outages if outage.seconds is not None]
-    matches = progress.view.finished_digests().values()
+    finished = progress.view.finished_digests()  # also those whose leave a stop had held up
+    matches = finished.values()
+    unfinished = [each["learner"] for each in learners if each["state"] != "finished"]
     best, best_kept = find_best(progress.view.comparable_evaluations(), progress.kept.has)
     kills = [each for each in progress.injected_faults if each.hardship == "kill"]
     source = ForkSource(quote(folder), progress.kept.ranges())
@@ -71,7 +73,7 @@ def summarize(progress: RunProgress, folder: str) -> dict[str, Any]:
         "outages": [
             {"syncer": outage.syncer, "learners_stepped": outage.steps_made()} for outage in outages
         ],
-        "left_early": [each["learner"] for each in learners if each["state"] != "finished"],
+        "left_early": [id_ for id_ in unfinished if id_ not in finished],
         "given_up": list(progress.given_up),
         **({"hung": list(progress.hung)} if progress.hung else {}),
         "other_weights": list(progress.other_weights),

@@ -71,6 +71,16 @@ def finish(driver: SyncerDriver, *digests: bytes) -> RunProgress:
     return progress
 
 
+def test_a_learner_whose_last_leave_is_recorded_in_the_next_start_has_not_left_early():
+    driver, _ = run_of_two()
+    progress = finish(driver, digest("model"))
+    progress.restart(["a", "b"])
+    leave(driver, "b", digest=digest("model"))
+    advance(progress, driver)
+
+    assert summarize(progress, "runs/demo")["left_early"] == []
+
+
 def test_an_outage_counts_the_steps_between_its_first_and_last_heartbeat():
     driver, progress = run_of_two()
     heartbeat(progress, "a", 10, 4.0)
