@@ -1,11 +1,13 @@
 """python -m tests.scripts.generated FIRST STOP: compares the scripts of these seeds."""
 
+import multiprocessing
 import sys
 from collections import Counter
 
 from tests.scripts.generated.comparison import compare
 from tests.scripts.generated.parts import Recipe
 
+multiprocessing.set_forkserver_preload([Recipe.__module__])  # or each worker would import torch
 counts = Counter()
 for recipe in map(Recipe.drawn, range(*map(int, sys.argv[1:]))):
     try:
