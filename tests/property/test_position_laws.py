@@ -16,7 +16,7 @@ from decodiloco.session.machine.position import Position
 from decodiloco.session.machine.rules_6 import PositionOfRules6, longest_group
 from tests.support.counted_run import PERIOD, Cluster, unconverted
 
-SEEDS = range(1500)
+SEEDS = (*range(1500), 10183, 16384, 18842, 24132, 39228)  # the last ones are rare shapes
 
 
 def takes_all_as_alone(cluster, start, alone):

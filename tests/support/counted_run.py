@@ -182,7 +182,7 @@ class Incarnation:
     def by_numbers(self):
         shape = self.shape
         rounded, groups = RoundNumbers(shape.splits), NumberGroups()
-        while self.position.next_batch < self.position.total:
+        while self.position.has_numbers_left:
             self.send(events.Marked(rounded.periods(self.position, shape.uses_every)))
             self.numbers.append(number := rounded.at(self.position, shape.uses_every))
             self.take_batch()

@@ -29,7 +29,7 @@ class StepLoop(SharedLoop):
             self._is_seeded = True
             policy.seed_apart()
         numbers = RoundNumbers(policy.length.batch.may_split)
-        while self.position.next_batch < self.position.total and not self._member.view.has_ended:
+        while self.position.has_numbers_left and not self._member.view.has_ended:
             periods = numbers.periods(self.position, self.uses_every)
             if periods != self.position.periods:
                 policy.tracker.send(events.Marked(periods))

@@ -145,7 +145,7 @@ def _count_batches(position: Position, batches: int) -> Position:
         done=position.done + counted,
         pending=0,
         trained=position.trained + batches,
-        surplus=position.surplus + batches - counted,
+        surplus=position.surplus + (batches - counted if position.knows_surplus else 0),
         steps=position.steps + 1,
         last_batches=counted,
         is_read_ahead=False,

@@ -93,6 +93,11 @@ class Position(Value, kw_only=True):
         return inherited + counted - self.accumulation * (self.steps + self.extra_steps)
 
     @property
+    def knows_surplus(self) -> bool:
+        """A further batch before the first step may have been read ahead, for a step of its own."""
+        return self.steps > 0
+
+    @property
     def steps_max(self) -> int:
         """The steps of a plain loop that also steps on each epoch's leftover batches."""
         length = self.length
@@ -117,6 +122,11 @@ class Position(Value, kw_only=True):
     def next_batch(self) -> int:
         """This learner's count of the batches before the next one."""
         return self.done + self.pending
+
+    @property
+    def has_numbers_left(self) -> bool:
+        """For `session.steps()`. None follows the script's last, even if that made no step."""
+        return self.next_batch < self.total and not self.has_last_batch
 
     @property
     def grain(self) -> int:
@@ -176,7 +186,9 @@ class Position(Value, kw_only=True):
         factor = self.division.steps_factor
         is_declared = self.accumulation == self.length.accumulation_steps
         accumulation = 0 if is_declared else self.accumulation
-        return round(self.stepless / factor), round(self.left_out / factor), accumulation
+        # Until its group is known, a loop may seem to make short steps.
+        stepless = round(self.stepless / factor) if self.group else self.origin.stepless
+        return stepless, round(self.left_out / factor), accumulation
 
     # Schedules. They go back with the progress if the run's end is moved.
 

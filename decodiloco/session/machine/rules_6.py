@@ -26,6 +26,10 @@ class PositionOfRules6(Position):
         return self.trained - self.surplus - self.accumulation * self.steps
 
     @property
+    def knows_surplus(self) -> bool:
+        return True
+
+    @property
     def counts_extra_step(self) -> bool:
         """It raises no step, but `every` does not answer for the last one again."""
         return self.is_read_ahead

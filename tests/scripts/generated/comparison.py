@@ -4,6 +4,7 @@ import math
 import warnings
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import accumulate, pairwise
 
@@ -136,10 +137,15 @@ def _draws(recipe, alone, shared):
 
 def _rates(recipe, alone, shared):
     rates, places = [x.rate for x in alone.batches], accumulate(len(x.rows) for x in shared.batches)
+    schedule = rates
+    if recipe.stop != "none":  # the window around a step reaches past an early stop
+        with warnings.catch_warnings(action="ignore"):
+            Script(replace(recipe, stop="none"), whole := Outcome()).run()
+        schedule = [x.rate for x in whole.batches]
     wrong = []
     for each, rows in zip(shared.batches, places, strict=True):
         at = min(len(rates) - 1, rows // BATCH)
-        near = rates[max(0, at - 3 * H) : at + 3 * H]
+        near = schedule[max(0, at - 3 * H) : at + 3 * H]
         is_placed = each.age >= 3 * recipe.accumulated  # the steps before are slowed down
         if is_placed and not min(near) - 0.05 * PEAK <= each.rate <= max(near) + 0.05 * PEAK:
             wrong.append(f"{each.learner} has {each.rate:.4f} for {rates[at]:.4f} at step {at}")
