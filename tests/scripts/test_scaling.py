@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from decodiloco.learner.checkpoint.optimizers import GroupCounters
-from decodiloco.session.machine.optimizer_factors import OptimizerFactors
+from decodiloco.session.machine.optimizer_factors import OptimizerFactors, optimizer_factors
 from decodiloco.session.optimizer.scaling import ScaledSteps
 from decodiloco.session.optimizer.schedules import FollowedSchedule
 
@@ -70,3 +70,8 @@ def test_a_rate_that_a_closure_sets_is_scaled_and_kept(by_name):
     optimizer.step(closure=halve) if by_name else optimizer.step(halve)
 
     assert (weight.item(), optimizer.param_groups[0]["lr"]) == (-0.125, 0.5)
+
+
+@pytest.mark.parametrize(("kind", "lr"), [("Adam", 0.5), ("SGD", 0.25)])
+def test_four_steps_on_a_quarter_of_the_batch_have_the_rate_of_that_batch_alone(kind, lr):
+    assert optimizer_factors(kind, 1 / 4, steps_factor=4).lr == lr

@@ -26,16 +26,22 @@ class OptimizerFactors(NamedTuple):
     weight_decay: float = 1.0
 
 
-def optimizer_factors(kind: OptimizerKind, fraction: float) -> OptimizerFactors:
+def optimizer_factors(
+    kind: OptimizerKind, fraction: float, steps_factor: float = 1.0
+) -> OptimizerFactors:
     """The factors under the default outer step.
 
     A learner's momentum is a mean over fewer samples, so it is mostly noise that carries the
     learner away from the others. That is worst for a row of an embedding that it seldom sees.
+
+    A learner that makes `steps_factor` steps for each of the script's has a smaller batch that no
+    merge makes up for, so its rate shrinks as it would for such a batch alone.
     """
     if not kind:
         return OptimizerFactors()
+    lr = fraction**SGD_RATE_POWER if kind == "SGD" else 1.0
     return OptimizerFactors(
-        lr=_two_digits(fraction**SGD_RATE_POWER) if kind == "SGD" else 1.0,
+        lr=_two_digits(lr / steps_factor**0.5),
         momentum_power=min(MOMENTUM_POWER_MAX, 1 / fraction),
         weight_decay=_two_digits(fraction**DECAY_POWER) if kind == "AdamW" else 1.0,
     )

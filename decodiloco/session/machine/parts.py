@@ -94,7 +94,7 @@ class BatchDivision(Value, kw_only=True):
     @property
     def factors(self) -> OptimizerFactors:
         """What changes in the optimizer at the current size."""
-        return _factors(self.script, self.size)
+        return _factors(self.script, self.size, self.steps_factor)
 
     @property
     def can_double(self) -> bool:
@@ -185,7 +185,7 @@ def _level_part(
     wanted = share / steps_factor
     level = min(sizes, key=lambda size: _ratio(size.fraction, wanted))
     keeps_steps = wanted >= sizes[0].fraction
-    factors = _factors(script, level)
+    factors = _factors(script, level, steps_factor)
     return level, BatchPart(
         share=min(1.0, (level.fraction if keeps_steps else wanted) * steps_factor),
         batches=level.batches,
@@ -219,9 +219,10 @@ def _fitting_rows(script: ScriptBatch, rows_max: int | None) -> int:
     return min(script.rows, rows_max or script.rows)
 
 
-def _factors(script: ScriptBatch, size: Size) -> OptimizerFactors:
-    factors_of = optimizer_factors if script.has_warmup else factors_without_warmup
-    return factors_of(script.optimizer, size.fraction)
+def _factors(script: ScriptBatch, size: Size, steps_factor: float) -> OptimizerFactors:
+    if not script.has_warmup:
+        return factors_without_warmup(script.optimizer, size.fraction)
+    return optimizer_factors(script.optimizer, size.fraction, steps_factor)
 
 
 def _evened_share(share: float, learners: int) -> float:
