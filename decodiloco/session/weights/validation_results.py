@@ -28,7 +28,7 @@ SAME_RESULT_FRACTION = 1e-4  # by which a GPU's sums may differ from one call to
 EARLY_PROGRESS = 0.1  # from a later start, a true loss may only rise
 RISING_EVALUATIONS = 3  # after the first, before a result is suspected of being a score
 SERIES_MAX = 64  # evaluations that are remembered, besides the newest
-# A result that stays this close to the training loss, and rises no more, is a loss that has settled.
+# A result this close to the training loss, which rises no more than this, is a settled loss.
 SETTLED_GAP, SETTLED_RISE = 0.5, 0.05
 TRAINING_GAIN_MIN = 0.05  # the fraction by which the training loss must have fallen meanwhile
 
