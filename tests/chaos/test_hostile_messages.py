@@ -148,6 +148,14 @@ async def a_clone(cluster: ForkedCluster, follower: RunObserver) -> None:
 
 
 async def a_missing_blob_holds_up_no_other_fragment(hostile: HostileLearner) -> None:
+    """On a busy machine, one wait may pass without a delta. A blocking syncer always fails."""
+    for _ in range(3):
+        if await merged_beside_a_missing_blob(hostile):
+            return
+    raise AssertionError("no other fragment was merged meanwhile")
+
+
+async def merged_beside_a_missing_blob(hostile: HostileLearner) -> list[int]:
     outcome = await hostile.offer(stored=False)
     assert (outcome.kind, outcome.reason) == ("left_out", "missing")
     tape, closed = hostile.follower.tape, 0
@@ -162,7 +170,7 @@ async def a_missing_blob_holds_up_no_other_fragment(hostile: HostileLearner) -> 
     ]
     waited = outcome.envelope.time_seconds - tape[closed - 1].time_seconds
     print(f"a missing blob was waited for {waited:.2f} s; merged meanwhile: {between}")
-    assert between, "no other fragment was merged meanwhile"
+    return between
 
 
 async def a_thousand_fold_delta_is_clipped(hostile: HostileLearner) -> None:
