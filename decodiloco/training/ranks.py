@@ -56,8 +56,6 @@ class Ranks:
         from torch.distributed import fsdp
         from torch.distributed.device_mesh import init_device_mesh
 
-        if self.device.type == "cpu" and not hasattr(torch.cpu.Stream, "record_event"):
-            raise ConfigInvalid("here.parallel 'fsdp' on CPUs needs a newer torch; or use 'ddp'")
         if any(getattr(module, "layerdrop", 0) for module in model.modules()):
             raise ConfigInvalid(
                 "here.parallel 'fsdp' cannot train a model with layerdrop, since its ranks would "

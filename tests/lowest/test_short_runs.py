@@ -9,14 +9,11 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
-import torch
 from packaging.version import Version
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from decodiloco.errors import ConfigInvalid
 from decodiloco.launch.config import to_toml
-from decodiloco.training.ranks import Ranks
 from tests.lowest.pins import lowest, requirements
 from tests.support.forked import json_output
 from tests.support.process_cluster import tiny
@@ -90,11 +87,6 @@ def test_an_adapter_trains_on_chats_and_is_exported(tmp_path):
     up_and_verify(tmp_path, "--learners=1", "--no-page", "--set=training.lr=0.01")
     run(tmp_path, "replay", "export", "run", "-o", "adapter")
     run(tmp_path, "replay", "export", "run", "-o", "whole", "--merged")
-
-
-def test_fsdp_on_cpus_is_refused():
-    with pytest.raises(ConfigInvalid, match="needs a newer torch"):
-        Ranks(torch.device("cpu"), 0, 2).distribute(torch.nn.Linear(2, 2), "fsdp")
 
 
 def test_doctor_checks_the_cpu_where_there_is_no_gpu():

@@ -128,9 +128,7 @@ class Sharding:
             rows = part.shards[part.holders[0]].shape[0]
             equal = tensor[: rows * len(part.shards)]
             rest = tensor[rows * len(part.shards) :]
-            # Newer releases of torch have the first name, and warn of the second.
-            gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
-            gather(equal, tensor[part.shards[self.rank].slices][:rows], group)
+            dist.all_gather_single(equal, tensor[part.shards[self.rank].slices][:rows], group)
         if rest.numel():
             dist.broadcast(rest, self._wire.group.global_ranks[max(part.shards)], group)
 
