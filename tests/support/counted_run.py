@@ -62,9 +62,7 @@ class Shape:
             continued=frozenset(continued if may_continue else ()),
             cut=cut,
             reads_ahead=reads_ahead,
-            # A second optimizer's report looks like a step on a batch that was read ahead and is
-            # missing one, so a script that also skips batches must report once for both.
-            optimizers=1 if reads_ahead and continued else draws.choice([1, 1, 2]),
+            optimizers=draws.choice([1, 1, 2]),
             uses_every=draws.random() < 0.5,
             peeks=draws.random() < 0.2,
         )

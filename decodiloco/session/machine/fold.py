@@ -119,14 +119,19 @@ def _on_epoch_begun(position: Position) -> Position:
 def _on_stepped(position: Position) -> Position:
     """Counts a step of the script. Only a plain loop tells of its batches."""
     step_before = position.step if position.steps else position.resumed_step
+    repeats_min = position.repeats
+    if position.steps > 1:
+        repeats_min = min(repeats_min, position.repeats_min)
     if position.pending or not position.length.is_plain_loop:
         position = _count_batches(position, position.pending or 1)
     elif position.counts_extra_step:
         position = replace(position, extra_steps=position.extra_steps + 1)
     else:
-        return position
+        return replace(position, repeats=position.repeats + 1)
     return replace(
         position,
+        repeats=0,
+        repeats_min=repeats_min,
         step=max(position.step, position.script_step()),
         step_before=step_before,
         epoch_steps=position.epoch_steps + 1,

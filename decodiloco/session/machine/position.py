@@ -43,6 +43,8 @@ class Position(Value, kw_only=True):
     surplus: int = 0  # of those, batches that only completed the last step of an epoch
     steps: int = 0  # that came after a new batch
     extra_steps: int = 0  # that came without one, and count all the same
+    repeats: int = 0  # reports of its last step after the first, as for a second optimizer
+    repeats_min: int = 0  # of the earlier steps
     last_batches: int = 1  # in the last step
     accumulation: int = 1  # batches in a step, as declared
     own_batches: int = 1  # of those that a trainer accumulates for its current step
@@ -169,10 +171,11 @@ class Position(Value, kw_only=True):
         """Whether a step without a new batch counts.
 
         A script with several optimizers may report each of them. So there it counts only if a
-        batch that was read ahead still lacks its step.
+        batch that was read ahead still lacks its step, and the last step has had its reports.
         """
         lacks_step = self.epoch_steps * self.accumulation < self.epoch_batches
-        return self.length.optimizers == 1 or (self.is_read_ahead and lacks_step)
+        is_new = self.is_read_ahead and lacks_step and self.repeats >= self.repeats_min
+        return self.length.optimizers == 1 or is_new
 
     # What the run is told, for the `Origin` of a later learner.
 

@@ -17,7 +17,7 @@ from tests.support.cases import sampled
 pytestmark = pytest.mark.long
 
 SEEDS = 0, 1, 3, 8, 12, 23, 36, 40, 47, 66, 117, 147, 151, 180, 206, 537, 573, 581, 2023
-SEEDS += (*range(WIDE_SEEDS, WIDE_SEEDS + 4), 20093, 20265, 20297, 20298, 21106, 21116)
+SEEDS += (*range(WIDE_SEEDS, WIDE_SEEDS + 4), 20093, 20265, 20297, 20298, 21106, 21116, 22222)
 
 
 @pytest.mark.parametrize("seed", sampled(SEEDS, 0, 3, 12, 23, 117, 151, 2023, WIDE_SEEDS + 1))
