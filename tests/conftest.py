@@ -7,6 +7,7 @@ its own folder and ports and must tolerate the others' load.
 
 from __future__ import annotations
 
+import atexit
 import functools
 import gc
 import os
@@ -15,6 +16,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import warnings
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -129,6 +131,14 @@ def links_are_closed() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module", autouse=True)
+def warnings_keep_their_format() -> Iterator[None]:
+    """A script that is retrained in this process changes it."""
+    usual = warnings.formatwarning
+    yield
+    warnings.formatwarning = usual
+
+
+@pytest.fixture(scope="module", autouse=True)
 def learners_are_paced(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if folder_of(request.node) in PACED_FOLDERS:
@@ -152,6 +162,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_finish() -> None:
     gc.freeze()
+    atexit.register(gc.unfreeze)  # or Triton would report leaks below the results
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

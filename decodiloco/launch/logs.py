@@ -31,7 +31,8 @@ _CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _UNFINISHED_BAR = re.compile(rb"(\x1b\[A|\r[^\r]* \d\d?%\|[^\r]*\]\s*)$")
 _PROMPT_ENDS = (b") ", b"> ", b": ", b"? ", b"] ")  # as of pdb, ipdb and `input`
 _ENTRY_START = '{"timestamp"'
-_OWN_WARNING = ": RuntimeWarning: decodiloco: "
+# Lightning leaves the category out if the path of the script has its name in it.
+_OWN_WARNING = re.compile(r"(?:: RuntimeWarning|\.py:\d+): decodiloco: (.*)", re.DOTALL)
 _UNSHOWN_FIELDS = {"timestamp", "level", "event", "part", "run", "role", "id", "learner"}
 _UNSHOWN_FIELDS |= {"about", "waits_for"}  # these select entries
 _INFO_FIELDS = {"reason", "at_most", "size", "done", "time_left"}
@@ -115,10 +116,10 @@ class ScriptOutput:
 
     def _readable(self, line: str) -> str:
         previous, self._previous = self._previous, line
-        if _OWN_WARNING in previous and line.startswith("  "):  # Python adds a line of source
+        if _own_warning(previous) and line.startswith("  "):  # Python adds a line of source
             return ""
         if (entry := entry_in(line)) is None:
-            warning = line.partition(_OWN_WARNING)[2]
+            warning = _own_warning(line)
             return sanitize(SHOWN_WARNING + warning if warning else line.expandtabs())
         # A host shows the state of its run itself, and knows that it has started a syncer.
         is_about_run = "problem" in entry or entry.get("waits_for") in ("syncer", "tape")
@@ -131,6 +132,11 @@ class ScriptOutput:
         return sanitize(f"decodiloco {entry['level']}: ") + entry_text(entry)
 
 
+def _own_warning(line: str) -> str:
+    """The text of our Python warning in this line; empty if there is none."""
+    return found[1] if (found := _OWN_WARNING.search(line)) else ""
+
+
 def _visible(line: bytes) -> str:
     """What a terminal would show of it."""
     return _CURSOR_CODES.sub("", line.decode(errors="replace")).rstrip("\r").rpartition("\r")[2]
@@ -139,7 +145,7 @@ def _visible(line: bytes) -> str:
 def warnings_in(lines: Sequence[bytes]) -> Iterator[str]:
     """Our Python warnings, and those among the entries with their `first` names."""
     for line in (each.decode(errors="replace") for each in lines):
-        if text := line.partition(_OWN_WARNING)[2]:
+        if text := _own_warning(line):
             yield sanitize(f"WARNING: {text}")
         elif (entry := entry_in(line)) and entry["level"] == "warning":
             names = ", ".join(entry.get("first", ()))

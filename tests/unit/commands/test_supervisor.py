@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from decodiloco.launch import supervisor as supervisor_module
-from decodiloco.launch.logs import rotate_logs
+from decodiloco.launch.logs import rotate_logs, warnings_in
 from decodiloco.launch.plan import ProcessSpec
 from decodiloco.launch.supervisor import ProcessFailed, Supervisor, stop_leftover_processes
 
@@ -156,3 +156,9 @@ def test_a_module_in_the_users_folder_replaces_none_of_ours(tmp_path, monkeypatc
     asyncio.run(Supervisor(tmp_path, print).run_once(version))
 
     assert Path("logs/page.log").read_text().startswith("replay 0.")
+
+
+def test_our_warning_is_found_as_lightning_prints_it():
+    line = b"train_lightning.py:12: decodiloco: look here"
+
+    assert [*warnings_in([line])] == ["WARNING: look here"]
