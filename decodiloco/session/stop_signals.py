@@ -65,8 +65,8 @@ class StopSignals:
         is_for_debugger = number == signal.SIGINT and is_in_debugger(frame)
         if self._member.view.has_ended or is_for_debugger:
             raise _exception_for(number)
+        self._signal_seconds = time.monotonic()  # first, since a repetition may interrupt this
         self.number = number
-        self._signal_seconds = time.monotonic()
         _, step_seconds = self._member.view.last_step
         timer = threading.Timer(max(STOP_STEP_SECONDS, 2 * step_seconds), self._interrupt)
         timer.daemon = True

@@ -1,6 +1,7 @@
 """No stop signal is lost, also around the end of a session."""
 
 import signal
+import time
 from threading import Event
 from types import SimpleNamespace
 
@@ -60,3 +61,19 @@ def test_ctrl_c_is_raised_although_the_session_has_ended_before_its_next_step(mo
         signal.raise_signal(signal.SIGINT)
         stop.is_leaving = view.has_ended = True
         Event().wait(60)
+
+
+def test_a_repetition_that_interrupts_the_first_signals_handler_raises_nothing(monkeypatch):
+    (stop, _), repetitions = session(), [signal.SIGTERM]
+
+    def interrupted_clock():
+        if repetitions:
+            signal.raise_signal(repetitions.pop())
+        return time.monotonic()
+
+    monkeypatch.setattr(stop_signals, "time", SimpleNamespace(monotonic=interrupted_clock))
+
+    signal.raise_signal(signal.SIGTERM)
+
+    assert (stop.number, stop.is_raised, repetitions) == (signal.SIGTERM, False, [])
+    stop.exception()  # so that its timer sends nothing
