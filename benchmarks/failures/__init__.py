@@ -1,1 +1,4 @@
-"""One script under one schedule of failures, with decodiloco, elastic DDP and torchft."""
+"""One script on eight machines that fail, straggle and are far apart: decodiloco beside peers.
+
+What `train.py` imports also runs under torchft's older Python (`systems.peers_python`).
+"""

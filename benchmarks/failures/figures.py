@@ -1,105 +1,115 @@
-"""The figures of trials, and what `replay goodput` predicts from their delays."""
+"""The figures of finished trials, as lines of Markdown. A trial is the content of its JSON file."""
 
-import json
-import subprocess
-import sys
-from bisect import bisect_right
-from statistics import median
+from __future__ import annotations
 
-from benchmarks.failures import schedule
-from benchmarks.failures.schedule import BATCH, MACHINES, RETURN_SECONDS, ROW_SECONDS
-from replay.goodput.settings import YEAR_SECONDS
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
 
-STEP_SECONDS = ROW_SECONDS * BATCH / len(MACHINES)
+from benchmarks.failures import link
+from benchmarks.failures.case import OURS
+from benchmarks.failures.schedule import BATCH, MACHINES, ROW_SECONDS, STEP_SECONDS
 
 
-def failures_of(trial):
-    planned = schedule.failures(trial["mtbf_seconds"], trial["seed"])
-    return [each for each in planned if each.seconds < trial["seconds"]]
+def goodput(trial: dict) -> float:
+    """The time of the rows in the final model at full speed, over the time of all machines."""
+    return trial["rows"] * ROW_SECONDS / (len(MACHINES) * trial["seconds"])
 
 
-def rows_of(trial):
-    return max(rows for _, rows in trial["progress"])
+def seconds_to_reach(trial: dict, target: float) -> float | None:
+    """When the loss first falls to `target`, on a straight line between two measurements."""
+    for (start, before), (end, after) in pairwise(trial["losses"]):
+        if after <= target < before:
+            return start + (end - start) * (before - target) / (before - after)
+    return None
 
 
-def goodput(trial):
-    """The time of the rows that are in the final model, over that of all machines."""
-    return rows_of(trial) * ROW_SECONDS / (len(MACHINES) * trial["seconds"])
+def best_peer(trials: list[dict], ours: dict) -> dict | None:
+    """The one with the lowest final loss, in the same setting and schedule."""
+    same = [x for x in trials if (x["setting"], x["seed"]) == (ours["setting"], ours["seed"])]
+    return min((x for x in same if x["system"] != OURS), key=lambda x: x["loss"], default=None)
 
 
-def up_seconds(trial):
-    return schedule.up_seconds(failures_of(trial), trial["seconds"])
+def report_lines(trials: list[dict]) -> Iterator[str]:
+    ours = [each for each in trials if each["system"] == OURS]
+    yield from table(map(result_row, trials))
+    yield from table(race_row(x, peer) for x in ours if (peer := best_peer(trials, x)))
+    yield from table(map(store_row, ours))
+    yield from table(link_row(each) for each in trials if each["link"])
 
 
-def table_lines(trials, loss_alone):
-    yield f"the script alone has a loss of {loss_alone:.3f}"
-    yield "MTBF seed  system      failures  uptime  goodput  of uptime  seconds   rows  loss"
-    for trial in trials:
-        uptime = up_seconds(trial) / (len(MACHINES) * trial["seconds"])
-        yield (
-            f"{trial['mtbf_seconds'] or '-':>4} {trial['seed']:>4}  {trial['system']:<10}  "
-            f"{len(failures_of(trial)):>8}  {uptime:>6.1%}  {goodput(trial):>7.1%}  "
-            f"{goodput(trial) / uptime:>9.3f}  {trial['seconds']:>7.0f}  {rows_of(trial):.0f}  "
-            f"{trial['loss']:.3f} ({trial['loss'] / loss_alone - 1:+.1%})"
-        )
+def table(rows: Iterable[dict[str, str]]) -> Iterator[str]:
+    if not (rows := [*rows]):
+        return
+    widths = {key: max(len(key), *(len(row[key]) for row in rows)) for key in rows[0]}
+    header = {key: key for key in widths}
+    rule = {key: "-" * width for key, width in widths.items()}
+    yield ""
+    for row in (header, rule, *rows):
+        yield "| " + " | ".join(row[key].ljust(width) for key, width in widths.items()) + " |"
 
 
-def prediction_lines(trials):
-    for system in ("decodiloco", "ddp"):
-        own = [each for each in trials if each["system"] == system and each["mtbf_seconds"]]
-        if not own:
-            continue
-        settings = measured_delays(own)
-        yield f"{system}: " + ", ".join(f"{key}={value:.1f}" for key, value in settings.items())
-        for trial in own:
-            years = up_seconds(trial) / len(failures_of(trial)) / YEAR_SECONDS
-            predicted = predict(system, settings | {"failures.mtbi_years": years})
-            yield (
-                f"  MTBF {trial['mtbf_seconds']}, seed {trial['seed']}: predicted "
-                f"{predicted:.1f} %, measured {100 * goodput(trial):.1f} %"
-            )
+def cell_of(trial: dict) -> dict[str, str]:
+    return {"setting": trial["setting"], "seed": str(trial["seed"]), "system": trial["system"]}
 
 
-def measured_delays(trials):
-    """Medians: the stall of all after a kill and at a return, and the start of a machine."""
-    down, up, start = [], [], []
-    for trial in trials:
-        steps = sorted(at for each in trial["steps"].values() for at in each)
-        for seconds, machine in failures_of(trial):
-            back = seconds + RETURN_SECONDS
-            if first := next((at for at in trial["steps"][machine] if at > back), None):
-                down.append(stall_at(steps, seconds + 2 * STEP_SECONDS))
-                up.append(stall_at(steps, first - STEP_SECONDS))
-                start.append(first - STEP_SECONDS - up[-1] - back)
-    return {
-        "costs.down_seconds": median(down),
-        "costs.up_seconds": median(up),
-        "failures.return_seconds": RETURN_SECONDS + median(start),
+def result_row(trial: dict) -> dict[str, str]:
+    return cell_of(trial) | {
+        "limit": f"{trial['limit']:.1%}",
+        "goodput": f"{goodput(trial):.1%}",
+        "of limit": f"{goodput(trial) / trial['limit']:.3f}",
+        "seconds": f"{trial['seconds']:.0f}" + (", cut off" if trial["is_cut_off"] else ""),
+        "rows": f"{trial['rows'] / (trial['steps'] * BATCH):.1%}",
+        "loss": f"{trial['loss']:.3f}",
+        "against alone": f"{trial['loss'] / trial['loss_alone'] - 1:+.1%}",
+        "crashes": str(trial["crashes"]),
+        "CPU, outside": f"{trial['cpu']['busy']:.0%}, {trial['cpu']['outside']:.0%}",
     }
 
 
-def stall_at(steps, seconds):
-    """The time around this moment in which no machine made a step."""
-    index = bisect_right(steps, seconds)
-    return max(0.0, steps[index] - steps[index - 1] - STEP_SECONDS)
+def race_row(ours: dict, peer: dict) -> dict[str, str]:
+    """A peer may pass its own final loss before its end, and then that earlier time counts."""
+    own_seconds = seconds_to_reach(ours, peer["loss"])
+    peer_seconds = seconds_to_reach(peer, peer["loss"]) or peer["seconds"]
+    return cell_of(ours) | {
+        "best peer": peer["system"],
+        "its final loss": f"{peer['loss']:.3f}",
+        "it has it at": f"{peer_seconds:.0f} s",
+        "we have it at": f"{own_seconds:.0f} s" if own_seconds else "never",
+        "times sooner": f"{peer_seconds / own_seconds:.2f}" if own_seconds else "",
+    }
 
 
-def predict(system, settings):
-    """DDP is one elastic learner. A large shape makes the time to return constant."""
-    settings |= {"cluster.slice_chips": 1, "costs.step_seconds": STEP_SECONDS}
-    settings["failures.return_c"] = 100
-    learners = len(MACHINES) if system == "decodiloco" else 1
-    words = [
-        "--chips",
-        len(MACHINES),
-        "--learners",
-        learners,
-        "--clock",
-        "wall",
-        "--rounds-days",
-        0,
-    ]
-    words += [f"--set={key}={value}" for key, value in settings.items()]
-    command = sys.executable, "-m", "replay.cli", "goodput", "--json", *map(str, words)
-    [cell] = json.loads(subprocess.check_output(command).splitlines()[-1])["cells"]
-    return cell["goodput"]
+def store_row(ours: dict) -> dict[str, str]:
+    changes = [f"{key}={value} at {seconds:.0f} s" for seconds, key, value in ours["changes"]]
+    return cell_of(ours) | {
+        "first H": str(ours["inner_steps"]),
+        "fragments": str(ours["fragments"]),
+        "MB written": f"{ours['store_written_bytes'] / 1e6:.0f}",
+        "MB at the end": f"{ours['store_final_bytes'] / 1e6:.0f}",
+        "changes": ", ".join(changes),
+    }
+
+
+def link_row(trial: dict) -> dict[str, str]:
+    """Means over the machines, and the share of a link's time that they take."""
+    figures = trial["link"]
+    row = cell_of(trial)
+    for kind in ("up", "down", "coordinator"):
+        mean_bytes = sum(figures[f"{kind}_bytes"].values()) / len(MACHINES)
+        share = mean_bytes / (figures["bytes_per_second"] * trial["seconds"])
+        row[kind] = f"{mean_bytes / 1e6:.1f} MB, {share:.0%}"
+    row["repeated packets"] = str(figures["repeated_packets"])
+    row["switch late, p99"] = f"{1000 * figures['late_seconds_p99']:.0f} ms"
+    return row
+
+
+def check_lines(check: dict) -> Iterator[str]:
+    """For the result of `all_reduce.py`."""
+    kilobits = 8 * check["link"]["bytes_per_second"] / 1000
+    latency_steps = link.ring_latency_seconds() / STEP_SECONDS
+    yield f"The slow link has {kilobits:.0f} kbit/s for {check['parameters']:,} parameters."
+    for bits, steps in check["steps_by_bits"].items():
+        yield (
+            f"An all-reduce of {bits} bits takes {steps:.1f} steps; the arithmetic gives "
+            f"{link.all_reduce_steps(int(bits)):.0f}, and {latency_steps:.1f} for a ring's latency."
+        )

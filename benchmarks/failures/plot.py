@@ -1,53 +1,62 @@
-"""Progress over time under one schedule: `plot.py FILE TRIAL.json ...`. Needs matplotlib."""
+"""The loss over time under one schedule: `plot.py FILE TRIAL.json ...`. Needs matplotlib."""
+
+from __future__ import annotations
 
 import json
 import sys
-from itertools import takewhile
 from pathlib import Path
 
 import matplotlib.pyplot as plt
+from matplotlib.axes import Axes
 
-from benchmarks.failures import schedule
+from benchmarks.failures.schedule import MACHINES
 
 STYLES = {
-    "decodiloco": {"label": "decodiloco", "color": "#0072b2", "zorder": 3},
-    "torchft": {"label": "torchft", "color": "#e69f00", "linewidth": 3},
+    "decodiloco": {"label": "decodiloco", "color": "#0072b2", "linewidth": 2.5, "zorder": 3},
+    "diloco": {"label": "torchft, Streaming DiLoCo", "color": "#e69f00"},
+    "powersgd": {"label": "elastic DDP, PowerSGD", "color": "#009e73"},
     "ddp": {"label": "elastic DDP", "color": "#cc3311"},
+    "torchft": {"label": "torchft, DDP", "color": "#aa4499"},
 }
-PERCENT_ROWS = schedule.STEPS * schedule.BATCH / 100
+TITLE = "Eight machines with slow links, stragglers, and a failure every 45 s"
 
 
-def plot(path, trials):
-    failures = schedule.failures(trials[0]["mtbf_seconds"], trials[0]["seed"])
-    times = range(round(max(trial["seconds"] for trial in trials)) + 1)
+def plot(path: str, trials: list[dict]) -> None:
     figure, (top, bottom) = plt.subplots(
-        2, sharex=True, height_ratios=(4, 1), figsize=(8, 4.8), layout="constrained"
+        2, sharex=True, height_ratios=(5, 1), figsize=(8, 5.2), layout="constrained"
     )
-    most = (schedule.up_seconds(failures, at) / schedule.ROW_SECONDS / PERCENT_ROWS for at in times)
-    limit = [*takewhile(lambda percent: percent <= 100, most)]
-    top.plot(limit, "--", color="gray", label=f"limit by uptime: 100 % in {len(limit)} s")
-    for trial in trials:
-        style = STYLES[trial["system"]]
-        percents = [*percent_by_second(trial)]
-        label = f"{style['label']}: {percents[-1]:.0f} % in {trial['seconds']:.0f} s"
-        top.plot(percents, **style | {"label": label})
-    top.set(ylabel="work in the model, %", ylim=(0, 102), xlim=(0, times[-1]))
-    top.set_title(f"Eight machines, and a failure every {trials[0]['mtbf_seconds']} s", loc="left")
-    top.legend(frameon=False, loc="lower right")
-    up = [len(schedule.machines_up(failures, at)) for at in times]
-    bottom.step(times, up, where="post", color="gray")
-    bottom.set(xlabel="seconds", ylabel="machines up", yticks=range(min(up), max(up) + 1))
+    draw_losses(top, trials)
+    draw_capacity(bottom, max(trials, key=lambda trial: trial["seconds"]))
     for axes in (top, bottom):
         axes.spines[["top", "right"]].set_visible(False)
     with plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": "failures"}):
-        figure.savefig(path, metadata={"Date": None})
+        figure.savefig(path, metadata={"Date": None}, facecolor="white")
 
 
-def percent_by_second(trial):
-    for second in range(round(trial["seconds"]) + 2):
-        yield (
-            max((rows for at, rows in trial["progress"] if at <= second), default=0) / PERCENT_ROWS
-        )
+def draw_losses(axes: Axes, trials: list[dict]) -> None:
+    """The axis ends a little above the highest final loss, so that the ends can be told apart."""
+    alone = trials[0]["loss_alone"]
+    for trial in sorted(trials, key=lambda trial: trial["loss"], reverse=True):
+        style = STYLES[trial["system"]]
+        end = "cut off at" if trial["is_cut_off"] else "ends at"
+        label = f"{style['label']}: {trial['loss']:.2f}, {end} {trial['seconds']:.0f} s"
+        axes.plot(*zip(*trial["losses"], strict=True), **style | {"label": label})
+        marker = "x" if trial["is_cut_off"] else "o"
+        axes.plot(trial["seconds"], trial["loss"], marker, color=style["color"], clip_on=False)
+    axes.axhline(
+        alone, linestyle="--", linewidth=1, color="gray", label=f"script alone: {alone:.2f}"
+    )
+    finals = [alone, *(trial["loss"] for trial in trials)]
+    axes.set(ylabel="validation loss", ylim=(0.96 * min(finals), 1.15 * max(finals)))
+    axes.set_title(TITLE, loc="left")
+    axes.legend(frameon=False, loc="upper right")
+
+
+def draw_capacity(axes: Axes, trial: dict) -> None:
+    times, speeds = zip(*trial["capacity"], strict=True)
+    axes.fill_between(times, speeds, step="post", color="lightgray")
+    axes.set(xlabel="seconds", xlim=(0, times[-1]))
+    axes.set(ylabel="capacity,\nin machines", ylim=(0, len(MACHINES)), yticks=(0, 4, 8))
 
 
 if __name__ == "__main__":

@@ -1,132 +1,110 @@
-"""One system under one schedule: `trial.py FOLDER SYSTEM MTBF SEED [SETTING ...]`.
+"""Runs the case in a folder: `trial.py FOLDER`, within `network.NAMESPACE`.
 
 A failure is `kill -9` of all processes of a machine. The result goes to FOLDER/trial.json.
 """
 
+from __future__ import annotations
+
 import json
-import os
-import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext
+from dataclasses import asdict
 from pathlib import Path
 
-import psutil
-
-from benchmarks.failures import schedule
+from benchmarks.failures.case import Case
+from benchmarks.failures.network import Loopback, Network, slow_network
+from benchmarks.failures.ours import CommandOf
+from benchmarks.failures.outcome import logged_rows, outcome_of
+from benchmarks.failures.processes import CpuMeter, Processes, processes_in
+from benchmarks.failures.schedule import MACHINES, SECONDS_MAX
+from benchmarks.failures.script import count_parameters, write_text
 from benchmarks.failures.systems import SYSTEMS
 from benchmarks.peers.kill_trial import NEVER
-from benchmarks.turns import ROOT
-from replay import open_tape
-from streams.events import DeltaOffered, FragmentMerged, RunClosed
 
-TOKENS_PER_ROW = 64
 CRASHES_MAX = 8
 LOAD_SECONDS_MAX = 300.0
-VARIABLES = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "PYTHONPATH": str(ROOT)}
+HOPELESS_SECONDS = 300.0  # a system is cut off here already, if it has less than
+HOPELESS_SHARE = 0.1  # of the rows
 
 
-class Processes:
-    """Each has a folder and a log of its name."""
+class Cluster:
+    """The machines of a trial. `crashes` counts commands that failed and were started again."""
 
-    def __init__(self, folder):
-        self.folder = folder
-        self.running = {}
+    def __init__(self, processes: Processes, network: Network, command_of: CommandOf) -> None:
+        self.processes = processes
+        self.folder = processes.folder
+        self.network = network
+        self.command_of = command_of
+        self.crashes = 0
 
-    def start(self, name, *command):
-        (home := self.folder / "homes" / name).mkdir(parents=True, exist_ok=True)
-        with (self.folder / f"{name}.log").open("ab") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            words = [*map(str, command)]
-            self.running[name] = psutil.Popen(
-                words, cwd=home, env=os.environ | VARIABLES, **streams
-            )
-        return self.running[name]
+    def load(self) -> float:
+        """Starts all machines, and returns the time at which they may begin."""
+        for machine in MACHINES:
+            self.start(machine)
+        deadline = time.monotonic() + LOAD_SECONDS_MAX
+        while len([*self.folder.glob("*.ready")]) < len(MACHINES):
+            has_ended = any(self.processes.running[x].poll() is not None for x in MACHINES)
+            is_late = time.monotonic() > deadline
+            assert not (has_ended or is_late), f"a machine did not start; see {self.folder}"
+            NEVER.wait(0.1)
+        began = time.time()
+        (self.folder / "go.tmp").write_text(str(began))
+        (self.folder / "go.tmp").rename(self.folder / "go")
+        return began
 
-    def kill(self, name):
-        process = self.running.pop(name)
-        with suppress(psutil.NoSuchProcess):
-            process.suspend()
-            for each in (process, *process.children(recursive=True)):
-                each.kill()
-        process.wait()
+    def start(self, machine: str) -> None:
+        self.network.recover(machine)
+        self.processes.start(machine, *self.network.prefix(machine), *self.command_of(machine))
 
-
-def trial(folder, system, mtbf_seconds, seed, settings):
-    processes = Processes(folder)
-    try:
-        with SYSTEMS[system](folder, processes.start, *settings) as command_of:
-            began = start_machines(processes, command_of)
-            crashes = follow(schedule.failures(mtbf_seconds, seed), began, processes, command_of)
-    finally:
-        for name in [*processes.running]:
-            processes.kill(name)
-    ended, loss = min(numbers_in(path)[0] for path in folder.glob("*.result"))
-    steps_by_machine = {x: numbers_in(folder / f"{x}.steps") for x in schedule.MACHINES}
-    progress = sorted(line for lines in steps_by_machine.values() for line in lines)
-    if system == "decodiloco":
-        progress = merged_rows(folder / "run.tape")
-    return {
-        "system": system,
-        "mtbf_seconds": mtbf_seconds,
-        "seed": seed,
-        "seconds": ended - began,
-        "loss": loss,
-        "crashes": crashes,
-        "progress": [(at - began, rows) for at, rows in progress if at <= ended],
-        "steps": {x: [at - began for at, _ in lines] for x, lines in steps_by_machine.items()},
-    }
+    def keep_up(self, up: list[str]) -> None:
+        for machine in MACHINES:
+            process = self.processes.running.get(machine)
+            if machine not in up:
+                if process:
+                    self.network.fail(machine)
+                    self.processes.kill(machine)
+            elif process is None:
+                self.start(machine)
+            elif process.poll():
+                self.crashes += 1
+                assert self.crashes < CRASHES_MAX, f"{machine} keeps failing; see {self.folder}"
+                self.start(machine)
 
 
-def start_machines(processes, command_of):
-    """Returns the time at which they may begin."""
-    for machine in schedule.MACHINES:
-        processes.start(machine, *command_of(machine))
-    deadline = time.monotonic() + LOAD_SECONDS_MAX
-    while len([*processes.folder.glob("*.ready")]) < len(schedule.MACHINES):
-        assert time.monotonic() < deadline, f"a machine did not start; see {processes.folder}"
-        NEVER.wait(0.1)
-    (processes.folder / "go").touch()
-    return time.time()
-
-
-def follow(failures, began, processes, command_of):
-    """Until one has the final model. Returns how often a command failed and was started again."""
-    crashes = 0
-    while not any(processes.folder.glob("*.result")):
+def follow(case: Case, cluster: Cluster, began: float) -> float | None:
+    """Until a machine has the final model. Or until the run is cut off, and then returns when."""
+    schedule, cutoff = case.schedule(), HOPELESS_SECONDS
+    while not any(cluster.folder.glob("*.result")):
         seconds = time.time() - began
-        assert seconds < schedule.SECONDS_MAX, f"the run does not end; see {processes.folder}"
-        up = schedule.machines_up(failures, seconds)
-        for machine in schedule.MACHINES:
-            process = processes.running.get(machine)
-            if process and machine not in up:
-                processes.kill(machine)
-            elif machine in up and (process is None or process.poll()):
-                crashes += process is not None
-                assert crashes < CRASHES_MAX, f"{machine} keeps failing; see {processes.folder}"
-                processes.start(machine, *command_of(machine))
+        if seconds >= cutoff:
+            rows = max((rows for _, rows in logged_rows(cluster.folder)), default=0)
+            if cutoff == SECONDS_MAX or rows < HOPELESS_SHARE * case.rows:
+                return cutoff
+            cutoff = SECONDS_MAX
+        cluster.keep_up(schedule.machines_up(seconds))
         NEVER.wait(0.05)
-    return crashes
+    return None
 
 
-def merged_rows(tape):
-    """Over time. A row that is merged into only some fragments counts as that part of a row."""
-    envelopes = [*open_tape(tape)]
-    [fragments] = (len(x.event.versions) for x in envelopes if isinstance(x.event, RunClosed))
-    tokens = {x.position: x.event.tokens for x in envelopes if isinstance(x.event, DeltaOffered)}
-    merged = 0
-    for envelope in envelopes:
-        if isinstance(envelope.event, FragmentMerged):
-            merged += sum(map(tokens.get, envelope.event.contributions))
-            yield envelope.time_seconds, merged / fragments / TOKENS_PER_ROW
-
-
-def numbers_in(path):
-    lines = path.read_text().splitlines() if path.exists() else []
-    return [tuple(map(float, line.split())) for line in lines]
+def trial(folder: Path) -> dict:
+    case = Case.read(folder)
+    write_text(folder)
+    (folder / "models").mkdir()
+    links = slow_network(count_parameters()) if case.has_slow_network else nullcontext(Loopback())
+    with (
+        links as network,
+        processes_in(folder) as processes,
+        SYSTEMS[case.system](case, processes, network) as command_of,
+    ):
+        cluster = Cluster(processes, network, command_of)
+        began = cluster.load()
+        meter = CpuMeter(processes)
+        cutoff_seconds = follow(case, cluster, began)
+        conditions = {"cpu": meter.shares(), "link": network.figures(), "crashes": cluster.crashes}
+    return asdict(case) | conditions | outcome_of(folder, began, cutoff_seconds)
 
 
 if __name__ == "__main__":
-    (place := Path(sys.argv[1]).absolute()).mkdir(parents=True)
-    result = trial(place, sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), sys.argv[5:])
-    (place / "trial.json").write_text(json.dumps(result))
+    place = Path(sys.argv[1]).absolute()
+    (place / "trial.json").write_text(json.dumps(trial(place)))

@@ -1,0 +1,45 @@
+"""A machine as a replica of torchft, with time-outs that suit the network."""
+
+from __future__ import annotations
+
+import socket
+from datetime import timedelta
+
+import torch.distributed as dist
+import torchft
+
+from benchmarks.failures.machine import Machine
+
+FAST_TIMEOUT = timedelta(seconds=2)  # five steps
+# All wait within an all-reduce while a replica recovers. That takes 26 to 39 s on the slow link,
+# and longer if several recover from the same one.
+SLOW_TIMEOUT = timedelta(seconds=120)
+
+
+def timeout_of(machine: Machine) -> timedelta:
+    return SLOW_TIMEOUT if machine.case.has_slow_network else FAST_TIMEOUT
+
+
+class Replica(torchft.Manager):
+    """Register what a recovering replica needs with `register_state_dict_fn`."""
+
+    def __init__(self, machine: Machine, group: torchft.ProcessGroup, is_async: bool) -> None:
+        address = socket.gethostbyname(socket.gethostname())
+        self.own_store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
+        timeout = max(timeout_of(machine), 3 * FAST_TIMEOUT)
+        super().__init__(
+            pg=group,
+            load_state_dict=None,
+            state_dict=None,
+            min_replica_size=1,
+            use_async_quorum=is_async,
+            timeout=timeout,
+            quorum_timeout=max(timeout, timedelta(seconds=60)),
+            rank=0,
+            world_size=1,
+            store_addr=address,
+            store_port=self.own_store.port,
+            replica_id=machine.name,
+            hostname=address,
+            init_sync=False,
+        )
