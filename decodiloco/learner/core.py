@@ -84,11 +84,14 @@ from decodiloco.learner.machine.state import (
 )
 from decodiloco.learner.tensors.anchors import HostCopy
 from decodiloco.learner.tensors.model import Handle, LearnerTensors
+from decodiloco.learner.tensors.version_part import Version
 from decodiloco.merge.model_digest import model_digest
 from decodiloco.process.host import REAL_HOST
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.store.blobs import BlobStore
+from decodiloco.store.formats.codecs import LOSSLESS
+from decodiloco.store.keys import global_key
 from streams.envelope import Envelope
 from streams.event_parts import Moments, ScriptWork
 from streams.events import LearnerJoined, LearnerMessage
@@ -155,6 +158,25 @@ class LearnerCore:
         self.fold(local.CheckpointFailed())
 
     # Before joining.
+
+    def keep_initial_weights(self) -> None:
+        """Spares a new learner the first download, if its model has the run's initial weights.
+
+        A seeded or pre-trained model does. The disk then gets them, and patches lead on from there.
+        """
+        opening = self.state.opening
+        is_store_far = self.disk.versions_apart > 0
+        has_patches = self.run.codecs.fragment != LOSSLESS
+        if self.state.learner_step or not (is_store_far and has_patches):
+            return
+        for index, fragment in enumerate(self.state.fragments):
+            number = opening.versions[index]
+            if fragment.newest - number > len(fragment.patches):
+                continue
+            manifest = opening.fragments[index]
+            initial = Version(global_key(self.run.name, index, number, manifest), manifest)
+            if not self.tensors.keep_if_live(self.disk, index, initial):
+                return
 
     def newest_fetch_jobs(self) -> list[FetchJob]:
         """For each fragment, a job that downloads its newest version."""

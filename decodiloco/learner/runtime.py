@@ -213,6 +213,7 @@ class LearnerRuntime:
         self._check_not_replaced(backends, checked)
         was_closed = self.core.state.closed is not None
         self._log_traffic(tensors.opening)
+        self.core.keep_initial_weights()
         self._load()
         moments = self._restore_moments()
         if not self.core.state.closed:

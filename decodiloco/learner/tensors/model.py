@@ -244,6 +244,19 @@ class LearnerTensors:
         held = local_piece(self.parameters[entry.model_name], entry)
         return read_local(self._own_of({name: held})[name])
 
+    def keep_if_live(self, disk: Disk, fragment: int, version: Version) -> bool:
+        """Puts a version on the disk if the live parameters have it; returns whether they do."""
+        if not self.parts[fragment].is_whole:
+            return False
+        part = self.begin_version(fragment, version)
+        for name in self.shapes[fragment]:
+            values = self.read(name).reshape(-1)
+            part.put(name, range(len(values)), values)
+        if not part.has_its_digest():
+            return False
+        part.finish(disk)
+        return True
+
     # On any thread.
 
     def encode_delta(

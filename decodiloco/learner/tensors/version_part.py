@@ -161,6 +161,12 @@ class VersionPart:
         indices = self.shards[name].indices(positions)
         self._arrays[name][indices.start : indices.stop] = values
 
+    def has_its_digest(self) -> bool:
+        """Whether the values that were `put` are those of the version. The part must be whole."""
+        tasks = [partial(self._chunk_digest, index) for index in range(len(self._layout.chunks))]
+        _, manifest = self._layout.header(SharedWork(tasks, self._threads).results())
+        return manifest == self._version.manifest
+
     def patch(
         self, disk: Disk, base: Version, anchor: HostTensors | None, patches: Sequence[Patch]
     ) -> HostTensors | None:
