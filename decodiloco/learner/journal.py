@@ -80,6 +80,7 @@ class JournaledMembership(Membership):
     ) -> None:
         super().__init__(runtime, open_tensors)
         view = super().view
+        self._view = view  # as of the last call
         # False under older rules, and after the script's last step.
         self._is_writing = rules_of(self._core.state.rules).keeps_journals
         self._written = Entry()  # the journal's last entry
@@ -95,8 +96,7 @@ class JournaledMembership(Membership):
     @property
     def view(self) -> SessionView:
         """The view as of the last call, which the journal can reproduce."""
-        live = super().view
-        return live._replace(**self._entry.view_fields()) if self._is_writing else live
+        return self._view if self._is_writing and not self._ended else super().view
 
     def step(self, report: StepReport) -> None:
         super().step(report)
@@ -133,7 +133,7 @@ class JournaledMembership(Membership):
         """Updates the entry from the live view, and appends it to the journal if it has news."""
         if not self._is_writing:
             return
-        view = super().view
+        view = self._view = super().view
         unchanged = self._written._replace(step=step, call=call, shown_merge=None, adopted=())
         self._entry = self._entry._replace(
             **{name: getattr(view, name) for name in _VIEW_FIELDS},
