@@ -159,7 +159,12 @@ class SharedLength(OwnLength):
     def rows(self) -> int:
         """The rows of this learner's next batch; 0 if rows are not divided."""
         probe = self.report.probe
-        return 2 * probe.rows if probe and probe.wants_double else self.position.division.size.rows
+        division = self.position.division
+        if probe and probe.wants_double:
+            return 2 * probe.rows
+        if probe and probe.wants_half and self.is_as_script:
+            return max(division.script.rows_min, math.ceil(division.size.rows / 2))
+        return division.size.rows
 
     def hear(self) -> events.RunView:
         """What the machine needs to know of the run, as of the member's last call."""

@@ -129,7 +129,7 @@ def test_a_restarted_learner_has_its_part_from_its_first_step():
     with pytest.warns(RuntimeWarning, match="after this restart"):
         run.play()
 
-    assert {len(each.rows) for each in second.steps["b"]} == {6}
+    assert {len(each.rows) for each in second.steps["b"][:100]} == {6}
 
 
 def test_one_option_keeps_batches_whole():

@@ -7,7 +7,7 @@ from typing import assert_never
 from decodiloco.session.machine import events, pace
 from decodiloco.session.machine.events import Origin, RunView
 from decodiloco.session.machine.length import SAME_LENGTH_FRACTION, ScriptLength
-from decodiloco.session.machine.parts import divide, follow, take_batches, with_more_steps
+from decodiloco.session.machine.parts import at_pace, divide, follow, take_batches, with_more_steps
 from decodiloco.session.machine.position import Position
 from streams.value import replace
 
@@ -163,13 +163,23 @@ def _on_run_heard(position: Position, run: RunView) -> Position:
         position = _skip(_follow_end(position, run), run)
     # Near the end, learners drop out of the shares because they have trained their part.
     is_ending = position.total and pace.run_left(position, run) <= pace.drift_max(position, run)
-    if is_ending:
+    if not is_ending:
+        position = replace(position, learners=run.learners, stripe=run.stripe)
+    if pace.is_aiming_at_end(position, run):
+        position = _aim_at_end(position, run)
+    elif not is_ending:
+        lead = pace.lead_of(position, run) / pace.drift_max(position, run)
+        division = follow(position.division, position.share, run.learners, lead)
+        position = replace(position, division=division)
+    return _stretch(position, run) if position.may_stretch and not is_ending else position
+
+
+def _aim_at_end(position: Position, run: RunView) -> Position:
+    """Takes the size at which this learner's remaining steps last as long as those of the run."""
+    if not pace.misses_end(position, run):
         return position
-    share = run.stripe[1] - run.stripe[0]
-    lead = pace.lead_of(position, run) / pace.drift_max(position, run)
-    division = follow(position.division, share, run.learners, lead)
-    position = replace(position, learners=run.learners, stripe=run.stripe, division=division)
-    return _stretch(position, run) if position.may_stretch else position
+    duration = pace.run_left(position, run) / (position.total - position.done)
+    return replace(position, division=at_pace(position.division, position.share, duration))
 
 
 def _stretch(position: Position, run: RunView) -> Position:

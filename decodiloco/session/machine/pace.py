@@ -2,7 +2,7 @@
 
 A learner may *drift* from the run. Beyond a small drift it changes its part of the batch, and if it
 falls behind by more than its *slack*, it skips batches. A learner that divides the steps has no
-slack, and so skips all the time.
+slack, and so skips all the time. Near the end the drift is made up, so that no learner idles.
 """
 
 from __future__ import annotations
@@ -22,6 +22,10 @@ FIRST_CYCLES = 3  # one that it may train alone, and two until the others' pace 
 DRIFT_SECONDS = 2.0  # for a learner with short steps to make up a delay; then: its part changes
 DRIFT_FRACTION_MAX = 0.1  # of all steps, for that time
 SLACK_FRACTION_MIN = 0.25  # of the steps left, so that a learner that skips ends with the others
+LAST_DRIFTS = 4  # so many times its drift before the end, a learner begins to make that up
+# Its size stays while it would end within so many steps of the run, or this fraction of those left.
+END_ERROR_STEPS = 2
+END_ERROR_FRACTION = 0.2
 # After a pause of more steps than both of these, only the last missed mark is made up for.
 FAR_STEPS = 100
 FAR_FRACTION = 0.1  # of all steps
@@ -68,13 +72,32 @@ def lead_of(position: Position, run: RunView) -> int:
     return lead if is_known else min(0, lead)
 
 
+def is_aiming_at_end(position: Position, run: RunView) -> bool:
+    """Whether this learner chooses its size so as to end with the run."""
+    left = min(run_left(position, run), position.total - position.done)
+    return position.may_aim_at_end and left <= LAST_DRIFTS * drift_max(position, run)
+
+
+def misses_end(position: Position, run: RunView) -> bool:
+    """Whether its last step would come clearly before or after the run's, at its current size."""
+    division = position.division
+    step_duration = division.size.fraction * division.steps_factor / position.share
+    left = max(0, run_left(position, run))
+    error = abs((position.total - position.done) * step_duration - left)
+    return error > max(END_ERROR_STEPS * position.last_batches, END_ERROR_FRACTION * left)
+
+
 def slack_of(position: Position, run: RunView) -> int:
     """How far this learner may be behind the run before it skips."""
     if position.divides_steps:
         return 0
     slack = SLACK_CYCLES * drift_max(position, run)
     if position.has_skipped:
-        return min(slack, int(position.slack_fraction * run_left(position, run)))
+        slack = min(slack, int(position.slack_fraction * run_left(position, run)))
+    # No smaller size can make up a lag that is longer than the rest of the run.
+    if position.has_fewest_rows and is_aiming_at_end(position, run):
+        tolerated = END_ERROR_STEPS * position.last_batches
+        slack = min(slack, max(0, run_left(position, run)) + tolerated)
     return slack
 
 

@@ -5,7 +5,8 @@ cannot be divided so comes out of the steps.
 
 Learners begin with equal parts, and noise in their step times changes nothing. A part changes when
 learners come or go, or when this one has drifted from the run's step. It then takes a larger or a
-smaller size until it is level again, so no step has to be repeated or skipped.
+smaller size until it is level again, so no step has to be repeated or skipped. Near the end, such a
+learner takes the size with which its last step comes when the run has all its tokens.
 
 A learner's *share* is its fraction of the throughput of all learners, as in `BatchPart.share`. Its
 *lead* is how far its count is ahead of the run's step, and it is *level* while that is small.
@@ -33,6 +34,7 @@ MARGIN = 1.05  # a size within this factor of a learner's share does not change 
 # of divided steps. On a device that is not full, a new size alone stays below the first.
 NEW_SIZE_RATIO = 1.8
 NEW_REPORT_RATIO = 1.2
+LAST_SIZE_RATIO = 1.5  # the most by which a size differs from the share, to end with the others
 TOLERANCE = 0.1  # of the rounding of rows and batches
 
 
@@ -84,6 +86,7 @@ class BatchDivision(Value, kw_only=True):
     share: float  # with `learners`, what the size was chosen for
     learners: int
     direction: int = 0  # 1 while it is ahead of the run, and -1 while it is behind
+    is_adapted: bool = False  # its size has changed, so its steps depend on timing anyway
     batches_remainder: float = 0.5  # what rounding to whole batches has left over
 
     @property
@@ -165,6 +168,14 @@ def follow(division: BatchDivision, share: float, learners: int, lead: float) ->
     return _resized(replace(division, share=share, learners=learners, direction=direction))
 
 
+def at_pace(division: BatchDivision, share: float, duration: float) -> BatchDivision:
+    """The division whose steps take about `duration` times as long as those of the run."""
+    factor = min(max(duration, 1 / LAST_SIZE_RATIO), LAST_SIZE_RATIO)
+    wanted = factor * share / division.steps_factor
+    size = min(division.sizes, key=lambda size: _ratio(size.fraction, wanted))
+    return replace(division, size=size)
+
+
 def _resized(division: BatchDivision) -> BatchDivision:
     """Gives it the `part` that is nearest to its share, and a `size` that undoes any drift."""
     sizes = division.sizes
@@ -175,7 +186,8 @@ def _resized(division: BatchDivision) -> BatchDivision:
         size = min((x for x in sizes if x.fraction > steady * MARGIN), default=sizes[-1])
     elif division.direction < 0:
         size = max((x for x in sizes if x.fraction * MARGIN < steady), default=sizes[0])
-    return replace(division, size=size, part=part)
+    is_adapted = division.is_adapted or size != division.size
+    return replace(division, size=size, part=part, is_adapted=is_adapted)
 
 
 def _level_part(

@@ -239,6 +239,19 @@ class Position(Value, kw_only=True):
         has_steps_left = self.done + self.unit < self.total and not self.has_last_batch
         return bool(self.division.rows_max) and has_steps_left
 
+    @property
+    def may_aim_at_end(self) -> bool:
+        """Equal learners that have kept their parts do not, or noise would choose their batches."""
+        depends_on_timing = self.division.is_adapted or self.has_gaps
+        has_steps_left = self.done < self.total
+        return depends_on_timing and has_steps_left and self.learners > 1 and not self.divides_steps
+
+    @property
+    def has_fewest_rows(self) -> bool:
+        """Whether its batch is split, and cannot become any smaller."""
+        size = self.division.size
+        return bool(size.rows) and size == self.division.sizes[0]
+
     # Epochs.
 
     def epoch_start(self, epoch: int) -> int:

@@ -57,6 +57,10 @@ class PositionOfRules6(Position):
         return False
 
     @property
+    def may_aim_at_end(self) -> bool:
+        return False
+
+    @property
     def cut_batches(self) -> int:
         return 0
 
