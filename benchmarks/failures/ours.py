@@ -57,8 +57,7 @@ def decodiloco(case: Case, processes: Processes, network: Network) -> Iterator[C
 
 
 def tables_of(case: Case, folder: Path, nats: str) -> dict:
-    run = {"name": RUN}
-    run["learners_min"] = len(MACHINES)
+    run = {"name": RUN, "learners_expected": len(MACHINES)}  # as `up --learners` sets it
     here = {"nats": nats, "store": folder_store(folder), "disk": str(folder / "disk")}
     if case.has_slow_network:
         here["nats_key"] = str(AccessFolder(folder).operator_key)

@@ -145,4 +145,4 @@ def _expected_versions(run: RunConfig) -> float | None:
 
 
 def _learners(run: RunConfig) -> int:
-    return max(run.learners_min, run.quorum)
+    return max(run.first_learners, run.quorum)

@@ -399,6 +399,13 @@ class RunConfig(ConfigTable):
     learners_min: int = Field(
         1, ge=1, le=1024, description="The first round opens when this many learners have joined."
     )
+    learners_expected: int = Field(
+        1,
+        ge=1,
+        le=1024,
+        description="Among how many learners batch and data are divided at first, if more than "
+        "`learners_min`. Training and merging begin without them.",
+    )
     divide: Literal["auto", "batch", "steps"] = Field(
         "auto",
         description="What the learners of a script divide. `auto` or `batch`: its global batch, "
@@ -488,6 +495,11 @@ class RunConfig(ConfigTable):
     def is_scripted(self) -> bool:
         """Whether a user's script opened it, so that the built-in trainer cannot train it."""
         return self.training.script_lr is not None
+
+    @property
+    def first_learners(self) -> int:
+        """How many learners the run is planned for, whether or not it waits for them."""
+        return max(self.learners_expected, self.learners_min)
 
     @property
     def work_unit(self) -> str:

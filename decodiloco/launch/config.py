@@ -62,15 +62,17 @@ def folder_store(folder: Path) -> str:
 
 
 def with_learners(config: Config, learners: int, is_script: bool = False) -> Config:
-    """For a new run: the recipe reads `learners_min`, and a script's data is sharded by it.
+    """A new run's config with `learners_expected`, which sets the recipe and a script's parts.
 
-    A config of the built-in trainer with outer rates is left alone.
+    A config that gives a number of learners is left alone, and so is one of the built-in trainer
+    with outer rates.
     """
     run = config.run
     is_wanted = is_script or "auto" in (run.outer.lr, run.outer.momentum)
-    if not is_wanted or "learners_min" in run.model_fields_set:
+    if not is_wanted or {"learners_min", "learners_expected"} & run.model_fields_set:
         return config
-    return config.model_copy(update={"run": run.model_copy(update={"learners_min": learners})})
+    run = run.model_copy(update={"learners_expected": learners})
+    return config.model_copy(update={"run": run})
 
 
 def to_toml(tables: Mapping[str, Any], folder: Path | None = None) -> str:

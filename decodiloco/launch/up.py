@@ -129,7 +129,7 @@ def _train(
     if existing_config(folder) is None:
         opened = settings_if_readable(config)  # the run may have been created by hand
         present = machine.size.learners - len(late_joiners(machine.size.faults))
-        learners = opened.learners_min if opened else max(1, present)
+        learners = opened.learners_expected if opened else max(1, present)
         config = with_learners(config, learners, bool(command))
     _note_options(folder, machine.size)
     cluster = Cluster(machine, config, workload)

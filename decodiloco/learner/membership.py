@@ -33,7 +33,6 @@ from decodiloco.health.batch_parts import part_text
 from decodiloco.health.relay import FINAL_EVALUATION
 from decodiloco.learner.hang_report import HangReport
 from decodiloco.learner.leaving import leave_run
-from decodiloco.learner.machine import holds
 from decodiloco.learner.machine.local_events import CaptureTimed, TrainingEnded
 from decodiloco.learner.machine.state import LearnerState, LeaveReason, OthersTokens
 from decodiloco.learner.merged_model import MergedView, Result
@@ -392,11 +391,13 @@ class Membership:
         """Recomputes the run's progress, and this learner's part of the work, for `view`."""
         state = self._core.state
         progress_min = 1.0 if state.closing else progress(state.end, state.step, tokens=0)
-        self._heard = HeardProgress(state.others, state.end.tokens, progress_min)
+        others = OthersTokens(state.opening.tokens) if _is_at_start(state) else state.others
+        self._heard = HeardProgress(others, state.end.tokens, progress_min)
         self._run_tokens, self._progress = self._heard.at(state.tokens_trained, self._run_tokens)
         slot = _slot_of(state)
-        self._stripe = stripe_of(state.shares, slot, holds.learners_needed(state))
-        self._learners = sharing_learners(state.shares, slot, holds.learners_needed(state))
+        first_learners = max(state.settings.first_learners, state.settings.quorum)
+        self._stripe = stripe_of(state.shares, slot, first_learners)
+        self._learners = sharing_learners(state.shares, slot, first_learners)
 
     def _check(self) -> None:
         """Ends the learner and raises, if its run, its model or its device cannot go on."""
@@ -516,6 +517,16 @@ class Membership:
 def counts_of(joined: LearnerJoined | None) -> CountValues:
     """What a join has told of how the script counts."""
     return joined.counts.values if joined and joined.counts else NO_COUNTS
+
+
+def _is_at_start(state: LearnerState) -> bool:
+    """Whether this is one of a script's first learners, and has yet to make a step.
+
+    Its part was kept for it, so it begins at the start, however far the others have come.
+    """
+    has_parts = state.opening.run.is_scripted and rules_of(state.rules).follows_the_script
+    is_first = state.joined is not None and not state.joined.shares
+    return has_parts and is_first and not state.learner_step
 
 
 def _slot_of(state: LearnerState) -> int:

@@ -182,7 +182,7 @@ def outlook_of(
     tokens = outline.step_tokens or run.training.batch_sequences * run.model.context
     if run.model.source and not outline.step_tokens:  # of chats, only the answers count
         run = run.model_copy(update={"end": run.end.model_copy(update={"tokens": None})})
-    learners = max(run.learners_min, run.quorum, outline.learners)
+    learners = max(run.first_learners, run.quorum, outline.learners)
     return Outlook(outline, speeds, source, steps or learner_steps(run, tokens, learners))
 
 

@@ -20,7 +20,7 @@ import operator
 from typing import assert_never
 
 from decodiloco.protocol import delta_checks, senders, steering
-from decodiloco.protocol.shares import furthest_counts, shares_of
+from decodiloco.protocol.shares import furthest_counts, reserved_slots, shares_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
@@ -172,16 +172,15 @@ def _admit_join(
     if origin is None and id_count >= LEARNERS_MAX:
         return InvalidMessage(subject, f"this run has {LEARNERS_MAX} learners; take the id of one")
     slot = origin.slot if origin else id_count
-    # Until `learners_min` have joined, the learners assume equal parts (`stripe_of`). A later one
-    # must know its part of the data, and the run's progress, before the next round tells it.
-    shares: Shares = ()
-    if len(state.learners) >= state.config.learners_min:
-        shares = shares_of(state, 0, slot)
+    # The first learners begin at the start, with equal parts (`stripe_of`). A later one must know
+    # its part of the data, and the run's progress, before the next round tells it.
+    is_first = len(state.learners) < state.config.learners_min or slot in reserved_slots(state)
+    shares: Shares = () if is_first else shares_of(state, 0, slot)
     from_state: dict[str, object] = {
         "slot": slot,
         "shares": shares,
         "run_tokens": state.tokens if shares else 0,
-        "counts": furthest_counts(state),
+        "counts": None if is_first else furthest_counts(state),
         "learner_step": known.learner_step if known else 0,
         "tokens_trained": known.tokens_trained if known else 0,
         "cursor": origin.cursor if origin else b"",

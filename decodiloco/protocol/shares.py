@@ -22,20 +22,26 @@ from streams.event_parts import IDLE_SPEED, PARTICIPATION_MIN, SHARE_MAX, Script
 FASTER_MAX = 16
 # A learner that is further behind hangs or has its deltas refused, so no work is expected from it.
 EXPECTED_VERSIONS_MAX = 8
+# An expected learner's part is kept for it until another has trained for both of these. One that
+# comes later would have to skip most of those steps anyway.
+RESERVED_CYCLES = 2
+RESERVED_SECONDS = 5.0  # for an expected learner to join; then: the others take over its part
 IDLE_SHARE = 1  # what the speed of a learner after its last step is rounded up to
 
 
 def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Shares:
     """The relative speeds by slot, for the fragment's next round or for a `joining` slot.
 
-    A learner whose speed is unknown counts as average.
+    A learner whose speed is unknown counts as average, as does one whose slot is reserved.
     """
     # Only a user's script has batches to divide. It opened the run, or reports its steps as `work`.
     has_script_work = any(learner.work for learner in state.learners.values())
     is_scripted = state.config.is_scripted or has_script_work
     if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
-    speeds = {} if joining is None else {joining: 0.0}
+    speeds = dict.fromkeys(reserved_slots(state), 0.0)
+    if joining is not None:
+        speeds[joining] = 0.0
     speeds |= {learner.slot: learner.speed for learner in _expected(state, fragment)}
     known = [speed for speed in speeds.values() if speed] or [1.0]
     average = ordered_sum(known) / len(known)
@@ -44,6 +50,25 @@ def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Sha
     for slot, speed in speeds.items():
         shares[slot] = max(1, round(SHARE_MAX * ((speed or average) / fastest)))
     return tuple(shares)
+
+
+def reserved_slots(state: RunState) -> tuple[int, ...]:
+    """The slots of expected learners that have yet to join, while the run has hardly begun.
+
+    Such a learner still makes the script's first step, and trains its part of the first data.
+    """
+    learners = state.learners.values()
+    if len(learners) >= state.config.learners_expected:
+        return ()
+    if any(_is_under_way(state, learner) for learner in learners):
+        return ()
+    taken = {learner.slot for learner in learners}
+    return tuple(slot for slot in range(state.config.learners_expected) if slot not in taken)
+
+
+def _is_under_way(state: RunState, learner: Learner) -> bool:
+    has_steps = learner.learner_step >= RESERVED_CYCLES * state.config.inner_steps
+    return has_steps and learner.learner_step * (learner.step_seconds or 0.0) >= RESERVED_SECONDS
 
 
 def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:

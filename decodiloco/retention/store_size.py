@@ -61,7 +61,7 @@ class StoreSize:
     def of(
         cls, run: RunConfig, layout: Layout, learners: int = 0, rules: int = RULES_VERSION
     ) -> Self:
-        return cls(run, layout, max(learners, run.learners_min, run.quorum), rules)
+        return cls(run, layout, max(learners, run.first_learners, run.quorum), rules)
 
     @property
     def rebuilds(self) -> bool:

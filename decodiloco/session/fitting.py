@@ -119,10 +119,10 @@ def _fitted_inner_steps(run: RunConfig, trained: UserModel, length: ScriptLength
     The syncer raises it where network or hosts do not keep up.
     """
     batch = allowed_batch(length.batch, run, trained)
-    steps = length.steps * (1 if batch.may_split else min(1, batch.batches / run.learners_min))
+    steps = length.steps * (1 if batch.may_split else min(1, batch.batches / run.first_learners))
     # A loop over a loader may accumulate, and so have far fewer steps than batches.
     is_known = length.trainer_steps or not length.pass_batches
     is_on_cpu = all(parameter.device.type == "cpu" for parameter in trained.module.parameters())
     most = CPU_INNER_STEPS if is_on_cpu and is_known else run.inner_steps
-    versions = max(VERSIONS, VERSIONS_PER_LEARNER * min(run.learners_min, LEARNERS_MAX))
+    versions = max(VERSIONS, VERSIONS_PER_LEARNER * min(run.first_learners, LEARNERS_MAX))
     return min(most, max(INNER_STEPS_MIN, round(steps / versions)))

@@ -352,7 +352,7 @@ class SharedLength(OwnLength):
         run_batches = round((view.run_tokens + view.skipped_tokens) / self.length.batch_tokens)
         shard = DataShard(
             slot=view.slot,
-            learners=max(opened.learners_min, opened.quorum),
+            learners=max(opened.first_learners, opened.quorum),
             run_passes=lambda: int(run_passes()),
             repeats=repeats,
             stripe=lambda: self.member.view.stripe,

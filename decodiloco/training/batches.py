@@ -87,7 +87,7 @@ class TokenBatches:
     def _start(self, slot: int, cursor: Any) -> tuple[_Block, int]:
         assert self._blocks is not None
         if cursor is None:
-            shard, offset = start_of(slot, self._run.learners_min, self._blocks.shards)
+            shard, offset = start_of(slot, self._run.first_learners, self._blocks.shards)
             block = self._await(self._executor.submit(self._read, shard, 0))
             window = first_in_block(offset, len(block.windows))
         elif place := parse_cursor(cursor):

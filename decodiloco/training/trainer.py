@@ -205,7 +205,9 @@ def _open_text(
 
 def _resume_batches(config: Config, corpus: Corpus, session: Session) -> Batches:
     run = config.run
-    batches = open_batches(run.training, run.model.context, corpus, session.slot, run.learners_min)
+    batches = open_batches(
+        run.training, run.model.context, corpus, session.slot, run.first_learners
+    )
     try:
         if session.cursor is not None and not session.finished:
             batches.resume(session.cursor)

@@ -274,7 +274,7 @@ class _BuiltInLoop:
         self.model: nn.Module = build_gpt(run.model).train()
         self.optimizer = build_optimizer(self.model, run.training)
         self._batches = open_batches(
-            run.training, run.model.context, corpus, slot, run.learners_min
+            run.training, run.model.context, corpus, slot, run.first_learners
         )
         self._clip = run.training.clip
 

@@ -43,7 +43,8 @@ class VirtualRun:
     """A script is a function of its `Process`, whose `compute` lets time pass."""
 
     def __init__(self, learners, seed=0, **settings):
-        run = RunConfig.model_validate({"name": "script", "learners_min": learners, **settings})
+        expected = {"name": "script", "learners_expected": learners}
+        run = RunConfig.model_validate(expected | settings)
         self.scheduler, self.records, self.results, self.log = WorldScheduler(), [], {}, []
         self.blobs, self._network = MemoryStore("script"), Network(self.scheduler, Counter())
         self._server = ports.WorldServer(run, self.records.append)
@@ -70,8 +71,8 @@ class VirtualRun:
         return process
 
     def play(self, script=None):
-        """Until all have ended. With a script, it first starts `learners_min` learners of it."""
-        for slot in range(self._run.learners_min if script else 0):
+        """Until all have ended. With a script, it first starts the expected learners of it."""
+        for slot in range(self._run.first_learners if script else 0):
             self.start(chr(ord("a") + slot), script, min(slot, 1))
         kernel_loading.are_ready()
         kernel_loading.load_in_background(lambda: None)

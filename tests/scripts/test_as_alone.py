@@ -153,7 +153,7 @@ def test_a_step_after_an_evaluation_counts_and_other_weights_are_not_reported_as
         session.evaluate(lambda: 7.0)
         session.close()
 
-    run, merged = VirtualRun(2), []  # so nothing is merged during the first steps
+    run, merged = VirtualRun(2, learners_min=2), []  # so nothing is merged during the first steps
     run.start("a", script)
     run.start("b", script, 20)
 

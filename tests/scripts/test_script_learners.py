@@ -62,6 +62,13 @@ def test_further_learners_start_before_the_first_step():
     assert run(scripts) == ["a main", "b sibling"]
 
 
+def test_the_next_learner_goes_ahead_when_the_first_is_killed_before_its_join():
+    dies_once = "[ -e died ] || { touch died; kill -9 $$; }"
+    scripts = learners(a=f"{dies_once}; {FINISHES}", b=FINISHES)
+
+    assert run(scripts) == ["a main", "b sibling", "a main"]
+
+
 def test_a_mistake_in_the_first_step_does_not_wait_for_the_others():
     scripts = learners(a="mark joined; await sibling; exit 1", b="await nothing")
 

@@ -98,6 +98,7 @@ def trial_tables(requested: Config, learners: int, alone_seconds: float) -> dict
     here["hang_seconds"] = max(requested.here.hang_seconds, HANG_FACTOR * alone_seconds)
     run = {key: value for key, value in tables["run"].items() if key not in RUN_PLACES}
     run |= {"learners_min": learners, "quorum": 1, "inner_steps": INNER_STEPS}
+    run.pop("learners_expected", None)
     run["training"] = run.get("training", {}) | {"checkpoint_steps": 1}
     return {"run": run, "here": here}
 

@@ -72,7 +72,7 @@ class Needs:
             step = event.learner_step
             place = _Place(_parse(event.cursor), step, step, envelope.position)
             if not event.cursor and not step:
-                shard, place.offset = start_of(event.slot, self._run.learners_min, self._shards)
+                shard, place.offset = start_of(event.slot, self._run.first_learners, self._shards)
                 place.cursor = shard, 0, 0
             self.places[event.learner] = place
         elif isinstance(event, DeltaOffered | LearnerLeft):

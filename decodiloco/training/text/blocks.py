@@ -178,7 +178,10 @@ def fill_cache(config: Config) -> dict[str, int]:
     log_at_seconds = time.monotonic() + TRAINER_LOG_SECONDS
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         blocks = TokenBlocks(config, store, must_store=True)
-        shards, is_piped = _by_need(blocks.shards, config.run.learners_min), not console.is_terminal
+        shards, is_piped = (
+            _by_need(blocks.shards, config.run.first_learners),
+            not console.is_terminal,
+        )
         for shard in track(shards, "tokenizing", console=console, disable=is_piped):
             number = 0
             while (block := blocks.read(shard, number)) is not None:

@@ -153,7 +153,7 @@ def choose_text(
     field = training.text_field if "text_field" in training.model_fields_set else ANY_FIELD
     if field and training.columns.user:
         raise UsageError("set training.text_field or training.columns.user, not both")
-    plan = plan_text(files.train, RecordFormat(field, training.columns), config.run.learners_min)
+    plan = plan_text(files.train, RecordFormat(field, training.columns), config.run.first_learners)
     backend, end_token = training_tokenizer(tokenizer, rows), tokenizer.eos_token_id
     blocks = islice(_shuffled_blocks(plan, files.train), COUNTED_BLOCKS)
     first, chat = next(blocks, []), None
