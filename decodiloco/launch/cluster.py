@@ -44,7 +44,7 @@ from streams.inbox import Inbox
 from streams.nats.server import NatsServer
 from streams.tape import Tape
 
-# For all learners to join before the first round; then: the run starts without the others.
+# For the learners of a closing run to join again; then: it closes without the others.
 LEARNERS_JOIN_SECONDS_MAX = 60.0
 # For the last events of a run that `up` has stopped; then: it names the last merge that it saw.
 LAST_EVENTS_SECONDS_MAX = 20.0

@@ -112,7 +112,8 @@ def test_fragments_that_are_left_out_are_as_many_as_fit_up_to_24(partition):
 
 def test_up_gives_auto_its_number_of_learners():
     configs = config_of(), config_of(learners_min=2), config_of(outer={"lr": 1, "momentum": 0})
-    assert [with_learners(config, 16).run.learners_min for config in configs] == [16, 2, 1]
+    runs = [with_learners(config, 16).run for config in configs]
+    assert [(run.first_learners, run.learners_min) for run in runs] == [(16, 1), (2, 2), (1, 1)]
 
 
 def test_the_keys_shown_as_auto_are_those_that_a_model_decides():
