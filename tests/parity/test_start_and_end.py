@@ -11,7 +11,8 @@ from torch.utils.data import DataLoader
 import decodiloco
 from decodiloco.store.run.stored_opening import read_opening
 from replay.invariants import InvariantChecker
-from streams.events import DeltaOffered, LearnerJoined
+from replay.world.process import START_TIME_SECONDS
+from streams.events import DeltaOffered, LearnerJoined, RunClosing
 from tests.parity.virtual import VirtualRun
 
 BATCH = 24
@@ -146,6 +147,18 @@ def test_the_first_learner_makes_up_for_the_larger_steps_that_it_has_timed():
         "a": 25 * BATCH,
         "b": 25 * BATCH,
     }
+
+
+@pytest.mark.parametrize("steps", [100, 104, 108, 112])
+def test_the_final_model_does_not_wait_for_the_next_round(steps):
+    run = VirtualRun(2, inner_steps=16)
+
+    run.play(script := Script(run, steps))
+
+    last_step_seconds = max(own[-1].ended_seconds for own in script.steps.values())
+    [closing] = (each for each in run.records if isinstance(each.event, RunClosing))
+    assert closing.time_seconds - START_TIME_SECONDS - last_step_seconds < 0.5
+    check_invariants(run)
 
 
 @pytest.mark.parametrize("seed", range(3))

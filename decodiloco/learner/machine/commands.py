@@ -334,7 +334,8 @@ def due_deltas(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
     for index, fragment in enumerate(state.fragments):
         number = unanswered_round(fragment)
         # The closing pass opens each fragment once more; after that no merge would take the delta.
-        is_out_of_turn = not number and fragment.skipped >= SKIPPED_MAX and not state.closing
+        cannot_wait = fragment.skipped >= SKIPPED_MAX or _reports_last_step(state, index)
+        is_out_of_turn = cannot_wait and not number and not state.closing
         is_due = number or index in soon or is_out_of_turn
         if not is_due:
             continue
@@ -349,6 +350,20 @@ def due_deltas(state: LearnerState, soon: Collection[int] = ()) -> list[tuple[in
         urgency = not is_stalled, index in under_way, -fragment.skipped, not number, number
         ranked.append((urgency, index, number))
     return [(index, number) for _, index, number in sorted(ranked)]
+
+
+def _reports_last_step(state: LearnerState, index: int) -> bool:
+    """Whether this fragment, the next in turn, is to tell the syncer that the script has ended.
+
+    The closing pass then begins without waiting for one more round.
+    """
+    count = len(state.fragments)
+    is_between_rounds = state.round >= count and state.fragments[index].round is None
+    if not (state.is_idle and is_between_rounds):
+        return False
+    last_step = state.learner_step - state.idle_steps
+    has_reported = any(fragment.submitted_step > last_step for fragment in state.fragments)
+    return not has_reported and index == fragment_of_round(state.round + 1, count)
 
 
 def uploads_free(state: LearnerState) -> int:
