@@ -3,12 +3,13 @@
 A block is a table of 16 rows. The first four levels of its tree add up the columns, lane by lane,
 so any vector width gives the same sums. The unit of work is a patch: one cache line from each even
 row, or from each odd row. Its rows are unrolled here in Python and written as LLVM vectors, so sums
-stay in registers; LLVM splits the vectors as the CPU needs.
+stay in registers; LLVM splits the vectors as the CPU needs. A patch's rows compete for one set of
+the cache, so each is read only once, into a *wide* patch: a contiguous copy in float64.
 
-Slower alternatives, as multiples of this code's time: no prefetch 2.8 (8 float32 deltas); a few
-lines per row prefetched 1.0 to 2.2; a whole block prefetched 1.1 to 1.25 (16 float32 deltas); eight
-lanes of all sixteen rows 1.0 to 1.5. Streaming stores were not tried: they need whole cache lines,
-and tensors begin anywhere in a blob.
+Slower alternatives, as multiples of the time: no wide patches 1.5 to 2.0 (4 float32 deltas, AVX2).
+Measured without them: no prefetch 2.8 (8 float32 deltas); a few lines per row prefetched 1.0 to
+2.2; a whole block prefetched 1.1 to 1.25 (16 float32 deltas). Streaming stores were not tried: they
+need whole cache lines, and tensors begin anywhere in a blob.
 
 (A patch in this sense has nothing to do with `decodiloco.merge.patch`, whose loops are `to_step`
 and `to_version`.) `round_scaled` and `invert` are the loops of `outer_steps.exact_matrices`. Every
@@ -18,6 +19,7 @@ kernel gives the same bits as the numpy code that it names.
 from __future__ import annotations
 
 import math
+from itertools import batched
 from typing import Any
 
 import numpy as np
@@ -33,16 +35,21 @@ from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 ROWS = 16
 ROW_ELEMENTS = BLOCK_ELEMENTS // ROWS
 LANES = 16  # one cache line of float32
-PATCH_ROWS = range(ROWS // 2)  # the sums of more rows do not fit into registers
+PATCH_ROWS = range(ROWS // 2)  # the even or the odd ones
 PATCH_ELEMENTS = len(PATCH_ROWS) * LANES
+SUMMED_ROWS = 2  # at a time: their totals take 8 of the 16 registers of AVX2
 PATCH_STRIDE = 2 * ROW_ELEMENTS  # from one even row to the next
+# Rows that are a power of two apart compete for one set of the cache, so a copy pads them.
+PADDED_ROW_ELEMENTS = ROW_ELEMENTS + LANES
 LINE_BYTES = 64  # one cache line, which is what a prefetch loads
 _PREFETCH_READ, _PREFETCH_L2, _PREFETCH_DATA = 0, 2, 1  # arguments of `llvm.prefetch`
 
 _INT64, _INT32 = ir.IntType(64), ir.IntType(32)
-_ADDRESS_BYTES = 8
+_ADDRESS = types.intp
 _FLOAT64_BYTES = 8
 _FLOAT32_BYTES = 4
+_WIDE_BYTES = PATCH_ELEMENTS * _FLOAT64_BYTES
+_SUMS_BYTES = LANES * _FLOAT64_BYTES
 
 
 def input_array(item: Any) -> Any:
@@ -150,148 +157,173 @@ class _VectorBuilder:
 
 
 class _PatchBuilder(_VectorBuilder):
-    """Emits code on the patch that begins at element `first` of each of several deltas."""
+    """Emits code on patches, which are given by their addresses."""
 
-    def __init__(self, context, builder, addresses, item, first):
+    def __init__(self, context, builder):
         super().__init__(context, builder, LANES)
-        self.addresses = self.address_of(*addresses)
-        self.count = self.length_of(*addresses)
-        self.item = item
-        self.item_bytes = item.bitwidth // 8
-        self.first = first
 
-    def delta_address(self, index):
-        """The address of the first element of delta `index`."""
-        at = self.offset(self.addresses, index, _ADDRESS_BYTES)
-        return self.load(at, _INT64, _ADDRESS_BYTES)
+    def load_wide(self, wide, row):
+        return self.load_float64(self.offset(wide, row * LANES, _FLOAT64_BYTES))
 
-    def load_row(self, delta, row):
-        """A row of a delta's patch, as float64."""
-        patch = self.offset(delta, self.first, self.item_bytes)
-        address = self.offset(patch, row * PATCH_STRIDE, self.item_bytes)
-        load = self.load_bf16 if self.item == types.uint16 else self.load_float32
-        return self.to_float64(load(address))
+    def store_wide(self, doubles, wide, row):
+        self.store(doubles, self.offset(wide, row * LANES, _FLOAT64_BYTES), _FLOAT64_BYTES)
+
+    def add_products(self, left, right, sums, odd):
+        """Add the products of two wide patches to the column sums."""
+        total = self.sum_rows(lambda row: (self.load_wide(left, row), self.load_wide(right, row)))
+        self.store_or_add(total, sums, odd)
 
 
 @intrinsic
-def _weighted_sum(typing, addresses, item, first, ahead, scales, out, own, lanes, odd):
-    """Writes one patch of out = Σ scales_m x_m, rounded once.
+def _widen(typing, x, item, first, ahead, wide, sums, odd):
+    """Copies the patch at element `first` of x to `wide`, and adds its x² to the column `sums`.
 
-    It adds the patch's out² to the column sums in `own`, and each x_m² to those in `lanes`, and
-    prefetches from element `ahead` on. With `lanes` None it does neither of the last two.
+    It prefetches from element `ahead` on. `item` has the type of x: float32, or uint16 for bf16.
     """
-    signature = types.none(addresses, item, first, ahead, scales, out, own, lanes, odd)
+    item_bytes = item.bitwidth // 8
 
     def code(context, builder, signature, arguments):
-        kinds = signature.args
-        _, _, first, ahead, *_, odd = arguments
-        v = _PatchBuilder(context, builder, (kinds[0], arguments[0]), item, first)
-        scales, out, own = (v.address_of(kinds[n], arguments[n]) for n in (4, 5, 6))
-        lanes = None if kinds[7] == types.none else v.address_of(kinds[7], arguments[7])
-        initial = v.float64([-0.0] * LANES)  # 0.0 would turn a sum of -0.0 into 0.0
-        totals = [cgutils.alloca_once_value(builder, initial) for _ in PATCH_ROWS]
-        with cgutils.for_range(builder, v.count) as loop:
-            delta = v.delta_address(loop.index)
-            at_scale = v.offset(scales, loop.index, _FLOAT64_BYTES)
-            scale = v.broadcast(v.load(at_scale, ir.DoubleType(), _FLOAT64_BYTES))
+        x, _, first, ahead, wide, sums, odd = arguments
+        v = _PatchBuilder(context, builder)
+        load = v.load_bf16 if item == types.uint16 else v.load_float32
+        patch = v.offset(x, first, item_bytes)
 
-            def add_row(row):
-                x = v.load_row(delta, row)
-                total = builder.load(totals[row])
-                builder.store(v.multiply_add(scale, x, total), totals[row])
-                return x, x
+        def copy_row(row):
+            doubles = v.to_float64(load(v.offset(patch, row * PATCH_STRIDE, item_bytes)))
+            v.store_wide(doubles, wide, row)
+            return doubles, doubles
 
-            if lanes is None:
-                for row in PATCH_ROWS:
-                    add_row(row)
-            else:
-                v.prefetch(v.offset(delta, ahead, v.item_bytes), PATCH_ELEMENTS * v.item_bytes)
-                to = v.offset(lanes, loop.index, ROW_ELEMENTS * _FLOAT64_BYTES)
-                v.store_or_add(v.sum_rows(add_row), to, odd)
+        v.prefetch(v.offset(x, ahead, item_bytes), PATCH_ELEMENTS * item_bytes)
+        v.store_or_add(v.sum_rows(copy_row), sums, odd)
 
-        def store_row(row):
-            total = v.to_float32(builder.load(totals[row]))
-            v.store(total, v.offset(out, row * PATCH_STRIDE, _FLOAT32_BYTES), _FLOAT32_BYTES)
-            return v.to_float64(total), v.to_float64(total)
-
-        v.store_or_add(v.sum_rows(store_row), own, odd)
-        return context.get_dummy_value()
-
-    return signature, code
+    return types.none(_ADDRESS, item, first, ahead, _ADDRESS, _ADDRESS, odd), code
 
 
 @intrinsic
-def _dot_products(typing, addresses, item, first, y, lanes, odd):
-    """Adds the products x_m y of one patch to the column sums in `lanes`, for each delta m."""
-    signature = types.none(addresses, item, first, y, lanes, odd)
+def _prefetch(typing, address):
+    """Prefetches as many float32 values as a patch has."""
 
     def code(context, builder, signature, arguments):
-        kinds = signature.args
-        _, _, first, _, _, odd = arguments
-        v = _PatchBuilder(context, builder, (kinds[0], arguments[0]), item, first)
-        y, lanes = (v.address_of(kinds[n], arguments[n]) for n in (3, 4))
-        y_rows = [
-            v.to_float64(v.load_float32(v.offset(y, row * PATCH_STRIDE, _FLOAT32_BYTES)))
-            for row in PATCH_ROWS
-        ]
-        with cgutils.for_range(builder, v.count) as loop:
-            delta = v.delta_address(loop.index)
-            products = v.sum_rows(lambda row: (v.load_row(delta, row), y_rows[row]))
-            to = v.offset(lanes, loop.index, ROW_ELEMENTS * _FLOAT64_BYTES)
-            v.store_or_add(products, to, odd)
-        return context.get_dummy_value()
+        _PatchBuilder(context, builder).prefetch(arguments[0], PATCH_ELEMENTS * _FLOAT32_BYTES)
 
-    return signature, code
+    return types.none(_ADDRESS), code
+
+
+@intrinsic
+def _weighted_sum(typing, deltas, scales, out, wide, sums, odd):
+    """Writes a patch of y = Σ scales_m x_m, rounded once, to `wide` and, unless None, to `out`.
+
+    The wide patches of the x_m follow each other from `deltas` on. It adds y² to the column `sums`.
+    The rows of `out` are padded.
+    """
+    has_out = out != types.none
+
+    def code(context, builder, signature, arguments):
+        deltas, scales, out, wide, sums, odd = arguments
+        v = _PatchBuilder(context, builder)
+        count = v.length_of(signature.args[1], scales)
+        scales = v.address_of(signature.args[1], scales)
+        initial = v.float64([-0.0] * LANES)  # 0.0 would turn a sum of -0.0 into 0.0
+        for rows in batched(PATCH_ROWS, SUMMED_ROWS, strict=True):
+            totals = {row: cgutils.alloca_once_value(builder, initial) for row in rows}
+            with cgutils.for_range(builder, count) as loop:
+                delta = v.offset(deltas, loop.index, _WIDE_BYTES)
+                at_scale = v.offset(scales, loop.index, _FLOAT64_BYTES)
+                scale = v.broadcast(v.load(at_scale, ir.DoubleType(), _FLOAT64_BYTES))
+                for row, total in totals.items():
+                    x = v.load_wide(delta, row)
+                    builder.store(v.multiply_add(scale, x, builder.load(total)), total)
+            for row, total in totals.items():
+                y = v.to_float32(builder.load(total))
+                v.store_wide(v.to_float64(y), wide, row)
+                if has_out:
+                    at = v.offset(out, 2 * row * PADDED_ROW_ELEMENTS, _FLOAT32_BYTES)
+                    v.store(y, at, _FLOAT32_BYTES)
+        v.add_products(wide, wide, sums, odd)
+
+    return types.none(_ADDRESS, scales, _ADDRESS if has_out else out, _ADDRESS, _ADDRESS, odd), code
+
+
+@intrinsic
+def _dot(typing, left, right, sums, odd):
+    """Adds the products of two wide patches to the column `sums`. These are addresses."""
+
+    def code(context, builder, signature, arguments):
+        _PatchBuilder(context, builder).add_products(*arguments)
+
+    return types.none(_ADDRESS, _ADDRESS, _ADDRESS, odd), code
+
+
+@njit(**JIT_OPTIONS)
+def _halve(values, size):
+    """Adds the upper half to the lower half until `size` values are left: levels of a tree."""
+    half = len(values) // 2
+    while half >= size:
+        upper = values[half:]  # an index that might be negative would not be vectorized
+        for i in range(half):
+            values[i] += upper[i]
+        half //= 2
 
 
 @njit(**JIT_OPTIONS)
 def _reduce_lanes(lanes):
-    """Sums a power of two of values by halving, in place: the last levels of a block's tree."""
-    half = len(lanes) // 2
-    while half:
-        upper = lanes[half:]  # an index that might be negative would not be vectorized
-        for i in range(half):
-            lanes[i] += upper[i]
-        half //= 2
+    """Sums a power of two of values by halving, in place."""
+    _halve(lanes, 1)
     return lanes[0]
 
 
+@njit(inline="always")
+def _address(array, index):
+    """The address of an element or a row. The caller must keep the array alive."""
+    return np.intp(array.ctypes.data) + index * array.strides[0]
+
+
+@njit(inline="always")
+def _compare(patches, sums, odd):
+    """Adds the products of the last wide patch with each other one to the entries after `sums`."""
+    count = len(patches) - 1
+    for index in range(count):
+        to = sums + (1 + index) * _SUMS_BYTES
+        _dot(_address(patches, index), _address(patches, count), to, odd)
+
+
 @njit(**JIT_OPTIONS)
-def _sum_typed_blocks(addresses, item, scales, unit_scales, momentum, out, table):
-    """`sum_blocks` for deltas of one item type.
+def _sum_block(start, addresses, item_bytes, scales, unit_scales, momentum, out, scratch):
+    """Fills the scratch arrays of `sum_blocks` for the block that begins at element `start`.
 
     While the even rows of a block are summed, its odd rows are prefetched in sequence, and then
     the even rows of the next block: reading distant rows side by side is slow.
     """
+    patches, lanes, rows = scratch
     count = len(addresses)
-    float32 = np.float32(0)  # only its type is used
-    unit_sum = np.empty(BLOCK_ELEMENTS, np.float32)
-    lanes = np.empty((table.shape[1], ROW_ELEMENTS))  # the column sums of each entry of `table`
-    momentum_address = np.full(1, momentum.ctypes.data, np.uint64)
-    for block in range(len(out) // BLOCK_ELEMENTS):
-        start = block * BLOCK_ELEMENTS
-        for odd in range(2):
-            for at in range(0, ROW_ELEMENTS, LANES):
-                within = odd * ROW_ELEMENTS + at
-                first = start + within
-                done = at // LANES * PATCH_ELEMENTS
-                ahead = start + (BLOCK_ELEMENTS if odd else ROW_ELEMENTS)
-                ahead += done // ROW_ELEMENTS * PATCH_STRIDE + done % ROW_ELEMENTS
-                g = out[first:]
-                own = lanes[count:, at:]
-                _weighted_sum(addresses, item, first, ahead, scales, g, own, lanes[:, at:], odd)
-                if len(unit_scales):  # S, <S, S> and <x_m, S>: see `direction.DirectionSummer`
-                    s = unit_sum[within:]
-                    own = lanes[count + 1 :, at:]
-                    _weighted_sum(addresses, item, first, 0, unit_scales, s, own, None, odd)
-                    _dot_products(addresses, item, first, s, own[1:], odd)
-                if len(momentum):
-                    h = momentum[first:]
-                    own = lanes[2 * count + 2 :, at:]
-                    _dot_products(momentum_address, float32, first, h, own, odd)
-                    _dot_products(addresses, item, first, h, own[1:], odd)
-        for column in range(table.shape[1]):
-            table[block, column] = _reduce_lanes(lanes[column])
+    last = _address(patches, count)
+    group_bytes = (count + 1) * _SUMS_BYTES
+    for odd in range(2):
+        for patch in range(len(lanes)):
+            first = start + odd * ROW_ELEMENTS + patch * LANES
+            done = patch * PATCH_ELEMENTS
+            ahead = start + (BLOCK_ELEMENTS if odd else ROW_ELEMENTS)
+            ahead += done // ROW_ELEMENTS * PATCH_STRIDE + done % ROW_ELEMENTS
+            sums = _address(lanes, patch)
+            for index in range(count):
+                x = np.intp(addresses[index])
+                wide = _address(patches, index)
+                to = sums + index * _SUMS_BYTES
+                if item_bytes == 2:
+                    _widen(x, np.uint16(0), first, ahead, wide, to, odd)
+                else:
+                    _widen(x, np.float32(0), first, ahead, wide, to, odd)
+            _prefetch(_address(out, start + odd * BLOCK_ELEMENTS // 2 + done))
+            g = _address(rows, odd) + patch * LANES * _FLOAT32_BYTES
+            _weighted_sum(_address(patches, 0), scales, g, last, sums + count * _SUMS_BYTES, odd)
+            if len(unit_scales):  # S, <S, S> and <x_m, S>: see `direction.DirectionSummer`
+                sums += group_bytes
+                _weighted_sum(_address(patches, 0), unit_scales, None, last, sums, odd)
+                _compare(patches, sums, odd)
+            if len(momentum):
+                sums += group_bytes
+                _widen(_address(momentum, 0), np.float32(0), first, ahead, last, sums, odd)
+                _compare(patches, sums, odd)
 
 
 _SUMMED = *(input_array(types.float64),) * 2, FLOAT32_INPUT, output_array(types.float32)
@@ -302,10 +334,22 @@ _SUMMED = *(input_array(types.float64),) * 2, FLOAT32_INPUT, output_array(types.
 )
 def sum_blocks(addresses, item_bytes, scales, unit_scales, momentum, out, table):
     """`compiled.sum_tile` for whole blocks."""
-    if item_bytes == 2:
-        _sum_typed_blocks(addresses, np.uint16(0), scales, unit_scales, momentum, out, table)
-    else:
-        _sum_typed_blocks(addresses, np.float32(0), scales, unit_scales, momentum, out, table)
+    entries = table.shape[1]
+    # The wide patch of each delta, and a last one for out, S and the momentum in turn.
+    patches = np.empty((len(addresses) + 1, PATCH_ELEMENTS))
+    lanes = np.empty((ROW_ELEMENTS // LANES, entries * LANES))  # the column sums of each entry
+    rows = np.empty((ROWS, PADDED_ROW_ELEMENTS), np.float32)  # a block of out
+    scratch = patches, lanes, rows
+    for block in range(len(out) // BLOCK_ELEMENTS):
+        start = block * BLOCK_ELEMENTS
+        _sum_block(start, addresses, item_bytes, scales, unit_scales, momentum, out, scratch)
+        for row in range(ROWS):
+            target = out[start + row * ROW_ELEMENTS :]
+            for at in range(ROW_ELEMENTS):
+                target[at] = rows[row, at]
+        _halve(lanes.reshape(-1), entries * LANES)
+        for entry in range(entries):
+            table[block, entry] = _reduce_lanes(lanes[0, entry * LANES : (entry + 1) * LANES])
 
 
 @njit(**JIT_OPTIONS)

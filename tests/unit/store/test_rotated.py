@@ -178,3 +178,9 @@ assert codec_loading.codec_kernels_for(1) is not None
 @pytest.mark.parametrize("loops", ["numpy"])
 def test_only_much_work_loads_the_kernels_in_the_background(loops):
     subprocess.run([sys.executable, "-c", LOADING], check=True, timeout=120)
+
+
+def test_decoded_blocks_begin_on_a_cache_line():
+    decoded = [coded(np.ones(size, np.float32), "q4") for size in range(256, 4096, 300)]
+
+    assert {values.ctypes.data % 64 for values in decoded} == {0}
