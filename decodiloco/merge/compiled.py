@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats
+from decodiloco.merge import matrix_kernels  # noqa: F401 (loaded with the others)
 from decodiloco.merge.kernels import step_elements, sum_blocks, sum_short_block
 from decodiloco.store.formats.bf16 import from_bf16
 

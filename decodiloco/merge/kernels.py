@@ -12,8 +12,7 @@ Measured without them: no prefetch 2.8 (8 float32 deltas); a few lines per row p
 need whole cache lines, and tensors begin anywhere in a blob.
 
 (A patch in this sense has nothing to do with `decodiloco.merge.patch`, whose loops are `to_step`
-and `to_version`.) `round_scaled` and `invert` are the loops of `outer_steps.exact_matrices`. Every
-kernel gives the same bits as the numpy code that it names.
+and `to_version`.) Every kernel gives the same bits as the numpy code that it names.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from numba import njit, types
 from numba.core import cgutils
 from numba.extending import intrinsic
 
-from decodiloco.exact import BLOCK_ELEMENTS, Doubles
+from decodiloco.exact import BLOCK_ELEMENTS
 from decodiloco.process.jit import JIT_OPTIONS, compile_cached
 
 # These three describe a block as the table that the module's docstring explains.
@@ -353,12 +352,24 @@ def sum_blocks(addresses, item_bytes, scales, unit_scales, momentum, out, table)
 
 
 @njit(**JIT_OPTIONS)
+def _empty_lanes(size):
+    """Scratch for a tree of so many values: the next power of two."""
+    return np.empty(1 << math.frexp(size - 1.0)[1])
+
+
+@njit(**JIT_OPTIONS)
 def _short_dot(x, y, lanes):
-    """<x, y> of less than a block, summed as a tree in the scratch array `lanes`."""
+    """<x, y>, summed as one tree in the scratch array `lanes`."""
     for at in range(len(x)):
         lanes[at] = np.float64(x[at]) * y[at]
     lanes[len(x) :] = 0.0
     return _reduce_lanes(lanes)
+
+
+@compile_cached([types.float64(input_array(types.float64), input_array(types.float64))])
+def tree_dot(left, right):
+    """`tree_sum(left * right)`."""
+    return _short_dot(left, right, _empty_lanes(len(left)))
 
 
 @njit(**JIT_OPTIONS)
@@ -378,7 +389,7 @@ def sum_short_block(parts, scales, unit_scales, momentum, out, row):
     """`compiled.sum_tile` for less than a block. Most tensors are far less: biases and gains."""
     count = len(parts)
     unit_sum = np.empty_like(out)
-    lanes = np.empty(1 << math.frexp(len(out) - 1.0)[1])  # the next power of two
+    lanes = _empty_lanes(len(out))
     row[count] = _short_sum(parts, scales, out, lanes)
     if len(unit_scales):
         row[count + 1] = _short_sum(parts, unit_scales, unit_sum, lanes)
@@ -487,43 +498,3 @@ def to_version(tile, before, decoded, lost):
         tile[at] = version
         is_finite &= abs(version) < np.float32(np.inf)
     return is_finite
-
-
-@compile_cached([f"float64(float{n}[::1], int{n}[::1], int64, float64[::1])" for n in (32, 64)])
-def round_scaled(values, patterns, bits, out):
-    """Rounds to integers as `exact_matrices.to_integers`, and returns their unit.
-
-    `patterns` are the bits of `values`.
-    """
-    # Without their signs, the patterns are ordered like the magnitudes, and LLVM vectorizes them.
-    largest = 0
-    unsigned = np.iinfo(patterns.dtype).max
-    for index in range(len(patterns)):
-        largest = max(largest, patterns[index] & unsigned)
-    _, exponent = math.frexp(np.full(1, largest, patterns.dtype).view(values.dtype)[0])
-    factor = math.ldexp(1.0, bits - exponent)
-    for index in range(len(values)):
-        out[index] = np.rint(values[index] * factor)
-    return 1 / factor
-
-
-@compile_cached(["none(float64[:, ::1])"])
-def invert(table: Doubles) -> None:
-    """Inverts a matrix in place, as `exact_matrices.inverse`.
-
-    Without fast-math, a product and a difference are never fused.
-    """
-    size = len(table)
-    row = np.empty(size)
-    for index in range(size):
-        pivot = table[index, index]
-        table[index, index] = 1.0
-        for column in range(size):
-            row[column] = table[index, column] / pivot
-        for other in range(size):
-            factor = table[other, index]
-            table[other, index] = 0.0
-            for column in range(size):
-                table[other, column] -= factor * row[column]
-        for column in range(size):
-            table[index, column] = row[column]

@@ -147,7 +147,13 @@ def test_a_step_reports_a_non_finite_parameter(at, value):
 def test_a_cpu_without_wide_vectors_gives_the_same_bits(tmp_path):
     generic_cpu = {"NUMBA_CPU_NAME": "generic", "NUMBA_CPU_FEATURES": ""}
     env = {**os.environ, **generic_cpu, "NUMBA_CACHE_DIR": str(tmp_path)}
-    program = "from decodiloco.merge import compiled, self_test; print(self_test.self_test().hex())"
+    program = """
+from decodiloco.merge import compiled, self_test
+from decodiloco.merge.outer_steps.isotropic import ISOTROPIC
+from decodiloco.store.formats import rotated_kernels  # compares them with their definition
+self_test.check_outer_step(ISOTROPIC, has_kernels=True)
+print(self_test.self_test().hex())
+"""
 
     done = subprocess.run([sys.executable, "-c", program], env=env, capture_output=True, text=True)
 

@@ -30,7 +30,14 @@ from itertools import chain, pairwise
 import numpy as np
 
 from decodiloco.exact import BLOCK_ELEMENTS, Doubles, Floats, to_float32, tree_sum
-from decodiloco.merge.outer_steps.exact_matrices import inverse, product, to_integers
+from decodiloco.merge.outer_steps.exact_matrices import (
+    CompiledRoundedMatrix,
+    RoundedMatrix,
+    dot,
+    inverse,
+    product,
+    to_integers,
+)
 from decodiloco.merge.outer_steps.interface import MOMENTUM, OuterStep, TensorUpdate
 from decodiloco.merge.outer_steps.nesterov import WORK_SLACK, gradient_scale, step_by_work
 
@@ -61,8 +68,6 @@ STACKED_COLUMNS_MIN = 32
 STRIP_BITS = 18  # a sum of 2^17 products of two such integers is exact
 WEIGHT_BITS = 28  # a sum of 2^7 products of such a weight and a strip's integer is exact
 
-PANEL_COLUMNS = 1024  # of a product at a time, so that its result stays in the cache
-
 
 @dataclass(frozen=True, slots=True)
 class Flattening:
@@ -91,7 +96,7 @@ def _apply(update: TensorUpdate) -> None:
         if momentum is not None:
             tile = next(momentum)  # it can be read only once, so the first tile stands for all
             update = replace(update, state={MOMENTUM: chain([tile], momentum)})
-            cosine = _sampled_cosine(update.delta_sum.read(0, len(tile)), tile)
+            cosine = _sampled_cosine(update.delta_sum.read(0, len(tile)), tile, update.has_kernels)
         flattening = Flattening(
             update.window.version, cosine, scale, update.has_kernels, stepped, averaged
         )
@@ -116,47 +121,46 @@ def flatten_spectrum(strip: Floats, flattening: Flattening) -> None:
     if strip.shape[0] > strip.shape[1]:
         strip = strip.T  # the same function of X, from the smaller Gram matrix
     assert strip.shape[0] <= 2**7 and strip.shape[1] <= 2**17
-    integers, unit = to_integers(strip, STRIP_BITS, flattening.has_kernels)
-    gram = integers @ integers.T
+    rounding = CompiledRoundedMatrix if flattening.has_kernels else RoundedMatrix
+    rounded = rounding(strip, STRIP_BITS)
+    gram = rounded.gram()
     mean = tree_sum(gram.diagonal()) / len(gram)
     if mean:  # a strip of zeros stays as it is
         weights = _weights(gram / mean, flattening)
-        weights, weight_unit = to_integers(weights, WEIGHT_BITS, flattening.has_kernels)
-        weights *= unit * weight_unit  # the units are powers of two
-        for first in range(0, strip.shape[1], PANEL_COLUMNS):
-            panel = slice(first, first + PANEL_COLUMNS)
-            strip[:, panel] = weights @ integers[:, panel]
-        strip += np.float32(0)  # the sign of a sum of zeros depends on the BLAS
+        weights, weight_unit = to_integers(weights, WEIGHT_BITS)
+        weights *= rounded.unit * weight_unit  # the units are powers of two
+        rounded.multiply(weights)
 
 
 def _weights(gram: Doubles, flattening: Flattening) -> Doubles:
     """The matrix stepped · w(G) + averaged, for G = `gram`; p is `flattened_fraction`."""
+    has_kernels = flattening.has_kernels
     identity = np.eye(len(gram))
-    resolvent = inverse(gram + EPSILON * identity, flattening.has_kernels)
+    resolvent = inverse(gram + EPSILON * identity, has_kernels)
     passed = identity - EPSILON * resolvent  # λ / (λ + ε); its powers follow
-    squared = product(passed, passed, flattening.has_kernels)
-    falling = product(squared, resolvent, flattening.has_kernels)  # f(λ) - t
+    squared = product(passed, passed, has_kernels)
+    falling = product(squared, resolvent, has_kernels)  # f(λ) - t
     cubed = squared - EPSILON * falling
-    sixth = product(cubed, cubed, flattening.has_kernels)
+    sixth = product(cubed, cubed, has_kernels)
     # λ¹⁴ / (λ + ε)¹⁵ peaks between the quantization noise and the mean, where a low rank has
     # nothing.
-    band = _mean_of_product(product(sixth, falling, flattening.has_kernels), sixth)
+    band = _mean_of_product(product(sixth, falling, has_kernels), sixth, has_kernels)
     flattened_fraction = min(1.0, max(0.0, band / LOW_RANK_BAND - 1))
     flattened_fraction *= max(0.0, 1 - WARMUP_ROWS / (len(gram) * flattening.version))
     floor = FLOOR / math.sqrt(len(gram)) + FLOOR_PER_COSINE * max(
         0.0, flattening.cosine - COSINE_MIN
     )
     flat = falling + floor * identity
-    growth = math.sqrt(_mean_of_product(cubed + floor * gram, flat))
+    growth = math.sqrt(_mean_of_product(cubed + floor * gram, flat, has_kernels))
     plain = (
         flattening.stepped * (1 - flattened_fraction) * flattening.plain_scale + flattening.averaged
     )
     return flat * (flattening.stepped * flattened_fraction / max(1.0, growth)) + identity * plain
 
 
-def _mean_of_product(left: Doubles, right: Doubles) -> float:
+def _mean_of_product(left: Doubles, right: Doubles, has_kernels: bool) -> float:
     """The mean eigenvalue of the product of two symmetric matrices."""
-    return tree_sum((left * right).reshape(-1)) / len(left)
+    return dot(left, right, has_kernels) / len(left)
 
 
 def sample_of(values: Floats) -> Doubles:
@@ -165,11 +169,11 @@ def sample_of(values: Floats) -> Doubles:
     return values[::stride].astype(np.float64)
 
 
-def _sampled_cosine(first: Floats, second: Floats) -> float:
+def _sampled_cosine(first: Floats, second: Floats, has_kernels: bool) -> float:
     """The cosine of two vectors, estimated from a sample."""
     left, right = sample_of(first), sample_of(second)
-    norms = math.sqrt(tree_sum(left * left) * tree_sum(right * right))
-    return tree_sum(left * right) / norms if norms else 0.0
+    norms = math.sqrt(dot(left, left, has_kernels) * dot(right, right, has_kernels))
+    return dot(left, right, has_kernels) / norms if norms else 0.0
 
 
 def _flatten_rows(

@@ -7,7 +7,14 @@ from torch import nn
 from decodiloco.config import ModelConfig, OuterConfig, RunConfig
 from decodiloco.fragments.trained_tensors import trained_tensors
 from decodiloco.merge import kernel_loading
-from decodiloco.merge.outer_steps.exact_matrices import product, to_integers
+from decodiloco.merge.outer_steps.exact_matrices import (
+    CompiledRoundedMatrix,
+    RoundedMatrix,
+    dot,
+    inverse,
+    product,
+    to_integers,
+)
 from decodiloco.merge.outer_steps.isotropic import Flattening, flatten_spectrum
 from decodiloco.merger.request import decode_order, encode_order
 from decodiloco.store import byte_buffer
@@ -182,23 +189,53 @@ def test_no_strip_gets_longer(size):
         assert norms[1] <= 1.0001 * norms[0]
 
 
-def test_the_largest_product_equals_that_of_integers():
+@pytest.mark.parametrize("has_kernels", [False, True])
+def test_the_largest_product_equals_that_of_integers(has_kernels):
     left, right = 2**23 - np.random.default_rng(0).integers(1, 99, (2, 128, 128))
 
-    assert np.array_equal(product(1.0 * left, 1.0 * right).astype(np.int64), left @ right)
+    found = product(1.0 * left, 1.0 * right, has_kernels)
+
+    assert np.array_equal(found.astype(np.int64), left @ right)
 
 
-@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def awkward(rows, columns, size):
+    """Noise, a constant, and an outlier in the last element beside zeros of both signs."""
+    outlier = noise(rows, columns)
+    outlier[::3], outlier[:, ::5], outlier[-1, -1] = 0.0, -0.0, -1024
+    matrices = noise(rows, columns), np.ones((rows, columns), np.float32), outlier
+    return [matrix * np.float32(size) for matrix in matrices]
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (5, 7), (6, 128), (9, 129), (64, 200), (127, 300)])
 @pytest.mark.parametrize("size", [0.0, -0.0, 1e-44, 1e-30, 1.0, -1.0, 1e30])
-def test_the_kernel_rounds_to_the_integers_and_the_unit_of_the_definition(dtype, size):
-    outlier = noise(9, 13)
-    outlier[8, 12] = -1024
-    for matrix in (noise(64, 200), noise(64, 200).T, np.ones((1, 1)), outlier):
-        scaled = (matrix * size).astype(dtype)
+@pytest.mark.parametrize("order", "CF")
+def test_the_kernels_round_and_multiply_a_strip_as_the_definition_does(shape, size, order):
+    def results(rounding, matrix):
+        matrix = matrix.copy(order)
+        rounded = rounding(matrix, 18)
+        gram = rounded.gram() + 0.0
+        weights, unit = to_integers(noise(len(gram), len(gram), seed=1), 28)
+        rounded.multiply(weights * unit * rounded.unit)
+        return rounded.unit, gram.tobytes(), matrix.tobytes()
 
-        (integers, unit), compiled = to_integers(scaled, 23), to_integers(scaled, 23, True)
+    for matrix in awkward(*shape, size):
+        assert results(CompiledRoundedMatrix, matrix) == results(RoundedMatrix, matrix)
 
-        assert (compiled[0].tobytes(), compiled[1]) == (integers.tobytes(), unit)
+
+@pytest.mark.parametrize("rows", [1, 2, 7, 64, 127])
+@pytest.mark.parametrize("size", [0.0, -0.0, 1e-30, 1.0, 1e15])
+def test_the_kernels_of_square_matrices_have_the_bits_of_the_definition(rows, size):
+    def results(left, right, has_kernels):
+        return (
+            product(left, right, has_kernels).tobytes(),
+            dot(left, right, has_kernels).hex(),
+            inverse(right @ right.T + np.eye(rows) * max(1, size**2), has_kernels).tobytes(),
+        )
+
+    left = noise(rows, rows, seed=1).astype(np.float64) / 3
+    for matrix in awkward(rows, rows, size):
+        right = matrix.astype(np.float64)
+        assert results(left, right, True) == results(left, right, False)
 
 
 def test_threads_files_and_the_numpy_definition_give_one_digest(monkeypatch):
