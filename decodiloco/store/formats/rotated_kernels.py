@@ -1,8 +1,8 @@
 """Compiled loops of q4 and q2, with the bits of `rotated`; see `codec_loading`.
 
-A block is one LLVM vector of 256 lanes, which LLVM splits as the CPU needs. Importing this module
-compiles the loops or loads them from the cache, and compares them with the definition. The cache
-holds the constants of `rotated`, and only a change to this file renews it.
+A block is rotated and coded in *pieces*: LLVM vectors of 16 lanes, which LLVM splits as the CPU
+needs. Importing this module compiles the loops or loads them from the cache, and compares them with
+the definition. The cache holds the constants of `rotated`; only a change to this file renews it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ from decodiloco.store.formats.rotated import (
 _INT8, _INT16, _INT32 = ir.IntType(8), ir.IntType(16), ir.IntType(32)
 _FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
 _SUMMED_BLOCKS = BLOCK_ELEMENTS // BLOCK
-_GROWTH_LANES = 16
+_PIECE_LANES = 16  # of int16: a register of AVX2; and of int8: a table for a shuffle
+_PIECE_STARTS = range(0, BLOCK, _PIECE_LANES)
+_BYTES, _SHORTS, _FLOATS = (ir.VectorType(item, _PIECE_LANES) for item in (_INT8, _INT16, _FLOAT))
 
 
 def _lanes(item, count=BLOCK):
@@ -50,6 +52,9 @@ class _BlockBuilder:
         self.builder, self.quantizer = builder, quantizer
         self.code_bytes = quantizer.block_bytes - SCALE_BYTES
 
+    def offset(self, address, size):
+        return self.builder.add(address, address.type(size))
+
     def load(self, address, kind):
         return self.builder.load(self.builder.inttoptr(address, kind.as_pointer()), align=1)
 
@@ -61,76 +66,120 @@ class _BlockBuilder:
         function = cgutils.get_or_insert_function(self.builder.module, kind, f"llvm.{name}")
         return self.builder.call(function, [argument])
 
-    def pick(self, vector, lanes, second=None):
-        return self.builder.shuffle_vector(vector, second or vector, _constant(_INT32, lanes))
+    def pick(self, vector, lanes):
+        return self.builder.shuffle_vector(vector, vector, _constant(_INT32, lanes))
 
     def broadcast(self, scalar):
         one = self.builder.insert_element(_lanes(scalar.type, 1)(ir.Undefined), scalar, _INT32(0))
-        return self.pick(one, [0] * BLOCK)
+        return self.pick(one, [0] * _PIECE_LANES)
 
-    def dot(self, left, right):
-        """The sum of the products of int32 lanes, as float64."""
-        total = self.call(f"vector.reduce.add.v{BLOCK}i32", _INT32, self.builder.mul(left, right))
-        return self.builder.sitofp(total, _DOUBLE)
+    def dot(self, pairs):
+        """The sum of the products of pairs of pieces, which fits into int32, as float64."""
+        build, wide = self.builder, _lanes(_INT32, _PIECE_LANES)
+        even, odd = range(0, _PIECE_LANES, 2), range(1, _PIECE_LANES, 2)
+        totals = _lanes(_INT32, len(even))(0)
+        for left, right in pairs:
+            products = build.mul(build.sext(left, wide), build.sext(right, wide))
+            # x86 has one instruction for these products and the sums of neighbours.
+            neighbours = build.add(self.pick(products, even), self.pick(products, odd))
+            totals = build.add(totals, neighbours)
+        total = self.call(f"vector.reduce.add.v{len(even)}i32", _INT32, totals)
+        return build.sitofp(total, _DOUBLE)
 
-    def hadamard(self, vector):
+    def hadamard(self, pieces):
+        """Yields the pieces of H x. It finishes one half before the other, to stay in registers."""
         build = self.builder
-        for stage in range(BLOCK.bit_length() - 1):
-            partners = self.pick(vector, [lane ^ 1 << stage for lane in range(BLOCK)])
-            halves = [lane + BLOCK * (lane >> stage & 1) for lane in range(BLOCK)]
-            vector = self.pick(build.add(partners, vector), halves, build.sub(partners, vector))
-        return vector
+        if len(pieces) > 1:
+            pairs = list(zip(pieces, pieces[len(pieces) // 2 :], strict=False))
+            sums = [build.add(*pair) for pair in pairs]
+            differences = [build.sub(*pair) for pair in pairs]
+            yield from self.hadamard(sums)
+            yield from self.hadamard(differences)
+            return
+        (piece,) = pieces
+        for stage in range(_PIECE_LANES.bit_length() - 1):
+            partners = self.pick(piece, [lane ^ 1 << stage for lane in range(_PIECE_LANES)])
+            signs = _constant(_INT16, [(-1) ** (lane >> stage & 1) for lane in range(_PIECE_LANES)])
+            piece = build.add(partners, build.mul(piece, signs))
+        yield piece
 
-    def levels_of(self, indices):
-        levels = indices.type(self.quantizer.levels[0])
-        for index, level in enumerate(self.quantizer.levels[1:], 1):
-            is_level = self.builder.icmp_unsigned("==", indices, indices.type(index))
-            levels = self.builder.select(is_level, indices.type(level), levels)
-        return levels
+    def levels_of(self, codes):
+        """The signed levels of a piece of codes, as int16."""
+        build, levels = self.builder, self.quantizer.levels
+        signed = [*levels, *(-level for level in levels)]
+        table = _constant(_INT8, signed + [0] * (_PIECE_LANES - len(signed)))
+        found = table.type(ir.Undefined)
+        # LLVM turns this loop into one shuffle of bytes, where the CPU has one.
+        for lane in map(_INT32, range(_PIECE_LANES)):
+            level = build.extract_element(table, build.extract_element(codes, lane))
+            found = build.insert_element(found, level, lane)
+        return build.sext(found, _SHORTS)
 
-    def rounded_product(self, vector, factor):
-        product = self.builder.fmul(vector, self.broadcast(factor))
-        return self.call(f"rint.v{BLOCK}f32", product.type, product)
+    def codes_of(self, rotated):
+        """The codes of the levels that are nearest to a piece."""
+        build = self.builder
+        is_negative = build.icmp_signed("<", rotated, _SHORTS(0))
+        magnitudes = build.select(is_negative, build.neg(rotated), rotated)
+        codes = build.select(is_negative, _SHORTS(len(self.quantizer.levels)), _SHORTS(0))
+        for border in self.quantizer.borders:
+            # -1 above the border. Given a comparison, LLVM would narrow each result to bytes.
+            above = build.ashr(build.sub(_SHORTS(border), magnitudes), _SHORTS(15))
+            codes = build.sub(codes, above)
+        return build.trunc(codes, _BYTES)
+
+    def load_levels(self, source):
+        """The pieces of signed levels for a block's codes."""
+        build, bits, pieces = self.builder, self.quantizer.bits, []
+        for first in _PIECE_STARTS:
+            plane, byte = divmod(first, self.code_bytes)
+            packed = self.load(self.offset(source, byte), _BYTES)
+            codes = build.and_(build.lshr(packed, _BYTES(plane * bits)), _BYTES(2**bits - 1))
+            pieces.append(self.levels_of(codes))
+        return pieces
+
+    def store_codes(self, pieces, target):
+        build = self.builder
+        packed = dict.fromkeys(range(0, self.code_bytes, _PIECE_LANES), _BYTES(0))
+        for first, codes in zip(_PIECE_STARTS, pieces, strict=True):
+            plane, byte = divmod(first, self.code_bytes)
+            shifted = build.shl(codes, _BYTES(plane * self.quantizer.bits))
+            packed[byte] = build.or_(packed[byte], shifted)
+        for byte, piece in packed.items():
+            self.store(piece, self.offset(target, byte))
+
+    def flip(self, piece, first):
+        """Multiplies the piece that begins at lane `first` by its signs in D."""
+        return self.builder.mul(piece, _constant(_INT16, SIGNS[first : first + _PIECE_LANES]))
+
+    def rounded_product(self, piece, factor):
+        product = self.builder.fmul(piece, self.broadcast(factor))
+        return self.call(f"rint.v{_PIECE_LANES}f32", _FLOATS, product)
 
     def encode(self, source, target, factor):
         """Stores the codes and returns the scale."""
-        build, wide, short, narrow = self.builder, _lanes(_INT32), _lanes(_INT16), _lanes(_INT8)
-        whole = self.rounded_product(self.load(source, _lanes(_FLOAT)), factor)
-        integers = build.fptosi(whole, wide)
-        norm = self.call("sqrt.f64", _DOUBLE, self.dot(integers, integers))
+        build = self.builder
+        values = (self.load(self.offset(source, 4 * first), _FLOATS) for first in _PIECE_STARTS)
+        whole = [self.rounded_product(piece, factor) for piece in values]
+        integers = (build.fptosi(piece, _SHORTS) for piece in whole)
+        norm = self.call("sqrt.f64", _DOUBLE, self.dot((piece, piece) for piece in integers))
         gain = build.fptrunc(build.fdiv(_DOUBLE(NORM), norm), _FLOAT)
-        normed = build.fptosi(self.rounded_product(whole, gain), short)
-        rotated = self.hadamard(build.mul(normed, _constant(_INT16, SIGNS)))
-        is_negative = build.icmp_signed("<", rotated, short(0))
-        magnitudes, counts = build.select(is_negative, build.neg(rotated), rotated), short(0)
-        for border in self.quantizer.borders:
-            is_above = build.icmp_signed(">", magnitudes, short(border))
-            counts = build.add(counts, build.zext(is_above, short))
-        indices = build.trunc(counts, narrow)
-        signs = build.select(is_negative, narrow(len(self.quantizer.levels)), narrow(0))
-        codes, packed = build.or_(indices, signs), _lanes(_INT8, self.code_bytes)(0)
-        for plane, first in enumerate(range(0, BLOCK, self.code_bytes)):
-            part = self.pick(codes, range(first, first + self.code_bytes))
-            packed = build.or_(packed, build.shl(part, part.type(plane * self.quantizer.bits)))
-        self.store(packed, target)
-        levels = build.zext(self.levels_of(indices), wide)
-        fit = build.fdiv(self.dot(build.sext(magnitudes, wide), levels), self.dot(levels, levels))
+        normed = (build.fptosi(self.rounded_product(piece, gain), _SHORTS) for piece in whole)
+        rotated = list(self.hadamard(list(map(self.flip, normed, _PIECE_STARTS, strict=True))))
+        self.store_codes(map(self.codes_of, rotated), target)
+        levels = self.load_levels(target)
+        along = self.dot(zip(rotated, levels, strict=True))
+        fit = build.fdiv(along, self.dot((piece, piece) for piece in levels))
         exact_factor = build.fmul(build.fpext(factor, _DOUBLE), build.fpext(gain, _DOUBLE))
         stretched = build.fmul(_DOUBLE(self.quantizer.stretch), fit)
         return build.fdiv(stretched, build.fmul(_DOUBLE(BLOCK), exact_factor))
 
     def decode(self, source, target, scale):
-        build, narrow, sign_bit = self.builder, _lanes(_INT8), len(self.quantizer.levels)
-        packed = self.load(source, _lanes(_INT8, self.code_bytes))
-        shifts = [lane // self.code_bytes * self.quantizer.bits for lane in range(BLOCK)]
-        repeated = self.pick(packed, [lane % self.code_bytes for lane in range(BLOCK)])
-        codes = build.lshr(repeated, _constant(_INT8, shifts))
-        levels = self.levels_of(build.and_(codes, narrow(sign_bit - 1)))
-        is_positive = build.icmp_unsigned("==", build.and_(codes, narrow(sign_bit)), narrow(0))
-        signed = build.sext(build.select(is_positive, levels, build.neg(levels)), _lanes(_INT16))
-        integers = build.mul(self.hadamard(signed), _constant(_INT16, SIGNS))
-        values = build.fmul(build.sitofp(integers, _lanes(_FLOAT)), self.broadcast(scale))
-        self.store(build.fadd(values, values.type(0.0)), target)
+        build = self.builder
+        levels = self.load_levels(source)
+        for first, piece in zip(_PIECE_STARTS, self.hadamard(levels), strict=True):
+            integers = build.sitofp(self.flip(piece, first), _FLOATS)
+            values = build.fmul(integers, self.broadcast(scale))
+            self.store(build.fadd(values, _FLOATS(0.0)), self.offset(target, 4 * first))
         return _DOUBLE(0.0)
 
 
@@ -169,16 +218,16 @@ def _subtract(_context, _base, _live, _target, _growth, _rounding):
     def generate(_context, build, _signature, arguments):
         base_at, live_at, target, growth, rounding = arguments
         block = _BlockBuilder(build, Q4)
-        floats, wide = _lanes(_FLOAT, _GROWTH_LANES), _lanes(_INT32, _GROWTH_LANES)
-        factor = block.pick(block.broadcast(rounding), range(_GROWTH_LANES))
-        offsets = [target.type(4 * lane) for lane in range(0, BLOCK, _GROWTH_LANES)]
+        floats, wide = _lanes(_FLOAT, _PIECE_LANES), _lanes(_INT32, _PIECE_LANES)
+        factor = block.broadcast(rounding)
+        offsets = [target.type(4 * lane) for lane in range(0, BLOCK, _PIECE_LANES)]
         places = [build.add(growth, offset) for offset in offsets[:3]]
         grown, gain, loss = map(block.load, places, (wide, floats, floats), strict=False)
         for offset in offsets:
             base, live = (block.load(build.add(at, offset), floats) for at in (base_at, live_at))
             block.store(build.fsub(base, live), build.add(target, offset))
             before, after = (
-                block.call(f"fabs.v{_GROWTH_LANES}f32", floats, x) for x in (base, live)
+                block.call(f"fabs.v{_PIECE_LANES}f32", floats, x) for x in (base, live)
             )
             change = build.fsub(after, build.fmul(before, factor))
             grown = build.add(grown, build.zext(build.fcmp_ordered(">", change, floats(0)), wide))
@@ -312,7 +361,7 @@ def code_differences(base, live, residuals, bits, rounding, table, squares, lost
     scratch = np.empty((2 * _SUMMED_BLOCKS + 1, BLOCK), np.float32)
     scratch[-1], level = 0, np.empty(BLOCK_ELEMENTS // 2)
     _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level)
-    grown, gain, loss = scratch[-1].reshape(-1, _GROWTH_LANES)[:3]
+    grown, gain, loss = scratch[-1].reshape(-1, _PIECE_LANES)[:3]
     return int(grown.view(np.int32).sum()), float(gain.max()), float(loss.max())
 
 
