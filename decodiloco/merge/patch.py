@@ -71,7 +71,7 @@ class PatchedTensor:
         patches, residuals = self._blobs
         before, residual = self._before.pop(start)
         codec = patches.codec_of(name)
-        lost = np.empty(len(tile), np.uint16)
+        lost = residuals.reserve(name, start, start + len(tile)).view(np.uint16)
         with np.errstate(all="ignore"):
             self._to_step(tile, before, residual)
             encoded = encoded_view(tile, codec)

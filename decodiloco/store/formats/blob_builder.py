@@ -72,10 +72,13 @@ class BlobBuilder:
     def codec_of(self, name: str) -> str:
         return tensor_codec(self._codec, self._shapes[name])
 
+    def reserve(self, name: str, first: int, stop: int) -> Bytes:
+        """An array to encode these elements into, which `write` need not copy."""
+        return self._buffer.reserve(self._offset(name, first), self._offset(name, stop))
+
     def write(self, name: str, first: int, coded: memoryview) -> None:
         """Finalizes encoded elements from `first` on, which starts a block."""
-        start = self._entries[name].start + encoded_bytes(first, self.codec_of(name))
-        self._finalize(self._origin + start, np.frombuffer(coded, np.uint8))
+        self._finalize(self._offset(name, first), np.frombuffer(coded, np.uint8))
 
     def build(self) -> PreparedBlob:
         """Writes the header and returns the blob. All elements must be finalized."""
@@ -93,6 +96,10 @@ class BlobBuilder:
     @cached_property
     def _drafts(self) -> ByteBuffer | None:
         return allocate_in_memory(max(each.stop - each.start for each in self._entries.values()))
+
+    def _offset(self, name: str, element: int) -> int:
+        start = self._origin + self._entries[name].start
+        return start + encoded_bytes(element, self.codec_of(name))
 
     def _header(self, digests: tuple[bytes, ...]) -> tuple[bytes, Manifest]:
         shapes = tuple(self._shapes.values()) if self._codec in QUANTIZERS else None
