@@ -15,6 +15,7 @@ from decodiloco.process.logs import get_logger
 
 LARGE_ELEMENTS_MIN = 1 << 16  # a tensor whose time is in its elements, and not in the calls
 NUMPY_ELEMENTS_MAX = 1 << 27  # numpy takes as long for so many as numba takes to load
+WITH_NUMBA_ELEMENTS_MAX = 1 << 23  # the same once the merge has imported numba
 CALL_ELEMENTS = 1 << 13  # and about as long for so many as for the calls of one coding
 _CODEC_KERNELS = "decodiloco.store.formats.rotated_kernels"
 _numpy_elements = 0  # coded so far; threads may lose a count, which only delays the loading
@@ -27,8 +28,11 @@ def codec_kernels_for(elements: int) -> ModuleType | None:
     if _codec_kernels is not None:
         return _codec_kernels
     _numpy_elements += max(elements, CALL_ELEMENTS)
-    is_cheap = elements >= LARGE_ELEMENTS_MIN and "decodiloco.merge.compiled" in sys.modules
-    if is_cheap or _numpy_elements >= NUMPY_ELEMENTS_MAX:  # most of the time is numba's import
+    is_worth_loading = _numpy_elements >= NUMPY_ELEMENTS_MAX
+    if "decodiloco.merge.compiled" in sys.modules:  # most of the time is numba's import
+        is_large = elements >= LARGE_ELEMENTS_MIN
+        is_worth_loading = is_large or _numpy_elements >= WITH_NUMBA_ELEMENTS_MAX
+    if is_worth_loading:
         start_once(_CODEC_KERNELS, _load_codecs_or_warn, "codec loops")
     return _codec_kernels
 

@@ -1,5 +1,6 @@
 """Kernels load on first use or in the background, even mid-merge, without changing any result."""
 
+import importlib
 import subprocess
 import sys
 import threading
@@ -12,6 +13,7 @@ from decodiloco.exact import DotSum
 from decodiloco.merge import compiled, kernel_loading, merge_pass, merge_tensor, outer_step
 from decodiloco.merge.self_test import EXPECTED_DIGEST, self_test
 from decodiloco.process import loading_threads
+from decodiloco.store.formats import codec_loading
 from streams.errors import TransientError
 from tests.support.merge_orders import FragmentBench, digests, filled, tensor
 
@@ -142,3 +144,18 @@ def test_a_process_does_not_exit_while_a_thread_loads_kernels():
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
 
     assert (done.returncode, done.stdout) == (0, "loaded\n")
+
+
+def test_small_tensors_load_the_codecs_soon_once_the_merge_has_its_kernels(monkeypatch):
+    started = []
+    monkeypatch.setattr(codec_loading, "_codec_kernels", None)
+    monkeypatch.setattr(codec_loading, "_numpy_elements", 0)
+    monkeypatch.setattr(codec_loading, "start_once", lambda module, *_: started.append(module))
+    importlib.import_module("decodiloco.merge.compiled")
+
+    for _ in range(codec_loading.WITH_NUMBA_ELEMENTS_MAX // codec_loading.CALL_ELEMENTS - 1):
+        codec_loading.codec_kernels_for(256)
+    assert started == []
+    codec_loading.codec_kernels_for(256)
+
+    assert started == ["decodiloco.store.formats.rotated_kernels"]
