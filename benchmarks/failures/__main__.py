@@ -14,13 +14,13 @@ import sys
 from itertools import product
 from pathlib import Path
 
-from benchmarks.failures.case import OURS, Case
+from benchmarks.failures.case import FREE_RECOVERY, OURS, Case
 from benchmarks.failures.figures import check_lines, report_lines
 from benchmarks.failures.network import NAMESPACE
 from benchmarks.failures.prediction import prediction_lines
 from benchmarks.failures.schedule import SETTINGS, STEPS
 from benchmarks.failures.script import loss_alone
-from benchmarks.failures.systems import SYSTEMS, peers_python
+from benchmarks.failures.systems import SYSTEMS, peers_python, torchft
 
 SEEDS = 0, 1
 PLOTTED = "slow-stragglers"
@@ -90,10 +90,11 @@ def main(options: argparse.Namespace) -> None:
         Case(system, setting, seed, options.steps, options.set if system == OURS else [])
         for setting, seed, system in product(options.settings, options.seeds, options.systems)
     ]
+    cases = [case for case in cases if case.system != FREE_RECOVERY or case.has_slow_network]
     if options.report:
         cases = [case for case in cases if (root / f"{case.name}.json").exists()]
     plotted = [x for x in cases if (x.setting, x.seed) == (PLOTTED, options.seeds[0])]
-    if plotted or any(case.system in ("torchft", "diloco") for case in cases):
+    if plotted or any(SYSTEMS[case.system] is torchft for case in cases):
         peers_python()  # it is installed here, since a trial has no network
     is_check_due = not options.report and any(case.has_slow_network for case in cases)
     if is_check_due or (root / "all-reduce.json").exists():

@@ -9,6 +9,9 @@ from pathlib import Path
 from benchmarks.failures.schedule import BATCH, SETTINGS, STEPS, Schedule
 
 OURS = "decodiloco"
+# Streaming DiLoCo, if a replica's recovery took no time on the links. No user can have this: it
+# shows how much of that peer's loss is its recovery, and bounds what a better one could gain.
+FREE_RECOVERY = "diloco-free"
 
 
 @dataclass(frozen=True)

@@ -23,16 +23,16 @@ def seconds_to_reach(trial: dict, target: float) -> float | None:
     return None
 
 
-def best_peer(trials: list[dict], ours: dict) -> dict | None:
-    """The one with the lowest final loss, in the same setting and schedule."""
+def peers_of(trials: list[dict], ours: dict) -> list[dict]:
+    """In the same setting and schedule. The best, which has the lowest final loss, is first."""
     same = [x for x in trials if (x["setting"], x["seed"]) == (ours["setting"], ours["seed"])]
-    return min((x for x in same if x["system"] != OURS), key=lambda x: x["loss"], default=None)
+    return sorted((x for x in same if x["system"] != OURS), key=lambda x: x["loss"])
 
 
 def report_lines(trials: list[dict]) -> Iterator[str]:
     ours = [each for each in trials if each["system"] == OURS]
     yield from table(map(result_row, trials))
-    yield from table(race_row(x, peer) for x in ours if (peer := best_peer(trials, x)))
+    yield from table(race_row(x, peer) for x in ours for peer in peers_of(trials, x))
     yield from table(map(store_row, ours))
     yield from table(link_row(each) for each in trials if each["link"])
 
@@ -71,7 +71,7 @@ def race_row(ours: dict, peer: dict) -> dict[str, str]:
     own_seconds = seconds_to_reach(ours, peer["loss"])
     peer_seconds = seconds_to_reach(peer, peer["loss"]) or peer["seconds"]
     return cell_of(ours) | {
-        "best peer": peer["system"],
+        "peer, best first": peer["system"],
         "its final loss": f"{peer['loss']:.3f}",
         "it has it at": f"{peer_seconds:.0f} s",
         "we have it at": f"{own_seconds:.0f} s" if own_seconds else "never",

@@ -14,6 +14,7 @@ from benchmarks.failures.schedule import MACHINES
 STYLES = {
     "decodiloco": {"label": "decodiloco", "color": "#0072b2", "linewidth": 2.5, "zorder": 3},
     "diloco": {"label": "torchft, Streaming DiLoCo", "color": "#e69f00"},
+    "diloco-free": {"label": "Streaming DiLoCo, free recovery", "color": "#e69f00", "ls": ":"},
     "powersgd": {"label": "elastic DDP, PowerSGD", "color": "#009e73"},
     "ddp": {"label": "elastic DDP", "color": "#cc3311"},
     "torchft": {"label": "torchft, DDP", "color": "#aa4499"},

@@ -13,7 +13,7 @@ import psutil
 
 from benchmarks.turns import ROOT
 
-VARIABLES = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+VARIABLES = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT), "PYTHONDONTWRITEBYTECODE": ""}
 
 
 class Processes:

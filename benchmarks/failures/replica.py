@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import socket
+import time
 from datetime import timedelta
+from pathlib import Path
+from threading import Event
 
+import torch
 import torch.distributed as dist
 import torchft
+from torchft.checkpointing import CheckpointTransport
 
+from benchmarks.failures.case import FREE_RECOVERY
 from benchmarks.failures.machine import Machine
 
 FAST_TIMEOUT = timedelta(seconds=2)  # five steps
@@ -27,6 +33,7 @@ class Replica(torchft.Manager):
         address = socket.gethostbyname(socket.gethostname())
         self.own_store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
         timeout = max(timeout_of(machine), 3 * FAST_TIMEOUT)
+        is_free = machine.case.system == FREE_RECOVERY
         super().__init__(
             pg=group,
             load_state_dict=None,
@@ -34,7 +41,7 @@ class Replica(torchft.Manager):
             min_replica_size=1,
             use_async_quorum=is_async,
             timeout=timeout,
-            quorum_timeout=max(timeout, timedelta(seconds=60)),
+            quorum_timeout=max(2 * timeout, timedelta(seconds=60)),
             rank=0,
             world_size=1,
             store_addr=address,
@@ -42,4 +49,28 @@ class Replica(torchft.Manager):
             replica_id=machine.name,
             hostname=address,
             init_sync=False,
+            checkpoint_transport=SharedFolder(machine) if is_free else None,
         )
+
+
+class SharedFolder(CheckpointTransport):
+    """Hands a replica's state to another outside their links, as DDP gets its checkpoint."""
+
+    def __init__(self, machine: Machine) -> None:
+        self.stem = machine.folder / f"{machine.name}.state"
+
+    def metadata(self) -> str:
+        return str(self.stem)
+
+    def send_checkpoint(
+        self, dst_ranks: list[int], step: int, state_dict: dict, timeout: timedelta
+    ) -> None:
+        torch.save(state_dict, "state.tmp")
+        Path("state.tmp").replace(f"{self.stem}-{step}")
+
+    def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> dict:
+        path = Path(f"{metadata}-{step}")
+        deadline = time.monotonic() + FAST_TIMEOUT.total_seconds()
+        while not path.exists() and time.monotonic() < deadline:
+            Event().wait(0.01)
+        return torch.load(path)

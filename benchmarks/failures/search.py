@@ -121,20 +121,22 @@ def values(name: str, *candidates: object) -> list[dict]:
 
 RATES = values("rate", 4e-3, 8e-3, 16e-3)
 OUTER_CHANGES = [
-    values("momentum", 0.5, 0.7, 0.9),
-    values("outer_rate", 0.7, 1.0, 1.4),
     values("local_share", 0.0, 0.5),
-    RATES,
+    values("momentum", 0.3, 0.6, 0.9),
+    values("outer_rate", 0.4, 0.7, 1.0),
+    values("rate", 2e-3, 4e-3, 8e-3),
 ]
 SEARCHES = {
-    # A fragment's all-reduce takes 4.5 steps on the slow link, and the delay must be below H / 4.
+    # A fragment's all-reduce takes 4 steps on the slow link, and the delay must be below H / 4.
     "diloco-slow": Search(
-        diloco_loss, DilocoRates(), [*OUTER_CHANGES, values("inner_steps", 24, 32, 48)]
+        diloco_loss,
+        DilocoRates(4e-3, 0.7, 0.6, inner_steps=20, delay_steps=4, local_share=0.5),
+        [*OUTER_CHANGES, values("inner_steps", 20, 40)],
     ),
     "diloco-fast": Search(
         diloco_loss,
-        DilocoRates(outer_rate=1.0, momentum=0.7, inner_steps=12, delay_steps=0),
-        [values("inner_steps", 12, 24), *OUTER_CHANGES],
+        DilocoRates(4e-3, 0.7, 0.6, inner_steps=8, delay_steps=0, local_share=0.0),
+        [values("inner_steps", 8, 20), *OUTER_CHANGES],
     ),
     "ddp": Search(ddp_loss, DdpRates(), [RATES]),
     "powersgd-slow": Search(
@@ -170,17 +172,20 @@ def best_rates(peer: str, path: Path) -> Any:
 
 
 def remembered_loss(path: Path, peer: str, rates: Any) -> float:
+    """Several searches may append to one file."""
     key = f"{peer} {rates}"
-    known = json.loads(path.read_text()) if path.exists() else {}
-    if key not in known:
-        known[key] = SEARCHES[peer].loss_of(rates)
-        path.write_text(json.dumps(known, indent=1))
-    return inf if isnan(known[key]) else known[key]
+    lines = path.read_text().splitlines() if path.exists() else []
+    loss = dict(map(json.loads, lines)).get(key)
+    if loss is None:
+        loss = SEARCHES[peer].loss_of(rates)
+        with path.open("a") as file:
+            print(json.dumps([key, loss]), file=file)
+    return inf if isnan(loss) else loss
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(usage=__doc__)
-    parser.add_argument("file", nargs="?", type=Path, default="runs/failures-search.json")
+    parser.add_argument("file", nargs="?", type=Path, default="runs/failures-search.jsonl")
     parser.add_argument("--peers", nargs="+", choices=SEARCHES, default=[*SEARCHES])
     options = parser.parse_args()
     options.file.parent.mkdir(parents=True, exist_ok=True)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from benchmarks.failures.case import OURS, Case
+from benchmarks.failures.case import FREE_RECOVERY, OURS, Case
 from benchmarks.failures.network import Network
 from benchmarks.failures.ours import CommandOf, decodiloco
 from benchmarks.failures.processes import Processes
@@ -31,7 +31,9 @@ threading.Event().wait()
 # The defaults wait 30 s for latecomers, 15 s for a dead machine, and 60 s for one in a rendezvous.
 RENDEZVOUS = "is_host=0,last_call_timeout=2,keep_alive_interval=1,read_timeout=5"
 # The defaults wait 5 s for a dead replica, and 60 s for a late one.
-LIGHTHOUSE = "--heartbeat_timeout_ms", 1000, "--join_timeout_ms", 10_000, "--quorum_tick_ms", 20
+LIGHTHOUSE = "--min_replicas", 1, "--heartbeat_timeout_ms", 1000, "--quorum_tick_ms", 20
+FAST_JOIN_MS = 10_000
+SLOW_JOIN_MS = 120_000  # a quorum that left out a recovering replica would make it recover again
 
 
 @contextmanager
@@ -53,8 +55,10 @@ def elastic(case: Case, processes: Processes, network: Network) -> Iterator[Comm
 def torchft(case: Case, processes: Processes, network: Network) -> Iterator[CommandOf]:
     python, address = peers_python(), f"{network.coordinator}:{PORT}"
     lighthouse = python.with_name("torchft_lighthouse")
-    processes.start("lighthouse", lighthouse, "--bind", address, "--min_replicas", 1, *LIGHTHOUSE)
-    script = python, "-m", f"{__package__}.train_{case.system}", processes.folder
+    join = "--join_timeout_ms", SLOW_JOIN_MS if case.has_slow_network else FAST_JOIN_MS
+    processes.start("lighthouse", lighthouse, "--bind", address, *LIGHTHOUSE, *join)
+    module = "train_torchft" if case.system == "torchft" else "train_diloco"
+    script = python, "-m", f"{__package__}.{module}", processes.folder
     yield lambda machine: ("env", f"TORCHFT_LIGHTHOUSE=http://{address}", *script, machine)
 
 
@@ -80,4 +84,5 @@ SYSTEMS = {
     "powersgd": elastic,
     "torchft": torchft,
     "diloco": torchft,
+    FREE_RECOVERY: torchft,
 }

@@ -14,13 +14,14 @@ from __future__ import annotations
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 
 import torch
 import torchft
 from safetensors.torch import load
 from torch import Tensor
-from torch.distributed.distributed_c10d import AllgatherOptions, AllToAllOptions
+from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.local_sgd import DiLoCo
 
 from benchmarks.failures import quantized, rates
@@ -31,6 +32,7 @@ from benchmarks.failures.replica import Replica, timeout_of
 from benchmarks.failures.schedule import BATCH, OWN_ROWS
 
 MOMENTS = Path("moments.safetensors")  # in the machine's own folder
+EXCHANGE_TIMEOUT = timedelta(seconds=4)  # one takes 0.8 s on the slow link
 
 
 class Work:
@@ -54,6 +56,9 @@ class QuantizedGloo(torchft.ProcessGroupGloo):
         self.rows = [0] * FRAGMENTS
         self.fragment = 0
         self.synced_rows = 0.0
+        self.is_new = True
+        self.long_timeout = timeout_of(machine)
+        self.short_timeout = min(self.long_timeout, EXCHANGE_TIMEOUT)
         self.stream = ThreadPoolExecutor(1)
 
     def allreduce(self, tensors: list[Tensor], _: object) -> Work:
@@ -73,13 +78,24 @@ class QuantizedGloo(torchft.ProcessGroupGloo):
 
     def sum(self, bucket: Tensor, rows: int) -> None:
         ranks = self.size()
-        sent = quantized.split(bucket, rows, ranks)
-        received = torch.empty_like(sent)
-        self.alltoall_base(received, sent, [], [], AllToAllOptions()).wait()
+        received = self.exchange(quantized.split(bucket, rows, ranks))
         part, self.synced_rows = quantized.reduce(received)
-        gathered = part.new_empty(ranks * len(part))
-        self.allgather_into_tensor_coalesced([gathered], [part], AllgatherOptions()).wait()
+        # gloo's own gather is a ring, in which a failure lets some commit and others not.
+        gathered = self.exchange(part.repeat(ranks, 1))
         bucket.copy_(quantized.join(gathered, len(bucket)) * ranks)  # torchft divides it again
+
+    def exchange(self, sent: Tensor) -> Tensor:
+        """Row i goes to rank i. Only the first exchange of a new quorum waits for a recovery."""
+        options = AllToAllOptions()
+        options.timeout = self.long_timeout if self.is_new else self.short_timeout
+        self.is_new = False
+        received = torch.empty_like(sent)
+        self.alltoall_base(received, sent, [], [], options).wait()
+        return received
+
+    def configure(self, *arguments: object) -> None:
+        super().configure(*arguments)
+        self.is_new = True
 
 
 class Training:
