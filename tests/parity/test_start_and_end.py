@@ -34,14 +34,15 @@ class Script:
 
     def __call__(self, process):
         name = process.machine.name
-        model = torch.nn.ParameterList([torch.full((4096,), self._initial(name))])
+        model = torch.nn.ParameterList(torch.full((1024,), self._initial(name)) for _ in range(4))
         loader = DataLoader(range(BATCH * self._length), BATCH)
         session = decodiloco.join(model=model, data=loader, epochs=1, split_batches=True)
         for _, batches in session.epochs():
             for rows in batches:
                 if name == "b" and len(self.steps[name]) + 1 == self._fatal_steps:
                     self._run.scheduler.call_later(0.5, process.kill)
-                model[0].data += 0.01
+                for parameter in model:
+                    parameter.data += 0.01
                 process.compute("step", len(rows) / BATCH)
                 step = Step(session.global_step, rows.tolist(), self._run.scheduler.now)
                 self.steps[name].append(step)
@@ -149,7 +150,7 @@ def test_the_first_learner_makes_up_for_the_larger_steps_that_it_has_timed():
     }
 
 
-@pytest.mark.parametrize("steps", [100, 104, 108, 112])
+@pytest.mark.parametrize("steps", [100, 101, 102, 103])
 def test_the_final_model_does_not_wait_for_the_next_round(steps):
     run = VirtualRun(2, inner_steps=16)
 
