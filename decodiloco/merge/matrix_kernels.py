@@ -1,4 +1,3 @@
-# mypy: allow-untyped-calls, allow-untyped-decorators, allow-untyped-defs
 """Compiled loops of `outer_steps.exact_matrices`, with the bits of its numpy code.
 
 The products are of integers whose sums are exact in float64, so neither their order nor a fused
