@@ -331,7 +331,7 @@ class ScriptLearners:
             if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
                 await self._give_up(spec, failure, 1 + restarts.count)
                 return
-            if has_worked:
+            if has_worked or ending == "interrupted":  # the others train meanwhile
                 self._note_if_main(launch)
 
     async def _wait_for_first(self, spec: ProcessSpec) -> None:

@@ -192,7 +192,7 @@ class UserScript:
     async def _on_failure(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
         """Nobody shall wait for this learner."""
         state, progress.given_up = progress.state, sorted(self._scripts.given_up)
-        if learner not in state.learners and len(state.learners) < state.config.first_learners:
+        if learner not in state.learners and len(state.learners) < state.config.learners_min:
             await self._stand_in(progress, inbox, learner)
         left = len({*progress.live_learners, *progress.expected} - {*progress.given_up})
         if learner in progress.given_up and 0 < left < state.quorum and not state.closing:
@@ -204,7 +204,7 @@ class UserScript:
     async def _stand_in(self, progress: RunProgress, inbox: Inbox, learner: str) -> None:
         """Puts a learner that failed before its first join on the tape, as joined and failed.
 
-        So the others take over its part at once, and it counts for `learners_min`.
+        Merging begins when `learners_min` ids have joined, so the others would wait for it.
         """
         state = progress.state
         start = {"learner": learner, "seen": state.position, "cursor": b""}

@@ -40,7 +40,7 @@ from decodiloco.learner.runtime import LearnerRuntime
 from decodiloco.learner.tensors.model import LearnerTensors
 from decodiloco.learner.waiting import Hold, Idle
 from decodiloco.merge.gates import EXTREME_NORM
-from decodiloco.protocol.shares import sharing_learners, stripe_of
+from decodiloco.protocol.shares import is_starting, sharing_learners, stripe_of
 from decodiloco.rules_versions import rules_of
 from decodiloco.store.run.opening import Opening
 from streams.event_parts import (
@@ -396,8 +396,9 @@ class Membership:
         self._run_tokens, self._progress = self._heard.at(state.tokens_trained, self._run_tokens)
         slot = _slot_of(state)
         first_learners = max(state.settings.first_learners, state.settings.quorum)
-        self._stripe = stripe_of(state.shares, slot, first_learners)
-        self._learners = sharing_learners(state.shares, slot, first_learners)
+        shares = () if _leaves_parts(state) else state.shares
+        self._stripe = stripe_of(shares, slot, first_learners)
+        self._learners = sharing_learners(shares, slot, first_learners)
 
     def _check(self) -> None:
         """Ends the learner and raises, if its run, its model or its device cannot go on."""
@@ -527,6 +528,16 @@ def _is_at_start(state: LearnerState) -> bool:
     has_parts = state.opening.run.is_scripted and rules_of(state.rules).follows_the_script
     is_first = state.joined is not None and not state.joined.shares
     return has_parts and is_first and not state.learner_step
+
+
+def _leaves_parts(state: LearnerState) -> bool:
+    """Whether this learner keeps to its equal part, although expected ones are still missing."""
+    run = state.opening.run
+    is_first = state.joined is not None and not state.joined.shares
+    lacks_learners = sum(map(bool, state.shares)) < run.learners_expected
+    return (
+        is_first and lacks_learners and is_starting(run, state.learner_step, state.tokens_trained)
+    )
 
 
 def _slot_of(state: LearnerState) -> int:

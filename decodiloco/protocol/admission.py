@@ -20,7 +20,7 @@ import operator
 from typing import assert_never
 
 from decodiloco.protocol import delta_checks, senders, steering
-from decodiloco.protocol.shares import furthest_counts, reserved_slots, shares_of
+from decodiloco.protocol.shares import furthest_counts, is_slot_reserved, shares_of
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
 from streams.codec import decode_message
@@ -174,7 +174,7 @@ def _admit_join(
     slot = origin.slot if origin else id_count
     # The first learners begin at the start, with equal parts (`stripe_of`). A later one must know
     # its part of the data, and the run's progress, before the next round tells it.
-    is_first = len(state.learners) < state.config.learners_min or slot in reserved_slots(state)
+    is_first = len(state.learners) < state.config.learners_min or is_slot_reserved(state, slot)
     shares: Shares = () if is_first else shares_of(state, 0, slot)
     from_state: dict[str, object] = {
         "slot": slot,

@@ -23,7 +23,7 @@ from decodiloco.protocol.bandwidth import wanted_change
 from decodiloco.protocol.pace import Pace, pace_of
 from decodiloco.protocol.penalties import is_due_for_quarantine
 from decodiloco.protocol.quorum import decide_window, wanted_quorum
-from decodiloco.protocol.shares import has_script_steps_left, have_scripts_ended, reserved_slots
+from decodiloco.protocol.shares import has_script_steps_left, have_scripts_ended
 from decodiloco.protocol.state import FragmentVersion, Round, RunState
 from decodiloco.protocol.stored_versions import holds_up_next_round
 from streams.event_parts import ChangedSetting
@@ -288,13 +288,8 @@ def _pace_commands(state: RunState) -> Iterator[Command]:
     # A script's tokens are an estimate, so its last step may come a little before or after them.
     has_tokens = end.tokens is not None and state.tokens >= end.tokens
     has_reached_end = has_tokens and not has_script_steps_left(state)
-    if has_reached_end:
+    if has_reached_end or have_scripts_ended(state):
         yield BeginClosing("tokens")
-        return
-    if have_scripts_ended(state):
-        # A short script may end before an expected learner has joined, whose part is still to do.
-        wait = state.config.times.lost_seconds if reserved_slots(state) else 0.0
-        yield BeginClosing("tokens", since=state.liveness_changed, after_seconds=wait)
         return
     # Counts ids that ever joined: `learners_min` delays the start, and a later loss does not stop
     # the rounds.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from decodiloco.config import RunConfig
 from decodiloco.exact import ordered_sum
 from decodiloco.protocol.state import Learner, RunState
 from decodiloco.rules_versions import rules_of
@@ -22,26 +23,22 @@ from streams.event_parts import IDLE_SPEED, PARTICIPATION_MIN, SHARE_MAX, Script
 FASTER_MAX = 16
 # A learner that is further behind hangs or has its deltas refused, so no work is expected from it.
 EXPECTED_VERSIONS_MAX = 8
-# An expected learner's part is kept for it until another has trained for both of these. One that
-# comes later would have to skip most of those steps anyway.
-RESERVED_CYCLES = 2
-RESERVED_SECONDS = 5.0  # for an expected learner to join; then: the others take over its part
+# Of the run's tokens, the most that learners leave to expected ones which may never come.
+RESERVED_FRACTION_MAX = 0.025
 IDLE_SHARE = 1  # what the speed of a learner after its last step is rounded up to
 
 
 def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Shares:
     """The relative speeds by slot, for the fragment's next round or for a `joining` slot.
 
-    A learner whose speed is unknown counts as average, as does one whose slot is reserved.
+    A learner whose speed is unknown counts as average.
     """
     # Only a user's script has batches to divide. It opened the run, or reports its steps as `work`.
     has_script_work = any(learner.work for learner in state.learners.values())
     is_scripted = state.config.is_scripted or has_script_work
     if not (is_scripted and rules_of(state.rules).shares_by_speed):
         return ()
-    speeds = dict.fromkeys(reserved_slots(state), 0.0)
-    if joining is not None:
-        speeds[joining] = 0.0
+    speeds = {} if joining is None else {joining: 0.0}
     speeds |= {learner.slot: learner.speed for learner in _expected(state, fragment)}
     known = [speed for speed in speeds.values() if speed] or [1.0]
     average = ordered_sum(known) / len(known)
@@ -52,23 +49,24 @@ def shares_of(state: RunState, fragment: int, joining: int | None = None) -> Sha
     return tuple(shares)
 
 
-def reserved_slots(state: RunState) -> tuple[int, ...]:
-    """The slots of expected learners that have yet to join, while the run has hardly begun.
+def is_starting(run: RunConfig, steps: int, tokens: int) -> bool:
+    """Whether a learner that has trained so much still leaves the expected ones their parts.
 
-    Such a learner still makes the script's first step, and trains its part of the first data.
+    It does for H steps, so that a start which is a moment apart trains each row once. The parts of
+    those that do not come are never made up, so a short run leaves them less.
     """
-    learners = state.learners.values()
-    if len(learners) >= state.config.learners_expected:
-        return ()
-    if any(_is_under_way(state, learner) for learner in learners):
-        return ()
-    taken = {learner.slot for learner in learners}
-    return tuple(slot for slot in range(state.config.learners_expected) if slot not in taken)
+    reserved_tokens = tokens * (run.learners_expected - 1)
+    is_little = not run.end.tokens or reserved_tokens <= RESERVED_FRACTION_MAX * run.end.tokens
+    return run.learners_expected > 1 and steps < run.inner_steps and is_little
 
 
-def _is_under_way(state: RunState, learner: Learner) -> bool:
-    has_steps = learner.learner_step >= RESERVED_CYCLES * state.config.inner_steps
-    return has_steps and learner.learner_step * (learner.step_seconds or 0.0) >= RESERVED_SECONDS
+def is_slot_reserved(state: RunState, slot: int) -> bool:
+    """Whether the part of this expected learner, which has yet to join, was left to it so far."""
+    run = state.config
+    return slot < run.learners_expected and all(
+        learner.slot != slot and is_starting(run, learner.learner_step, learner.tokens_trained)
+        for learner in state.learners.values()
+    )
 
 
 def stripe_of(shares: Shares, slot: int, learners: int) -> tuple[float, float]:

@@ -159,12 +159,7 @@ class SharedLength(OwnLength):
     def rows(self) -> int:
         """The rows of this learner's next batch; 0 if rows are not divided."""
         probe = self.report.probe
-        division = self.position.division
-        if probe and probe.wants_double:
-            return 2 * probe.rows
-        if probe and probe.wants_half and self.is_as_script:
-            return max(division.script.rows_min, math.ceil(division.size.rows / 2))
-        return division.size.rows
+        return 2 * probe.rows if probe and probe.wants_double else self.position.division.size.rows
 
     def hear(self) -> events.RunView:
         """What the machine needs to know of the run, as of the member's last call."""
@@ -321,7 +316,9 @@ class SharedLength(OwnLength):
     def _probe_if_first(self) -> None:
         view = self.member.view
         division = self.position.division
-        if division.can_double and not (view.slot or view.run_tokens):
+        # If only one took the larger steps, all others would idle for as long at the run's end.
+        takes_part = self.is_as_script or not view.slot
+        if takes_part and division.can_double and not view.run_tokens:
             self.report.probe = SizeProbe(division.size.rows)
 
     def _sharded(

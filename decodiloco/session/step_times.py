@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from operator import attrgetter
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -46,7 +45,7 @@ class StepTimes:
         self._steps.append(step)
         if len(self._steps) < TIMED_STEPS:
             return
-        longest = PAUSE_STEPS * median(map(attrgetter("seconds"), self._steps))
+        longest = PAUSE_STEPS * median(timed.seconds for timed in self._steps)
         counted = [timed for timed in self._steps if timed.seconds <= longest]
         if len(self._steps) - len(counted) > PAUSES_MAX:
             counted = [*self._steps]
@@ -62,8 +61,6 @@ class SizeProbe:
     """
 
     DOUBLED = range(TIMED_STEPS + 1, 2 * TIMED_STEPS + 2)  # the first step of a size is not timed
-    # Twice as many steps with half the rows make up for those, or all others would end earlier.
-    HALVED = range(DOUBLED.stop, DOUBLED.stop + 2 * len(DOUBLED))
     STEPS_MAX = 64  # a loader reads ahead, so the larger batches come late
 
     def __init__(self, rows: int) -> None:
@@ -84,11 +81,6 @@ class SizeProbe:
         return self._steps in self.DOUBLED
 
     @property
-    def wants_half(self) -> bool:
-        """Whether the next batch should have half the rows."""
-        return self._steps in self.HALVED
-
-    @property
     def is_loss_summed(self) -> bool:
         """Whether the loss doubled as the rows did."""
         if not self.speedup:
@@ -99,10 +91,7 @@ class SizeProbe:
 
     def note(self, step: TimedStep, loss: float) -> None:
         """Adds a step, and sets `speedup` once enough steps of both sizes are timed."""
-        is_running = self.is_running
         self._steps += 1
-        if not is_running:
-            return
         self._losses[step.rows].append(loss)
         self._seconds[step.rows].append(step.seconds * step.rows / max(1, step.tokens))
         few = self._seconds[self.rows][1:]

@@ -33,7 +33,7 @@ class WorkReport:
     def __init__(
         self, length: ScriptLength, optimizers: Sequence[Any], shares_device: bool
     ) -> None:
-        self.probe: SizeProbe | None = None  # only in the learner that begins the run
+        self.probe: SizeProbe | None = None  # only in the learners that begin the run
         self._counts: ScriptCounts | None = None  # of a plain loop, unless all are as declared
         self._length = length
         self._shares_device = shares_device  # with another learner, which lowers its speed
@@ -61,12 +61,11 @@ class WorkReport:
         """Notes a step's time and loss, and warns if SGD's loss seems to be a sum over rows."""
         self.times.note(step)
         self._first_losses = [*self._first_losses, loss][:FIRST_STEPS]
-        if self.probe is None:
+        if not (self.probe and self.probe.is_running):
             return
-        was_running = self.probe.is_running
         self.probe.note(step, loss)
         is_sgd = self._length.batch.optimizer == "SGD"  # others ignore the gradient's scale
-        if is_sgd and was_running and self.probe.is_loss_summed:
+        if is_sgd and self.probe.is_loss_summed:
             warn(
                 "the loss seems to be a sum over the batch, so SGD takes shorter steps on a part "
                 "of it; use the mean times the script's batch size, or remove split_batches"

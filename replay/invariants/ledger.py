@@ -236,20 +236,9 @@ class Ledger:
         if self.rules < 5 or not (has_work or self.config.is_scripted):
             return {}
         speeds = {each.slot: each.durations.speed for each in self._expected(fragment).values()}
-        speeds |= dict.fromkeys(self._reserved_slots())
         known = [each for each in speeds.values() if each] or [1.0]
         usual, fastest = sum(known) / len(known), max(known)
         return {slot: (speed or usual) / fastest for slot, speed in speeds.items()}
-
-    def _reserved_slots(self) -> set[int]:
-        """Of expected learners that have not joined, until one has trained 2 H steps and 5 s."""
-        run, learners = self.config, self.learners.values()
-        trained = ((each.step, each.durations.step_seconds or 0) for each in learners)
-        if any(steps >= 2 * run.inner_steps and steps * seconds >= 5 for steps, seconds in trained):
-            return set()
-        if len(learners) >= run.learners_expected:
-            return set()
-        return {*range(run.learners_expected)} - {each.slot for each in learners}
 
     def _expected(self, fragment: int) -> dict[str, LearnerRecord]:
         """The live learners that hold one of the fragment's last eight versions."""

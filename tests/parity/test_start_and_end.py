@@ -25,11 +25,11 @@ class Step(NamedTuple):
 
 
 class Script:
-    """One epoch. A whole batch takes a second. Learner b is killed after `fatal_steps`."""
+    """One epoch. A whole batch takes `seconds`. Learner b is killed after `fatal_steps`."""
 
-    def __init__(self, run, steps=200, fatal_steps=None, initial=lambda name: 0.5):
+    def __init__(self, run, steps=200, seconds=1.0, fatal_steps=None, initial=lambda name: 0.5):
         self.steps = defaultdict(list)
-        self._run, self._length = run, steps
+        self._run, self._length, self._seconds = run, steps, seconds
         self._fatal_steps, self._initial = fatal_steps, initial
 
     def __call__(self, process):
@@ -43,7 +43,7 @@ class Script:
                     self._run.scheduler.call_later(0.5, process.kill)
                 for parameter in model:
                     parameter.data += 0.01
-                process.compute("step", len(rows) / BATCH)
+                process.compute("step", self._seconds * len(rows) / BATCH)
                 step = Step(session.global_step, rows.tolist(), self._run.scheduler.now)
                 self.steps[name].append(step)
                 session.step(loss=1.0)
@@ -103,7 +103,7 @@ def test_learners_min_still_makes_the_first_wait():
 
 def test_an_expected_learner_that_is_a_little_late_makes_every_step_on_its_own_rows():
     run = VirtualRun(2)
-    script = Script(run)
+    script = Script(run, steps=400)
     run.start("a", script)
     run.start("b", script, 3)
 
@@ -111,8 +111,8 @@ def test_an_expected_learner_that_is_a_little_late_makes_every_step_on_its_own_r
 
     kinds = [type(each.event) for each in run.records]
     assert LearnerJoined in kinds[kinds.index(DeltaOffered) :]
-    assert [step.number for step in script.steps["b"]] == [*range(200)]
-    assert len({*script.rows}) > 0.995 * 200 * BATCH
+    assert [step.number for step in script.steps["b"]] == [*range(400)]
+    assert len({*script.rows}) > 0.995 * 400 * BATCH
     check_invariants(run)
 
 
@@ -128,26 +128,28 @@ def test_one_that_is_much_later_begins_at_the_step_of_the_run():
     assert len(script.rows) == pytest.approx(200 * BATCH, rel=0.02)
 
 
-def test_a_short_run_gets_the_part_of_a_learner_that_joins_after_the_others_last_step():
-    run = VirtualRun(2)
-    script = Script(run, steps=4)
-    run.start("a", script)
-    run.start("b", script, 8)
+@pytest.mark.parametrize("learners", [2, 4])
+@pytest.mark.parametrize("late_seconds", [1, 3, 8, 100])
+def test_quick_steps_lose_little_data_however_late_the_others_are(learners, late_seconds):
+    run = VirtualRun(learners)
+    script = Script(run, steps=300, seconds=0.05)
+    for name in "abcd"[:learners]:
+        run.start(name, script, late_seconds * (name != "a"))
 
     run.play()
 
-    assert len(script.rows) == 4 * BATCH
+    assert len({*script.rows}) > 0.95 * 300 * BATCH
+    assert len(script.rows) < 1.05 * 300 * BATCH
+    assert [step.number for step in script.steps["a"]] == [*range(300)]
 
 
-def test_the_first_learner_makes_up_for_the_larger_steps_that_it_has_timed():
+def test_equal_learners_train_the_same_sizes_and_so_end_together():
     run = VirtualRun(2)
 
-    run.play(script := Script(run, steps=50))
+    run.play(script := Script(run, steps=400))
 
-    assert {name: sum(len(x.rows) for x in steps) for name, steps in script.steps.items()} == {
-        "a": 25 * BATCH,
-        "b": 25 * BATCH,
-    }
+    for steps in script.steps.values():
+        assert [len(step.rows) for step in steps] == [12] * 4 + [24] * 4 + [12] * 392
 
 
 @pytest.mark.parametrize("steps", [100, 101, 102, 103])
