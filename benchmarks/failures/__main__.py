@@ -1,6 +1,6 @@
 """python -m benchmarks.failures [FOLDER] [--systems ...] [--settings ...] [--seeds ...]
 
-Runs the trials that FOLDER lacks, which takes about six hours for all, then prints their table and
+Runs the trials that FOLDER lacks, about seven hours for all, then prints their table and
 draws the plot. Both need only the files FOLDER/*.json. The folder beside each has its logs.
 """
 

@@ -29,10 +29,12 @@ class DilocoRates(NamedTuple):
     inner_steps: int = 24
     delay_steps: int = 5
     local_share: float = 0.0
+    inner_momentum: float = 0.9  # Adam's β1, which decodiloco lowers by itself
 
 
-DDP = DdpRates()
-POWERSGD_FAST = PowerSgdRates(rank=4)
-POWERSGD_SLOW = PowerSgdRates()
-DILOCO_FAST = DilocoRates(delay_steps=1)
-DILOCO_SLOW = DilocoRates()
+DDP = DdpRates(rate=4e-3)
+POWERSGD_FAST = PowerSgdRates(rate=8e-3, rank=8, start_step=100)
+POWERSGD_SLOW = PowerSgdRates(rate=2e-3, rank=4, is_half=True)
+# The start of its search, which has not been run.
+DILOCO_FAST = DilocoRates(4e-3, outer_rate=0.7, momentum=0.6, inner_steps=8, delay_steps=0)
+DILOCO_SLOW = DilocoRates(4e-3, outer_rate=0.7, momentum=0.6, inner_steps=20, delay_steps=4)

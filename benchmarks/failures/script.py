@@ -67,6 +67,10 @@ class Script:
         self.optimizer.param_groups[0]["lr"] = self.rate * schedule(min(done, 1.0))
         self.optimizer.step()
 
+    def set_momentum(self, momentum: float) -> None:
+        group = self.optimizer.param_groups[0]
+        group["betas"] = momentum, group["betas"][1]
+
     def validation_loss(self) -> float:
         with torch.no_grad():
             return self.model(self.validation).item()

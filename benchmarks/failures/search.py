@@ -62,6 +62,8 @@ def powersgd_loss_at_cutoff(rates: PowerSgdRates) -> float:
 def diloco_loss(rates: DilocoRates) -> float:
     """The steps of `torchft.local_sgd.DiLoCo`, for all machines in turn."""
     scripts = [Script(text("python"), f"{SEED} {x}", rates.rate) for x in MACHINES]
+    for script in scripts:
+        script.set_momentum(rates.inner_momentum)
     merged = Script(text("python"), "")
     copies = zip(*(fragments_of(each.model) for each in scripts), strict=True)
     pairs = zip(fragments_of(merged.model), copies, strict=True)
@@ -120,23 +122,29 @@ def values(name: str, *candidates: object) -> list[dict]:
 
 
 RATES = values("rate", 4e-3, 8e-3, 16e-3)
-OUTER_CHANGES = [
-    values("local_share", 0.0, 0.5),
-    values("momentum", 0.3, 0.6, 0.9),
-    values("outer_rate", 0.4, 0.7, 1.0),
-    values("rate", 2e-3, 4e-3, 8e-3),
-]
 SEARCHES = {
     # A fragment's all-reduce takes 4 steps on the slow link, and the delay must be below H / 4.
     "diloco-slow": Search(
         diloco_loss,
-        DilocoRates(4e-3, 0.7, 0.6, inner_steps=20, delay_steps=4, local_share=0.5),
-        [*OUTER_CHANGES, values("inner_steps", 20, 40)],
+        DilocoRates(4e-3, 0.7, 0.6, inner_steps=20, delay_steps=4),
+        [
+            values("local_share", 0.0, 0.5),
+            values("momentum", 0.3, 0.6, 0.9),
+            values("outer_rate", 0.4, 0.7, 1.0),
+            values("inner_momentum", 0.9, 0.5),
+            values("rate", 2e-3, 4e-3, 8e-3),
+            values("inner_steps", 20, 40),
+        ],
     ),
     "diloco-fast": Search(
         diloco_loss,
-        DilocoRates(4e-3, 0.7, 0.6, inner_steps=8, delay_steps=0, local_share=0.0),
-        [values("inner_steps", 8, 20), *OUTER_CHANGES],
+        DilocoRates(4e-3, 0.7, 0.6, inner_steps=8, delay_steps=0),
+        [
+            values("inner_steps", 4, 8, 20),
+            values("momentum", 0.6, 0.8),
+            values("outer_rate", 0.7, 1.0),
+            values("rate", 2e-3, 4e-3),
+        ],
     ),
     "ddp": Search(ddp_loss, DdpRates(), [RATES]),
     "powersgd-slow": Search(
@@ -144,9 +152,9 @@ SEARCHES = {
         PowerSgdRates(),
         [
             values("is_half", False, True),
-            values("rank", 1, 2, 4),
+            values("rank", 1, 2, 4, 8),
             values("start_step", 0, 10),
-            RATES,
+            values("rate", 2e-3, 4e-3, 8e-3, 16e-3),
         ],
     ),
     "powersgd-fast": Search(
