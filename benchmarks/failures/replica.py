@@ -11,28 +11,63 @@ from threading import Event
 import torch
 import torch.distributed as dist
 import torchft
+from torch import Tensor
+from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.checkpointing import CheckpointTransport
 
 from benchmarks.failures.case import FREE_RECOVERY
 from benchmarks.failures.machine import Machine
 
 FAST_TIMEOUT = timedelta(seconds=2)  # five steps
-# All wait within an all-reduce while a replica recovers. That takes 26 to 39 s on the slow link,
-# and longer if several recover from the same one.
-SLOW_TIMEOUT = timedelta(seconds=120)
+SLOW_TIMEOUT = timedelta(seconds=3)  # the longest message takes 0.8 s
+# A recovery takes 26 to 39 s on the slow link, and longer if several recover from one replica.
+FAST_RECOVERY_TIMEOUT = timedelta(seconds=6)
+SLOW_RECOVERY_TIMEOUT = timedelta(seconds=120)
 
 
-def timeout_of(machine: Machine) -> timedelta:
-    return SLOW_TIMEOUT if machine.case.has_slow_network else FAST_TIMEOUT
+class PromptGloo(torchft.ProcessGroupGloo):
+    """Has a short time-out although a recovery is long.
+
+    A connection that breaks within a message is often noticed only by the time-out.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self.is_slow = machine.case.has_slow_network
+        self.message_timeout = SLOW_TIMEOUT if self.is_slow else FAST_TIMEOUT
+        self.is_new = True
+        super().__init__(2 * SLOW_TIMEOUT if self.is_slow else FAST_TIMEOUT)  # for connecting
+
+    def configure(self, *arguments: object) -> None:
+        super().configure(*arguments)
+        self.is_new = True
+
+    def wait_for_recovery(self) -> None:
+        """A replica recovers only at the start of a new quorum."""
+        if self.is_new and self.is_slow:
+            self.exchange(torch.zeros(self.size()), SLOW_RECOVERY_TIMEOUT)
+        self.is_new = False
+
+    def exchange(self, sent: Tensor, timeout: timedelta | None = None) -> Tensor:
+        """Row i goes to rank i."""
+        options = AllToAllOptions()
+        options.timeout = timeout or self.message_timeout
+        received = torch.empty_like(sent)
+        self.alltoall_base(received, sent, [], [], options).wait()
+        return received
+
+    def allreduce(self, tensors: list[Tensor], options: dist.AllreduceOptions) -> dist.Work:
+        self.wait_for_recovery()
+        options.timeout = self.message_timeout
+        return super().allreduce(tensors, options)
 
 
 class Replica(torchft.Manager):
     """Register what a recovering replica needs with `register_state_dict_fn`."""
 
-    def __init__(self, machine: Machine, group: torchft.ProcessGroup, is_async: bool) -> None:
+    def __init__(self, machine: Machine, group: PromptGloo, is_async: bool) -> None:
         address = socket.gethostbyname(socket.gethostname())
         self.own_store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
-        timeout = max(timeout_of(machine), 3 * FAST_TIMEOUT)
+        timeout = SLOW_RECOVERY_TIMEOUT if group.is_slow else FAST_RECOVERY_TIMEOUT
         is_free = machine.case.system == FREE_RECOVERY
         super().__init__(
             pg=group,

@@ -4,6 +4,7 @@ It saves after every step into a folder that all machines share outside their li
 repeats no step and moves no weights.
 """
 
+import os
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -21,8 +22,7 @@ from benchmarks.failures.machine import Machine, save_atomically
 from benchmarks.failures.schedule import BATCH
 from benchmarks.failures.script import Script
 
-FAST_TIMEOUT = timedelta(seconds=6)
-SLOW_TIMEOUT = timedelta(seconds=15)  # for one message of an all-reduce
+TIMEOUT = timedelta(seconds=6)  # for one message, and not for a whole all-reduce
 
 
 def train(folder: Path, name: str) -> None:
@@ -30,7 +30,7 @@ def train(folder: Path, name: str) -> None:
     own_rates = rates_of(case)
     machine = Machine(folder, name, own_rates.rate)
     script, checkpoint = machine.script, folder / "checkpoint.safetensors"
-    dist.init_process_group("gloo", timeout=SLOW_TIMEOUT if case.has_slow_network else FAST_TIMEOUT)
+    dist.init_process_group("gloo", timeout=TIMEOUT)
     run_rows = load_checkpoint(script, checkpoint) if checkpoint.exists() else 0
     weighed = WeighedByRows(script.model)
     module = nn.parallel.DistributedDataParallel(weighed, init_sync=False)
@@ -72,4 +72,9 @@ def load_checkpoint(script: Script, path: Path) -> int:
 
 
 if __name__ == "__main__":
-    train(Path(sys.argv[1]), sys.argv[2])
+    try:
+        train(Path(sys.argv[1]), sys.argv[2])
+    except RuntimeError as error:
+        # The others learn of a failure when this worker's sockets close, so it does not clean up.
+        print(error, file=sys.stderr, flush=True)
+        os._exit(1)

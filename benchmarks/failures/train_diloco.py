@@ -14,25 +14,21 @@ from __future__ import annotations
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from datetime import timedelta
 from pathlib import Path
 
 import torch
-import torchft
 from safetensors.torch import load
 from torch import Tensor
-from torch.distributed.distributed_c10d import AllToAllOptions
 from torchft.local_sgd import DiLoCo
 
 from benchmarks.failures import quantized, rates
 from benchmarks.failures.case import Case
 from benchmarks.failures.fragments import FRAGMENTS, fragments_of, lag_steps, outer_optimizer
 from benchmarks.failures.machine import SNAPSHOT_SECONDS, Machine, save_atomically
-from benchmarks.failures.replica import Replica, timeout_of
+from benchmarks.failures.replica import PromptGloo, Replica
 from benchmarks.failures.schedule import BATCH, OWN_ROWS
 
 MOMENTS = Path("moments.safetensors")  # in the machine's own folder
-EXCHANGE_TIMEOUT = timedelta(seconds=4)  # one takes 0.8 s on the slow link
 
 
 class Work:
@@ -48,17 +44,14 @@ class Work:
         return self.future
 
 
-class QuantizedGloo(torchft.ProcessGroupGloo):
+class QuantizedGloo(PromptGloo):
     """`rows` are this replica's by fragment, since it last sent it; `synced_rows` those of all."""
 
     def __init__(self, machine: Machine) -> None:
-        super().__init__(timeout_of(machine))
+        super().__init__(machine)
         self.rows = [0] * FRAGMENTS
         self.fragment = 0
         self.synced_rows = 0.0
-        self.is_new = True
-        self.long_timeout = timeout_of(machine)
-        self.short_timeout = min(self.long_timeout, EXCHANGE_TIMEOUT)
         self.stream = ThreadPoolExecutor(1)
 
     def allreduce(self, tensors: list[Tensor], _: object) -> Work:
@@ -77,25 +70,13 @@ class QuantizedGloo(torchft.ProcessGroupGloo):
             work.future.set_result([bucket])
 
     def sum(self, bucket: Tensor, rows: int) -> None:
+        self.wait_for_recovery()
         ranks = self.size()
         received = self.exchange(quantized.split(bucket, rows, ranks))
         part, self.synced_rows = quantized.reduce(received)
         # gloo's own gather is a ring, in which a failure lets some commit and others not.
         gathered = self.exchange(part.repeat(ranks, 1))
         bucket.copy_(quantized.join(gathered, len(bucket)) * ranks)  # torchft divides it again
-
-    def exchange(self, sent: Tensor) -> Tensor:
-        """Row i goes to rank i. Only the first exchange of a new quorum waits for a recovery."""
-        options = AllToAllOptions()
-        options.timeout = self.long_timeout if self.is_new else self.short_timeout
-        self.is_new = False
-        received = torch.empty_like(sent)
-        self.alltoall_base(received, sent, [], [], options).wait()
-        return received
-
-    def configure(self, *arguments: object) -> None:
-        super().configure(*arguments)
-        self.is_new = True
 
 
 class Training:
@@ -185,6 +166,7 @@ def train(folder: Path, name: str) -> None:
     case = Case.read(folder)
     own_rates = rates.DILOCO_SLOW if case.has_slow_network else rates.DILOCO_FAST
     machine = Machine(folder, name, own_rates.rate)
+    machine.script.set_momentum(own_rates.inner_momentum)
     with suppress(FileNotFoundError):
         machine.script.load_moments(load(MOMENTS.read_bytes()))
     machine.wait_for_all()

@@ -9,13 +9,12 @@ import sys
 from pathlib import Path
 
 import torch
-import torchft
 from torch import Tensor
 
 from benchmarks.failures import rates
 from benchmarks.failures.gradients import WeighedByRows
 from benchmarks.failures.machine import Machine
-from benchmarks.failures.replica import Replica, timeout_of
+from benchmarks.failures.replica import PromptGloo, Replica
 
 
 class Training:
@@ -26,7 +25,7 @@ class Training:
         self.script = machine.script
         self.run_rows = 0
         self.weighed = WeighedByRows(self.script.model)
-        self.group = torchft.ProcessGroupGloo(timeout_of(machine))
+        self.group = PromptGloo(machine)
         self.replica = Replica(machine, self.group, is_async=True)
         self.replica.register_state_dict_fn("script", self.load_state, self.state)
 

@@ -6,6 +6,7 @@ A failure is `kill -9` of all processes of a machine. The result goes to FOLDER/
 from __future__ import annotations
 
 import json
+import signal
 import sys
 import time
 from contextlib import nullcontext
@@ -106,5 +107,6 @@ def trial(folder: Path) -> dict:
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it stops its servers
     place = Path(sys.argv[1]).absolute()
     (place / "trial.json").write_text(json.dumps(trial(place)))
