@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import time
 from datetime import timedelta
@@ -11,8 +12,11 @@ from threading import Event
 import torch
 import torch.distributed as dist
 import torchft
+from safetensors import safe_open
+from safetensors.torch import save_file
 from torch import Tensor
 from torch.distributed.distributed_c10d import AllToAllOptions
+from torch.utils._pytree import tree_flatten, tree_unflatten, treespec_dumps, treespec_loads
 from torchft.checkpointing import CheckpointTransport
 
 from benchmarks.failures.case import FREE_RECOVERY
@@ -100,7 +104,12 @@ class SharedFolder(CheckpointTransport):
     def send_checkpoint(
         self, dst_ranks: list[int], step: int, state_dict: dict, timeout: timedelta
     ) -> None:
-        torch.save(state_dict, "state.tmp")
+        leaves, shape = tree_flatten(state_dict)
+        tensors = {str(i): leaf.clone() for i, leaf in enumerate(leaves) if torch.is_tensor(leaf)}
+        plain = [None if torch.is_tensor(leaf) else leaf for leaf in leaves]
+        save_file(
+            tensors, "state.tmp", {"shape": treespec_dumps(shape), "plain": json.dumps(plain)}
+        )
         Path("state.tmp").replace(f"{self.stem}-{step}")
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> dict:
@@ -108,4 +117,9 @@ class SharedFolder(CheckpointTransport):
         deadline = time.monotonic() + FAST_TIMEOUT.total_seconds()
         while not path.exists() and time.monotonic() < deadline:
             Event().wait(0.01)
-        return torch.load(path)
+        with safe_open(path, "pt") as file:
+            metadata = file.metadata()
+            leaves = json.loads(metadata["plain"])
+            for index in file.offset_keys():
+                leaves[int(index)] = file.get_tensor(index).clone()
+        return tree_unflatten(leaves, treespec_loads(metadata["shape"]))
