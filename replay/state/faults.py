@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from decodiloco.config.settings import EndConfig
+from decodiloco.config import RunConfig
 from decodiloco.launch.faults.recorded import RecordedFaults, read_faults
 from decodiloco.process.progress import Notify, ignore_progress
 from replay.state.rebuild import opening_event, read_opening
@@ -19,13 +19,16 @@ def faults_of(place: str, notify: Notify) -> RecordedFaults:
     records = iter(SinglePass(source, ignore_progress, notify))
     first = next(records, None)
     opened = opening_event(first, source)
-    return read_faults(records, _planned_end(source, opened))
+    run = _planned_run(source, opened)
+    if run is None:
+        return read_faults(records, None)
+    return read_faults(records, run.end, run.learners_expected)
 
 
-def _planned_end(source: TapeSource, opened: RunOpened) -> EndConfig | None:
+def _planned_run(source: TapeSource, opened: RunOpened) -> RunConfig | None:
     """None without the store. The tape of a finished run shows its length nearly as well."""
     try:
         with closing(source.open_store(opened)) as store:
-            return read_opening(store, opened).run.end
+            return read_opening(store, opened).run
     except Failure:
         return None

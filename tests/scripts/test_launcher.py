@@ -32,6 +32,7 @@ pytestmark = pytest.mark.long
 
 SCRIPT = (sys.executable, "-m", "tests.scripts.tiny")
 QUICK = ("--syncers", 1, "--no-page", "--set", "inner_steps=12")
+TOGETHER = ("--set", "learners_min=2")  # so the first does not train alone for a moment
 
 
 @pytest.fixture(autouse=True)
@@ -95,9 +96,8 @@ def test_two_trainers_share_three_epochs_and_save_the_same_model(style):
 
 
 def test_two_trainers_divide_their_accumulation_and_say_so():
-    output = succeeded(
-        up("transformers", "accumulates", options=("--set", "outer.method=nesterov"))
-    )
+    options = "--set", "outer.method=nesterov", *TOGETHER
+    output = succeeded(up("transformers", "accumulates", options=options))
 
     assert "learners a, b each take 1 of 2 accumulated batches, and all of the" in output
     assert "training took" in output
@@ -109,7 +109,7 @@ def test_two_trainers_divide_their_accumulation_and_say_so():
 
 @pytest.mark.advice("decodiloco up -- ...")
 def test_a_killed_loop_is_restarted_and_the_printed_commands_train_on():
-    output = succeeded(up("loop", "dies", "--debug"))
+    output = succeeded(up("loop", "dies", "--debug", options=TOGETHER))
 
     assert "learner b was ended by SIGKILL; restarting" in output
     assert_all_saved_the_final_model()

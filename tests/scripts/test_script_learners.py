@@ -64,9 +64,10 @@ def test_further_learners_start_before_the_first_step():
 
 def test_the_next_learner_goes_ahead_when_the_first_is_killed_before_its_join():
     dies_once = "[ -e died ] || { touch died; kill -9 $$; }"
-    scripts = learners(a=f"{dies_once}; {FINISHES}", b=FINISHES)
+    scripts = learners(output := io.StringIO(), a=f"{dies_once}; {FINISHES}", b=FINISHES)
 
     assert run(scripts) == ["a main", "b sibling", "a main"]
+    assert "its files may miss the best model" in output.getvalue()
 
 
 def test_a_mistake_in_the_first_step_does_not_wait_for_the_others():

@@ -5,7 +5,7 @@ An injected fault has an event of its own. The others show in what follows them:
     kill     a learner joins again without having left, or stays lost; a syncer takes over
     pause    a learner is declared lost, and then its process sends again
     leave    a learner leaves before the run's end, or is quarantined
-    join     a learner joins after the first merge, or for a second time
+    join     a learner joins for a second time, or after the first merge without being expected
 
 Such a kill or pause is placed at the learner's last message. A pause that is too short for the
 learner to be declared lost leaves no event.
@@ -47,9 +47,11 @@ class RecordedFaults:
         return tuple(replace(x, target=names.get(x.target, x.target)) for x in self.faults)
 
 
-def read_faults(records: Iterable[Envelope], end: EndConfig | None) -> RecordedFaults:
-    """`end` is the one that the run was created with, if that is known."""
-    reader = _FaultReader(end)
+def read_faults(
+    records: Iterable[Envelope], end: EndConfig | None, learners_expected: int = 1
+) -> RecordedFaults:
+    """`end` and `learners_expected` are those that the run was created with, if that is known."""
+    reader = _FaultReader(end, learners_expected)
     for record in records:
         reader.read(record)
     return reader.finish()
@@ -84,8 +86,9 @@ class _Learner:
 
 
 class _FaultReader:
-    def __init__(self, end: EndConfig | None) -> None:
+    def __init__(self, end: EndConfig | None, learners_expected: int) -> None:
         self._end = end
+        self._learners_expected = learners_expected
         self._place = _Place()
         self._closing_position: int | None = None
         self._learners: dict[str, _Learner] = {}
@@ -158,7 +161,8 @@ class _FaultReader:
         known = self._learners.get(name)
         if known is not None:
             self._take_down(name, "kill", known.heard)
-        if known is not None or self._place.merge:
+        is_expected = len(self._learners) < self._learners_expected  # merges begin without it
+        if known is not None or (self._place.merge and not is_expected):
             self._found.append((self._place, "join", name))
         self._learners[name] = _Learner(self._place, known.tokens if known else 0)
 

@@ -29,7 +29,7 @@ def test_a_loop_that_reads_ahead_finds_its_rate_after_a_restart_at_an_epochs_end
     assert compare(replace(Recipe.drawn(573), stop="none", declares=False)) == ([], [])
 
 
-@pytest.mark.parametrize(("kill", "named"), [(0.5, []), (0.47, ["rate"])])
+@pytest.mark.parametrize(("kill", "named"), [(0.5, []), (0.48, ["rate"])])
 def test_a_plateau_schedule_agrees_or_the_verdict_that_a_kill_has_cost_is_named(kill, named):
     assert compare(replace(Recipe.drawn(346), kill=kill)) == (named, [])
 
@@ -76,7 +76,8 @@ PLANTED = {
     ),
     "the length is the whole epoch's": (EpochBatches, "__len__", LoaderProxy.__len__, "length"),
 }
-EXPOSED = Recipe(sampler="numpy", schedule="epoch", average="tensors", resume="all epochs")
+# With this seed, the best model is not the final one, which all learners have anyway.
+EXPOSED = Recipe(2, sampler="numpy", schedule="epoch", average="tensors", resume="all epochs")
 
 
 def test_the_script_for_planted_faults_has_none_without_them():

@@ -48,6 +48,14 @@ def test_a_tape_shows_its_faults(events, expected):
     assert [f"{x.kind} {x.target}@{x.merge}" for x in recorded(*events).faults] == expected
 
 
+def test_the_first_join_of_an_expected_learner_is_no_fault_although_merges_have_begun():
+    tape = b.tape_of([*START, LATER, b.joined("c"), b.joined("d")])
+
+    faults = read_faults(tape, None, learners_expected=3).faults
+
+    assert [(each.kind, each.target) for each in faults] == [("join", "d")]
+
+
 @pytest.mark.parametrize(
     "kinds",
     [
