@@ -141,8 +141,8 @@ SEARCHES = {
         DilocoRates(4e-3, 0.7, 0.6, inner_steps=8, delay_steps=0),
         [
             values("inner_steps", 4, 8, 20),
-            values("momentum", 0.6, 0.8),
-            values("outer_rate", 0.7, 1.0),
+            values("momentum", 0.3, 0.6, 0.8),
+            values("outer_rate", 0.4, 0.7, 1.0),
             values("rate", 2e-3, 4e-3),
         ],
     ),
