@@ -137,7 +137,7 @@ class ScriptLearners:
     """The first learner goes ahead until it has joined; see `StartGate` for the others meanwhile.
 
     So it downloads the data and creates the run alone. If it fails until its first step, the others
-    are not waited for, and the mistake is shown once. If it is killed, the next one goes ahead.
+    are not waited for, and the mistake is shown once. If it is killed, they go on if they can.
     `shows_info` is as in `ScriptOutput`.
     """
 
@@ -170,9 +170,10 @@ class ScriptLearners:
         self._display, self._shows_info = display, shows_info
         self._lacks_guard = False  # a worker process has run the script's training again
         self._changes, self._gpus = ChangeNotifier(), GpuWatch(display.note)
-        self._first = learners[0].id  # the one that goes ahead
         self._first_alone = True  # until it has joined
-        self._gates: dict[str, StartGate] = {}  # by id, of further learners, from `run` on
+        self._was_first_killed = False  # before its join
+        self._gate: StartGate | None = None  # with several learners, from `run` on
+        self._starts_early = False  # the others start beside the first, and wait at the gate
         self._has_stepped = False  # some learner has survived its first step
         self._has_trained = False  # some learner has taken H steps, or all that the run needed
         self._has_finished = False  # some learner has the final model
@@ -183,8 +184,8 @@ class ScriptLearners:
 
     def start_all(self) -> None:
         """Lets the others go on, whatever the first has done."""
-        if self._first_alone:
-            self._open_gates()
+        if self._first_alone and self._gate is not None:
+            self._gate.open()
         self._first_alone = False
         self._changes.notify()
 
@@ -200,13 +201,14 @@ class ScriptLearners:
         self._hopeful -= held  # they join only if the others train
         if self._learners[0].id in held:
             self.start_all()
-        for spec in self._learners[1:]:
-            logs = self._supervisor.log_path(spec).parent.resolve()
-            self._gates[spec.id] = StartGate(spec.arguments, logs, spec.id)
-        gated = {id_ for id_, gate in self._gates.items() if self._first_alone and gate.shut()}
+        if len(self._learners) > 1:
+            first = self._learners[0]
+            logs = self._supervisor.log_path(first).parent.resolve()
+            self._gate = StartGate(first.arguments, logs)
+            self._starts_early = self._first_alone and self._gate.shut()
         async with asyncio.TaskGroup() as group:
             for spec in self._learners:
-                group.create_task(self._keep_running(spec, is_gated=spec.id in gated))
+                group.create_task(self._keep_running(spec))
         if self._learners[0].id not in self._late:
             await self._replace_main()
         for id_, (failure, stages) in sorted(self._late.items()):
@@ -229,8 +231,9 @@ class ScriptLearners:
         is_interrupted = stop_signal() == signal.SIGINT
         names = [each.name for each in self._learners]
         if self._first_alone:  # the others have nothing to save, and would repeat its last words
-            for id_ in sorted(self._attempts.keys() - {self._first}):
-                self._attempts.pop(id_).kill()
+            for spec in self._learners[1:]:
+                if waiting := self._attempts.pop(spec.id, None):
+                    waiting.kill()
         attempts = [*self._attempts.values()]
         self._attempts.clear()
         for attempt in attempts:
@@ -239,21 +242,16 @@ class ScriptLearners:
             self._supervisor.stop(names, seconds, interrupted=names if is_interrupted else ()),
             *(attempt.wait_ended(seconds, is_interrupted) for attempt in attempts),
         )
-        self._open_gates()
+        if self._gate is not None:
+            self._gate.open()
 
-    def _open_gates(self) -> None:
-        for gate in self._gates.values():
-            gate.open()
-
-    def _let_next_go_ahead(self, spec: ProcessSpec) -> None:
-        """If the others wait for a learner that was killed, they need not await its restart."""
-        if not (self._first_alone and spec.id == self._first):
+    def _start_all_if_loaded(self, stages_of_first: Counter[str]) -> None:
+        """After the first learner was killed, the others wait only for what it may yet prepare."""
+        if not (self._first_alone and self._was_first_killed):
             return
-        ids = [each.id for each in self._learners if each.id in self._hopeful]
-        self._first = ids[(ids.index(spec.id) + 1) % len(ids)]
-        if self._first in self._gates:
-            self._gates[self._first].open()
-        self._changes.notify()
+        others = (Launch.read(dict(spec.variables)) for spec in self._learners[1:])
+        if stages_of_first["joining"] or all(launch.stages()["joining"] for launch in others):
+            self.start_all()
 
     async def _replace_main(self) -> None:
         """If the main learner is gone, a sibling runs again in its role, and saves its files."""
@@ -284,14 +282,12 @@ class ScriptLearners:
         if self._main_stages is not None and self.main_lock is not None:
             self.main_lock.mark_done()
 
-    async def _keep_running(self, spec: ProcessSpec, is_gated: bool = False) -> None:
-        """One that `is_gated` starts beside the first learner, and waits at its gate."""
+    async def _keep_running(self, spec: ProcessSpec) -> None:
         launch = Launch.read(dict(spec.variables))
+        if not self._starts_early:
+            await self._wait_for_first(spec)
         restarts = Restarts(self._display.note)
         while True:
-            if not is_gated:
-                await self._wait_for_first(spec)
-            is_gated = False
             status = await self._attempt(spec, launch)
             stages = launch.stages()
             if stages["hung"]:
@@ -318,10 +314,10 @@ class ScriptLearners:
                 return
             if ending == "early" and not (stages["joining"] or stages["joined"]):
                 self._note_failure_before_join(launch)
-            if ending == "interrupted":
-                self._let_next_go_ahead(spec)
-            elif not await self._trains_elsewhere(spec):
+            if ending != "interrupted" and not await self._trains_elsewhere(spec):
                 raise failure
+            self._was_first_killed |= self._first_alone
+            self._start_all_if_loaded(stages)
             if self.on_failure is not None and self._has_trained:
                 await self.on_failure(spec.id)
             # Once the run is over, one restart is enough to fetch and save the final model.
@@ -331,11 +327,12 @@ class ScriptLearners:
             if is_hopeless or not await restarts.pause(f"learner {spec.id} {how}", has_worked):
                 await self._give_up(spec, failure, 1 + restarts.count)
                 return
-            if has_worked or ending == "interrupted":  # the others train meanwhile
+            if has_worked or ending == "interrupted":  # the others may train meanwhile
                 self._note_if_main(launch)
 
     async def _wait_for_first(self, spec: ProcessSpec) -> None:
-        await self._changes.wait(lambda: spec.id == self._first or not self._first_alone)
+        if spec.id != self._learners[0].id:
+            await self._changes.wait(lambda: not self._first_alone)
 
     def _note_failure_before_join(self, launch: Launch) -> None:
         """A script that has joined earlier has no such mistake."""
@@ -353,7 +350,7 @@ class ScriptLearners:
     async def _trains_elsewhere(self, spec: ProcessSpec) -> bool:
         """Waits until some learner has trained, or none is left that could."""
         self._rule_out(spec)
-        if spec.id == self._first:
+        if spec.id == self._learners[0].id:
             if not (self._has_stepped or self.has_trained_earlier):
                 return False  # the others would only repeat its mistake
             self.start_all()
@@ -400,8 +397,8 @@ class ScriptLearners:
         """Runs the command once, and returns its exit code."""
         if launch.role == "sibling" or is_lone_torchrun(spec.arguments):
             spec = replace(spec, variables=(*spec.variables, *_own_port().items()))
-        if gate := self._gates.get(spec.id):
-            spec = replace(spec, variables=(*spec.variables, *gate.variables().items()))
+        if self._gate is not None and spec.id != self._learners[0].id:
+            spec = replace(spec, variables=(*spec.variables, *self._gate.variables().items()))
         attempt = Attempt(spec, self._supervisor, self._display, self.hangs, self._shows_info)
         is_further = launch.role == "sibling" and spec.id != self._learners[0].id
         attempt.is_quiet = self.shows_only_main and is_further
@@ -426,6 +423,7 @@ class ScriptLearners:
                 attempt.look()
                 self._gpus.look(spec.id, dict(spec.variables), attempt.stages)
                 self._note_stages(spec.id, attempt.stages, is_running=not has_ended)
+                self._start_all_if_loaded(attempt.stages)
         finally:
             running.cancel()
         status = running.result()

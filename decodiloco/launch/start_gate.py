@@ -25,11 +25,11 @@ ISOLATING_OPTIONS = "EIS"  # with one of them, Python does not run `sitecustomiz
 
 
 class StartGate:
-    """The gate of one further learner, whose logs are in `logs`. It is open until `shut`."""
+    """For a command whose logs are in `logs`. It is open until `shut`."""
 
-    def __init__(self, command: Sequence[str], logs: Path, learner: str) -> None:
+    def __init__(self, command: Sequence[str], logs: Path) -> None:
         self._command = command
-        self._path = logs / f"start-{learner}.gate"
+        self._path = logs / "start.gate"
         self._record = logs / "start.record"  # if the working folder has no shared one
         self._lock = ExitStack()
         with suppress(OSError):
@@ -37,7 +37,7 @@ class StartGate:
             self._record = records / _digest_of(command)
 
     def variables(self) -> dict[str, str]:
-        """For its learner. Also one that starts late records its files for the next time."""
+        """For a further learner. Also one that starts late records its files for the next time."""
         folders = str(Path(gate.__file__).parent), os.environ.get("PYTHONPATH")
         return {
             "PYTHONPATH": os.pathsep.join(filter(None, folders)),
@@ -46,7 +46,7 @@ class StartGate:
         }
 
     def shut(self) -> bool:
-        """Returns whether the learner may start now, since it will stop at the gate.
+        """Returns whether further learners may start now, since they will stop at the gate.
 
         A shell script may download by itself, so it starts only if its data is known to be there.
         """

@@ -62,12 +62,20 @@ def test_further_learners_start_before_the_first_step():
     assert run(scripts) == ["a main", "b sibling"]
 
 
-def test_the_next_learner_goes_ahead_when_the_first_is_killed_before_its_join():
-    dies_once = "[ -e died ] || { touch died; kill -9 $$; }"
-    scripts = learners(output := io.StringIO(), a=f"{dies_once}; {FINISHES}", b=FINISHES)
+def test_the_others_go_on_when_the_first_learner_has_loaded_and_is_killed_before_its_join():
+    dies_once = "[ -e died ] || { touch died; mark joining; kill -9 $$; }"
+    first = f"{dies_once}; await sibling; {FINISHES}"
+    scripts = learners(output := io.StringIO(), a=first, b=FINISHES)
 
-    assert run(scripts) == ["a main", "b sibling", "a main"]
+    assert sorted(run(scripts)) == ["a main", "a main", "b sibling"]
     assert "its files may miss the best model" in output.getvalue()
+
+
+def test_they_wait_for_the_data_that_a_killed_first_learner_had_yet_to_prepare():
+    dies_once = "[ -e died ] || { touch died; kill -9 $$; }"
+    scripts = learners(a=f"{dies_once}; touch data; {FINISHES}", b=f"test -e data && {FINISHES}")
+
+    assert run(scripts) == ["a main", "a main", "b sibling"]
 
 
 def test_a_mistake_in_the_first_step_does_not_wait_for_the_others():

@@ -34,7 +34,7 @@ def start(code, shell=False):
     os.utime("train.py", (1, 1))  # the same code is the same file
     command = [sys.executable, "-u", "train.py"]
     command = ["sh", "-c", shlex.join(command)] if shell else command
-    gate = StartGate(command, Path("run/logs").resolve(), "b")
+    gate = StartGate(command, Path("run/logs").resolve())
     is_early = gate.shut()
     gate.open()
     Path("run/logs").mkdir(parents=True, exist_ok=True)
@@ -43,7 +43,7 @@ def start(code, shell=False):
         variables = os.environ | gate.variables()
         return subprocess.run(command, env=variables, capture_output=True, text=True).stdout.split()
 
-    Path("run/logs/start-b.gate").touch()
+    Path("run/logs/start.gate").touch()
     while_shut = run()
     gate.open()
     assert run()[-2:] == ["loaded", "joined"]
