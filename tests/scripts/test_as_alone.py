@@ -66,7 +66,8 @@ def test_a_sampler_of_ten_billion_indices_is_read_no_further_than_one_of_ten_tho
 
     for size in drawn:
         make = partial(DataLoader, rows := range(10**9), 8, sampler=Counted(rows, True, size))
-        a, b = VirtualRun(2).play(partial(read_rows, make, 0)).results.values()
+        run = VirtualRun(2, learners_min=2)  # or the first takes all rows for a moment
+        a, b = run.play(partial(read_rows, make, 0)).results.values()
         assert not {*a} & {*b}
 
     assert drawn[10**10] <= drawn[10**4]
