@@ -215,6 +215,8 @@ class WorldCluster:
         """A user's training loop."""
         learner = next(each for each in self.scenario.learners if each.id == process.machine.name)
         model = self.scenario.model(process.draws["noise"].getrandbits(32))
+        for parameter in model.parameters():  # or its first join would download nothing
+            parameter.data += 1
         optimizer = torch.optim.SGD(model.parameters())
         with join(config, learner.id, model, optimizer, backends) as session:
             self.models[process] = model

@@ -56,7 +56,7 @@ def test_every_delta_of_every_learner_is_reproduced_and_no_file_changes(command)
     result = json_output(replay("retrain", "run", "--json", "--", *command, timeout=400))
 
     late = [x.learner for x in events_of(LearnerJoined).values() if any(x.versions)]
-    assert sorted(late) == ["b", "c"]
+    assert sorted(late) in (["b", "c"], ["b", "b", "c"])  # merges may precede b's first join too
     assert result["identical"] == result["deltas"] == len(events_of(DeltaOffered))
     assert result["verdict"].startswith("PROVED: ")
     assert before and saved_files() == before

@@ -148,7 +148,7 @@ def test_up_runs_the_file_of_init():
     assert result.returncode == 0, result.stderr
     assert json.loads(result.stdout)["digests_equal"]
     assert "outer optimizer: isotropic-warmup, lr 1.25" in result.stderr
-    assert listed(*small)["run.learners_min"] == (2, 1, "opening")
+    assert listed(*small)["run.learners_expected"] == (2, 1, "opening")
     assert decodiloco("up", *small).returncode == 0
 
 
