@@ -27,6 +27,7 @@ import pytest
 import typer.main
 from hypothesis import HealthCheck, settings
 
+from decodiloco.process.signals import STOP_SIGNALS
 from tests.support.advised_commands import must_run
 from tests.support.connections import no_leaked_loops
 from tests.support.pace import VARIABLE as STEP_SECONDS
@@ -136,6 +137,16 @@ def warnings_keep_their_format() -> Iterator[None]:
     usual = warnings.formatwarning
     yield
     warnings.formatwarning = usual
+
+
+@pytest.fixture(scope="module", autouse=True)
+def signals_are_given_back() -> Iterator[None]:
+    """A learner that runs in this process takes them, and would end it at a later test's signal."""
+    handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+    yield
+    signal.set_wakeup_fd(-1)
+    for number, handler in handlers.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(scope="module", autouse=True)

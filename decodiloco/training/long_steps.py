@@ -45,7 +45,8 @@ class StopNotice:
         self._read_fd, write_fd = os.pipe()
         os.set_blocking(write_fd, False)
         signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
-        for number in handled_signals():
+        self._stop_signals = handled_signals()
+        for number in self._stop_signals:
             signal.signal(number, self._on_signal)
         threading.Thread(target=self._watch, name="decodiloco-notice", daemon=True).start()
 
@@ -79,14 +80,19 @@ class StopNotice:
             raise SystemExit(0)
 
     def _watch(self) -> None:
-        select.select([self._read_fd], [], [])
+        while self._next_signal(None) not in self._stop_signals:
+            pass
         first_seconds = self._first_seconds = self._first_seconds or time.monotonic()
-        os.read(self._read_fd, 1)
-        while select.select([self._read_fd], [], [], max(0.0, self.remaining_seconds))[0]:
-            numbers = os.read(self._read_fd, 64)
-            if time.monotonic() - first_seconds > REPEATED_SIGNAL_SECONDS:
-                _force_exit(128 + numbers[-1], "asked to stop a second time")
+        while number := self._next_signal(max(0.0, self.remaining_seconds)):
+            is_new = time.monotonic() - first_seconds > REPEATED_SIGNAL_SECONDS
+            if is_new and number in self._stop_signals:
+                _force_exit(128 + number, "asked to stop a second time")
         _force_exit(3, f"still running {STOP_NOTICE_SECONDS:.0f} s after it was asked to stop")
+
+    def _next_signal(self, seconds_max: float | None) -> int:
+        """Any signal that has a handler, such as a DataLoader's SIGCHLD; 0 after the time."""
+        is_readable = select.select([self._read_fd], [], [], seconds_max)[0]
+        return os.read(self._read_fd, 1)[0] if is_readable else 0
 
 
 def _force_exit(code: int, why: str) -> None:

@@ -85,6 +85,18 @@ def test_a_hanging_process_exits_at_the_deadline():
     assert "still running 1 s after it was asked to stop: ended at once" in output
 
 
+@pytest.mark.parametrize("stops", [0, 1])
+def test_a_signal_that_a_library_handles_is_no_stop(stops):
+    code = "signal.signal(signal.SIGCHLD, lambda *_: None)\n"
+    code += "signal.raise_signal(signal.SIGTERM)\n" * stops
+    code += "signal.raise_signal(signal.SIGCHLD)\nthreading.Event().wait(0.1)\n" * 2
+    child = process(code)
+
+    _, output = child.communicate(timeout=20)
+
+    assert (output, child.returncode) == ("", 0)
+
+
 def test_a_thread_that_computes_in_c_delays_no_second_signal():
     child = process("import hashlib\nhashlib.pbkdf2_hmac('sha256', b'a', b'b', 10**9)\n")
     child.send_signal(signal.SIGTERM)
