@@ -36,10 +36,11 @@ class PromptGloo(torchft.ProcessGroupGloo):
     """
 
     def __init__(self, machine: Machine) -> None:
-        self.is_slow = machine.case.has_slow_network
-        self.message_timeout = SLOW_TIMEOUT if self.is_slow else FAST_TIMEOUT
+        is_slow = machine.case.has_slow_network
+        self.has_slow_recovery = is_slow and machine.case.system != FREE_RECOVERY
+        self.message_timeout = SLOW_TIMEOUT if is_slow else FAST_TIMEOUT
         self.is_new = True
-        super().__init__(2 * SLOW_TIMEOUT if self.is_slow else FAST_TIMEOUT)  # for connecting
+        super().__init__(2 * SLOW_TIMEOUT if is_slow else FAST_TIMEOUT)  # for connecting
 
     def configure(self, *arguments: object) -> None:
         super().configure(*arguments)
@@ -47,7 +48,7 @@ class PromptGloo(torchft.ProcessGroupGloo):
 
     def wait_for_recovery(self) -> None:
         """A replica recovers only at the start of a new quorum."""
-        if self.is_new and self.is_slow:
+        if self.is_new and self.has_slow_recovery:
             self.exchange(torch.zeros(self.size()), SLOW_RECOVERY_TIMEOUT)
         self.is_new = False
 
@@ -69,9 +70,10 @@ class Replica(torchft.Manager):
     """Register what a recovering replica needs with `register_state_dict_fn`."""
 
     def __init__(self, machine: Machine, group: PromptGloo, is_async: bool) -> None:
+        self.group = group
         address = socket.gethostbyname(socket.gethostname())
         self.own_store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False)
-        timeout = SLOW_RECOVERY_TIMEOUT if group.is_slow else FAST_RECOVERY_TIMEOUT
+        timeout = SLOW_RECOVERY_TIMEOUT if group.has_slow_recovery else FAST_RECOVERY_TIMEOUT
         is_free = machine.case.system == FREE_RECOVERY
         super().__init__(
             pg=group,
@@ -90,6 +92,12 @@ class Replica(torchft.Manager):
             init_sync=False,
             checkpoint_transport=SharedFolder(machine) if is_free else None,
         )
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """After an error, as in its recovery, it closes its connections so that no other waits."""
+        if not (is_committed := super().should_commit(timeout)):
+            self.group.abort()
+        return is_committed
 
 
 class SharedFolder(CheckpointTransport):

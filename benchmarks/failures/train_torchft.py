@@ -25,8 +25,7 @@ class Training:
         self.script = machine.script
         self.run_rows = 0
         self.weighed = WeighedByRows(self.script.model)
-        self.group = PromptGloo(machine)
-        self.replica = Replica(machine, self.group, is_async=True)
+        self.replica = Replica(machine, PromptGloo(machine), is_async=True)
         self.replica.register_state_dict_fn("script", self.load_state, self.state)
 
     def state(self) -> dict:
@@ -54,7 +53,6 @@ class Training:
             self.machine.end_step(rows, self.run_rows)
             self.machine.offer_model(self.script.model.state_dict())
         else:
-            self.group.abort()  # closes its connections, so no other waits for a time-out
             self.machine.end_step(rows, self.run_rows)
 
     def average(self, gradients: list[Tensor]) -> None:
