@@ -9,7 +9,7 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 from matplotlib.axes import Axes
 
-from benchmarks.failures.schedule import MACHINES
+from benchmarks.failures.schedule import BATCH, MACHINES, ROW_SECONDS
 
 STYLES = {
     "decodiloco": {"label": "decodiloco", "color": "#0072b2", "linewidth": 2.5, "zorder": 3},
@@ -44,9 +44,9 @@ def draw_losses(axes: Axes, trials: list[dict]) -> None:
         axes.plot(*zip(*trial["losses"], strict=True), **style | {"label": label})
         marker = "x" if trial["is_cut_off"] else "o"
         axes.plot(trial["seconds"], trial["loss"], marker, color=style["color"], clip_on=False)
-    axes.axhline(
-        alone, linestyle="--", linewidth=1, color="gray", label=f"script alone: {alone:.2f}"
-    )
+    alone_seconds = trials[0]["steps"] * BATCH * ROW_SECONDS
+    label = f"script alone: {alone:.2f}, ends at {alone_seconds:,.0f} s"
+    axes.axhline(alone, linestyle="--", linewidth=1, color="gray", label=label)
     finals = [alone, *(trial["loss"] for trial in trials)]
     axes.set(ylabel="validation loss", ylim=(0.96 * min(finals), 1.15 * max(finals)))
     axes.set_title(TITLE, loc="left")
