@@ -35,5 +35,5 @@ class DilocoRates(NamedTuple):
 DDP = DdpRates(rate=4e-3)
 POWERSGD_FAST = PowerSgdRates(rate=8e-3, rank=8, start_step=100)
 POWERSGD_SLOW = PowerSgdRates(rate=2e-3, rank=4, is_half=True)
-DILOCO_FAST = DilocoRates(4e-3, outer_rate=0.7, momentum=0.6, inner_steps=8, delay_steps=0)
+DILOCO_FAST = DilocoRates(4e-3, outer_rate=0.7, momentum=0.3, inner_steps=8, delay_steps=0)
 DILOCO_SLOW = DilocoRates(4e-3, outer_rate=0.7, momentum=0.6, inner_steps=20, delay_steps=4)
