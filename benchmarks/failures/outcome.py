@@ -40,7 +40,6 @@ def outcome_of(folder: Path, began: float, cutoff_seconds: float | None) -> dict
         "capacity": schedule.capacity(seconds),
         "failures": [each[:3] for each in schedule.failures if each.start_seconds < seconds],
         "losses": [*(each for each in losses if each[0] < seconds), (seconds, loss)],
-        "progress": [each for each in gains(progress) if each[0] <= seconds],
         "step_ends": {x: [at for at, _ in numbers_in(folder / f"{x}.steps")] for x in MACHINES},
     }
 
@@ -63,14 +62,6 @@ def saved_models(folder: Path) -> Iterator[tuple[float, dict[str, Tensor]]]:
 def logged_rows(folder: Path) -> Series:
     """The rows in the run's model, as its machines saw them at the end of each step."""
     return sorted(line for x in MACHINES for line in numbers_in(folder / f"{x}.steps"))
-
-
-def gains(progress: Series) -> Iterator[tuple[float, float]]:
-    most = 0.0
-    for seconds, rows in progress:
-        if rows > most:
-            most = rows
-            yield round(seconds, 2), round(rows, 1)
 
 
 def numbers_in(path: Path) -> list[tuple[float, ...]]:
