@@ -1,4 +1,12 @@
 """One script on eight machines that fail, straggle and are far apart: decodiloco beside peers.
 
-What `train.py` imports also runs under torchft's older Python (`systems.peers_python`).
+`docs/explanation/reliability.md` has the settings and the results. The peers get this help:
+
+- All have time-outs of a few seconds, batches by speed, and the rates that `search.py` has found.
+- DDP sends float16 over the slow link.
+- Elastic DDP forks its workers, repeats a failed rendezvous, and saves every step for free.
+- Streaming DiLoCo sends float8, by our CPU version of its all-reduce, since its own needs a GPU. A
+  slow replica may leave steps empty. A recovery moves only the global weights and their momentum.
+
+The peers' scripts and what they import also run under torchft's older Python (`peers_python`).
 """

@@ -1,5 +1,12 @@
 """Measures the time to a token budget with spot learners that join and leave.
 
+    python -m tests.chaos.scavenging --base 2 --budget-seconds 400
+
+It repeats the paper's experiment with borrowed machines (section 5.3), at steps of 1 s. The base
+learners are always present, and s times as many join for half of the work, in two periods. Ideally,
+the run then takes 0.5 + 0.5 / (1 + s) of the time. With `--cold` the gain is smaller, since each
+period begins with their imports; `replay goodput` predicts that from the delay.
+
 Each `--extra` (percent of the base, default 100) is a run of real processes. A run without extra
 learners runs at the same time. Exits with 1 if a time is not within 5 % of the ideal.
 """
