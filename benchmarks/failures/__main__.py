@@ -90,7 +90,7 @@ def main(options: argparse.Namespace) -> None:
         Case(system, setting, seed, options.steps, options.set if system == OURS else [])
         for setting, seed, system in product(options.settings, options.seeds, options.systems)
     ]
-    cases = [case for case in cases if case.system != FREE_RECOVERY or case.has_slow_network]
+    cases = [case for case in cases if case.system != FREE_RECOVERY or case.setting == PLOTTED]
     if options.report:
         cases = [case for case in cases if (root / f"{case.name}.json").exists()]
     plotted = [x for x in cases if (x.setting, x.seed) == (PLOTTED, options.seeds[0])]
