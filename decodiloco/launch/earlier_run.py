@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from decodiloco.config import Config, RunConfig
+from decodiloco.config.loading import read_tables
 from decodiloco.config.times import CONFIG_STORE_SECONDS_MAX
 from decodiloco.gateway.access import FOLDER as ACCESS_FOLDER
 from decodiloco.launch.folder import check_same_run, existing_config, holds_tape, is_run_folder
@@ -120,6 +121,8 @@ def script_tables(
     """
     if folder is not None:
         existing = existing_config(folder)
+        if existing and existing.here.fork_of:  # no script can give a fork's settings again
+            return read_tables(folder / "run.toml")
         return {"run": {"name": existing.run.name if existing else _as_name(folder.resolve().name)}}
     scripts = (Path(word).stem for word in command if word.endswith((".py", ".sh")))
     stem = _as_name(next(scripts, ""))

@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import decodiloco
+from decodiloco.launch.config import to_toml
 from decodiloco.launch.earlier_run import script_tables
 from decodiloco.launch.logs import ScriptOutput
 from decodiloco.launch.placement import share_gpus
@@ -266,6 +267,13 @@ def test_only_the_same_command_continues_a_run_and_only_an_unfinished_one(tmp_pa
     assert (name(), name("--lr", "1")) == ("my-train", "my-train-2")
     (folder / "summary.json").write_text('{"run": "my-train"}')
     assert name() == "my-train-2"
+
+
+def test_a_fork_keeps_its_settings_when_its_folder_is_given_as_dir(tmp_path):
+    run, here = {"name": "longer", "end": {"tokens": 9}}, {"store": "store", "fork_of": "first"}
+    (tmp_path / "run.toml").write_text(to_toml({"run": run, "here": here}))
+
+    assert script_tables(["python", "train.py"], tmp_path) == {"run": run, "here": here}
 
 
 def test_the_documented_diffs_are_all_that_the_examples_change():
