@@ -1,7 +1,8 @@
 """What to say about a script's own lines, before its `join` and after its training.
 
 Every learner runs them. If they fail only in further learners, the cause is that they are run
-several times, and the launcher says how to run them once.
+several times, and the launcher says how to run them once. A learner that joins after the run's end
+runs them too, but without the loop before them.
 """
 
 from __future__ import annotations
@@ -27,6 +28,11 @@ OTHER_FOLDER = (
     "saved. Read them from `decodiloco.main_folder()`, or run the lines after the training only "
     "`if decodiloco.is_main():`"
 )
+EMPTY_LOOP = "joined after the run's end, so its loop made no step"
+UNTRAINED_FILES = (
+    "What it keeps in that loop, such as its best model, is missing or untrained; "
+    "`decodiloco export RUN -o model` writes the trained model"
+)
 MISSING_GUARD = (
     "A new process, such as a loader's worker, ran the script again from its first line; put the "
     'training below `if __name__ == "__main__":`'
@@ -44,6 +50,13 @@ def late_failure_text(failure: str, own: Counter[str], main: Counter[str]) -> st
     )
 
 
+def empty_loop_text(learner: str, is_main: bool) -> str:
+    """Only the main learner's files matter, so only that is a warning."""
+    if is_main:
+        return f"WARNING: the main learner, {learner}, {EMPTY_LOOP}. {UNTRAINED_FILES}"
+    return f"learner {learner} {EMPTY_LOOP}"
+
+
 def last_lines_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
     """Keys of the summary. `done` has, by learner, the stages of each script that ended well."""
     seconds = {
@@ -56,7 +69,7 @@ def last_lines_values(done: Mapping[str, Counter[str]]) -> dict[str, Any]:
 
 def own_lines_notes(summary: Mapping[str, Any]) -> list[str]:
     """Lines of the summary. Older summaries lack the keys."""
-    lines = []
+    lines = [*summary.get("joined_after_end", {}).values()]
     if ids := ", ".join(summary.get("failed_before_join", ())):
         lines.append(f"WARNING: the script of {ids} failed {BEFORE_JOIN}")
     lines += [f"WARNING: {text}" for text in summary.get("failed_after_training", {}).values()]

@@ -30,6 +30,7 @@ from decodiloco.launch.own_lines import (
     BEFORE_JOIN,
     MISSING_GUARD,
     MISSING_GUARD_SIGNS,
+    empty_loop_text,
     late_failure_text,
 )
 from decodiloco.launch.placement import GpuWatch
@@ -154,6 +155,7 @@ class ScriptLearners:
         # Further learners whose own lines failed although the main learner's did not.
         self.failed_before_join: set[str] = set()
         self.failed_after_training: dict[str, str] = {}  # by id, the reason and the remedy
+        self.joined_after_end: dict[str, str] = {}  # by id, what that means for its script
         self.main_lock: MainLock | None = None  # shared with other launchers in this folder
         self.shows_only_main = False  # and of further learners only the errors
         self.has_trained_earlier = False  # then the others are tried if the first one fails
@@ -179,6 +181,7 @@ class ScriptLearners:
         self._has_finished = False  # some learner has the final model
         self._hopeful = {each.id for each in learners}  # those that may yet show that it trains
         self._joined: set[str] = set()  # ids whose script has got past `join` in some attempt
+        self._stepped: set[str] = set()  # and those that have made a step
         # By id, the failure and the stages of a script that failed with the final model.
         self._late: dict[str, tuple[Failure, Counter[str]]] = {}
 
@@ -292,6 +295,8 @@ class ScriptLearners:
             stages = launch.stages()
             if stages["hung"]:
                 self.hung.add(spec.id)
+            if stages["finished"]:
+                self._note_if_loop_was_empty(launch)
             if self._supervisor.was_struck(spec.name) and (status or not stages["finished"]):
                 self._note_if_main(launch)
                 continue
@@ -341,6 +346,13 @@ class ScriptLearners:
         if launch.role == "sibling" and is_new and self._learners[0].id in self._joined:
             self.failed_before_join.add(id_)
             self._display.note(f"WARNING: learner {id_} failed {BEFORE_JOIN}")
+
+    def _note_if_loop_was_empty(self, launch: Launch) -> None:
+        """If none here has stepped, they were only started to fetch a finished run's model."""
+        id_ = launch.learner
+        if self._stepped and id_ not in self._stepped and id_ not in self.joined_after_end:
+            self.joined_after_end[id_] = empty_loop_text(id_, is_main=launch.role != "sibling")
+            self._display.note(self.joined_after_end[id_])
 
     def _note_if_main(self, launch: Launch) -> None:
         """For a learner that is restarted."""
@@ -446,6 +458,8 @@ class ScriptLearners:
         if stages["joined"]:
             self._joined.add(id_)
             self.failed_before_join.discard(id_)  # a restart has helped
+        if stages["stepped"]:
+            self._stepped.add(id_)
         self._has_trained |= bool(stages["steady"] or (stages["stepped"] and stages["finished"]))
         self._has_finished |= bool(stages["finished"])
         is_past_start = bool(stages["steady"] or stages["finished"])

@@ -141,6 +141,7 @@ class UserScript:
         return {
             "failed_before_join": sorted(self._scripts.failed_before_join),
             "failed_after_training": self._scripts.failed_after_training,
+            "joined_after_end": self._scripts.joined_after_end,
             **last_lines_values(self._scripts.done),
         }
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from decodiloco.launch.display import Display
+from decodiloco.launch.own_lines import own_lines_notes
 from decodiloco.launch.scripts import ScriptLearners, script_process
 from decodiloco.launch.supervisor import ProcessFailed, Supervisor
 from decodiloco.process.launch import Launch
@@ -69,6 +70,36 @@ def test_the_others_go_on_when_the_first_learner_has_loaded_and_is_killed_before
 
     assert sorted(run(scripts)) == ["a main", "a main", "b sibling"]
     assert "its files may miss the best model" in output.getvalue()
+
+
+def test_a_main_learner_that_joins_after_the_end_is_told_that_its_files_are_untrained():
+    dies_once = "[ -e died ] || { touch died; mark joining; kill -9 $$; }"
+    first = f"{dies_once}; await ended; mark joined finished"
+    sibling = f"{FINISHES}; echo ended >> starts"
+    scripts = learners(output := io.StringIO(), a=first, b=sibling)
+
+    run(scripts)
+
+    [warning] = own_lines_notes({"joined_after_end": scripts.joined_after_end})
+    assert warning.startswith("WARNING: the main learner, a, joined after the run's end")
+    assert "decodiloco export" in warning
+    assert warning in output.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("main", "named"),
+    [
+        (FINISHES, {"b": "learner b joined after the run's end, so its loop made no step"}),
+        ("mark joined finished", {}),
+    ],
+    ids=["it is late", "the run had ended before this start"],
+)
+def test_a_sibling_with_an_empty_loop_is_named_if_the_others_have_trained(main, named):
+    scripts = learners(a=main, b="mark joined finished")
+
+    run(scripts)
+
+    assert scripts.joined_after_end == named
 
 
 def test_they_wait_for_the_data_that_a_killed_first_learner_had_yet_to_prepare():
