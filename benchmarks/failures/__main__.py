@@ -1,7 +1,9 @@
 """python -m benchmarks.failures [FOLDER] [--systems ...] [--settings ...] [--seeds ...]
 
 Runs the trials that FOLDER lacks, about seven hours for all, then prints their table and
-draws the plot. Both need only the files FOLDER/*.json. The folder beside each has its logs.
+draws the plot of the last seed. Both need only the files FOLDER/*.json. The folder beside each has
+its logs. A trial needs idle cores, Linux's user namespaces, `ip` and /dev/net/tun. torchft and the
+plot need python3.13 on PATH, for a second venv with torch. In few --steps, the start dominates.
 """
 
 from __future__ import annotations
@@ -93,7 +95,7 @@ def main(options: argparse.Namespace) -> None:
     cases = [case for case in cases if case.system != FREE_RECOVERY or case.setting == PLOTTED]
     if options.report:
         cases = [case for case in cases if (root / f"{case.name}.json").exists()]
-    plotted = [x for x in cases if (x.setting, x.seed) == (PLOTTED, options.seeds[0])]
+    plotted = [x for x in cases if (x.setting, x.seed) == (PLOTTED, options.seeds[-1])]
     if plotted or any(SYSTEMS[case.system] is torchft for case in cases):
         peers_python()  # it is installed here, since a trial has no network
     is_check_due = not options.report and any(case.has_slow_network for case in cases)
