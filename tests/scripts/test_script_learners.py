@@ -74,16 +74,15 @@ def test_the_others_go_on_when_the_first_learner_has_loaded_and_is_killed_before
 
 def test_a_main_learner_that_joins_after_the_end_is_told_that_its_files_are_untrained():
     dies_once = "[ -e died ] || { touch died; mark joining; kill -9 $$; }"
-    first = f"{dies_once}; await ended; mark joined finished"
-    sibling = f"{FINISHES}; echo ended >> starts"
-    scripts = learners(output := io.StringIO(), a=first, b=sibling)
+    first = f"{dies_once}; await trained; mark joined finished"
 
-    run(scripts)
+    with Path("starts").open("a", buffering=1) as output:  # so a waits until b's end is shown
+        run(scripts := learners(output, a=first, b=f"{FINISHES}; echo trained"))
 
     [warning] = own_lines_notes({"joined_after_end": scripts.joined_after_end})
     assert warning.startswith("WARNING: the main learner, a, joined after the run's end")
     assert "decodiloco export" in warning
-    assert warning in output.getvalue()
+    assert warning in Path("starts").read_text()
 
 
 @pytest.mark.parametrize(
