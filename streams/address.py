@@ -85,7 +85,8 @@ def _redacted_server(server: str, url: str) -> str:
         parts = urlsplit(server)
         port = parts.port
     except ValueError:
-        parts, port = urlsplit(""), None
+        parts = urlsplit("")
+        port = None
     if parts.scheme not in DEFAULT_PORTS or not parts.hostname or parts.path.strip("/"):
         raise UsageError(  # redact the whole address: a password may contain a comma
             f"{strip_credentials(url)!r} is not a NATS address: write nats://host:port"

@@ -56,7 +56,8 @@ class LastKnownRecord:
         follows = record.position == self.position + 1
         if follows and self._digest and record.previous != self._digest:
             raise altered_error(self._stream, self.position, self._digest, record.previous)
-        self.position, self._digest = record.position, record.digest
+        self.position = record.position
+        self._digest = record.digest
         return record
 
     def compare(self, found: Envelope) -> None:

@@ -37,7 +37,8 @@ Shares = Annotated[tuple[Annotated[int, Field(ge=0, le=SHARE_MAX)], ...], Field(
 # Of length, order, split, and each item of the samples; 0 where it is unknown.
 DataFingerprint = Annotated[tuple[Finite, ...], Field(max_length=8)]
 # Of a script that has made its last step, or has stopped before. 0 stands for an unknown speed.
-IDLE_SPEED, STOPPED_SPEED = 2.0**-30, 2.0**-31
+IDLE_SPEED = 2.0**-30
+STOPPED_SPEED = 2.0**-31
 CountValues = tuple[int, int, int, tuple[float, ...]]  # the fields of ScriptCounts
 NO_COUNTS: CountValues = (0, 0, 0, ())
 PartLimit = Literal["script", "setting", "data", "groups", "rows", "norm", "device"]

@@ -65,7 +65,8 @@ def try_decode(payload: bytes, schema: int) -> Envelope | None:
     except _REFUSALS:
         return None
     _, position, previous, fence, writer, named, time_seconds, _, _ = record
-    source, digest = named and Source(*named), blake3(payload).digest()
+    source = named and Source(*named)
+    digest = blake3(payload).digest()
     return Envelope(position, previous, fence, writer, source, time_seconds, event, digest)
 
 
@@ -185,7 +186,8 @@ def _field_type(schema: Mapping[str, Any]) -> Any:
             base: Any = GenericAlias(tuple, (_field_type(schema["items_schema"][0]), ...))
             limits = {"max_length": schema.get("max_length")}
         case "float":
-            base, limits = float, {"ge": schema.get("ge"), "le": schema.get("le")}
+            base = float
+            limits = {"ge": schema.get("ge"), "le": schema.get("le")}
             if not schema.get("allow_inf_nan", True):
                 limits = {"ge": schema.get("ge", -FLOAT_MAX), "le": schema.get("le", FLOAT_MAX)}
         case "str":
@@ -229,7 +231,8 @@ def _converter_for(model: type[BaseModel]) -> Converter:
     required = model.model_fields.keys() - dict(defaults).keys()  # shared: models are frozen
 
     def convert(struct: Any) -> Any:
-        fields, fields_set = asdict(struct), required
+        fields = asdict(struct)
+        fields_set = required
         for name, default in defaults:
             if fields[name] is not default:
                 if fields[name] == default:  # msgspec omits only the very object

@@ -133,7 +133,8 @@ class _Notifier:
 
     def notify(self) -> None:
         """Wakes all waiters. Call it with the lock held."""
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for loop, waiter in waiters:
             with suppress(RuntimeError):  # the loop was closed
                 loop.call_soon_threadsafe(_wake, waiter)

@@ -66,7 +66,8 @@ def decode_segment(payload: bytes, name: str) -> Segment:
     """
     try:
         before, offset = _decode_header(payload)
-        chain, records = before, []
+        chain = before
+        records = []
         end = len(payload) - SEAL_BYTES
         while offset < end:
             length = LENGTH.unpack_from(payload, offset)[0]

@@ -100,7 +100,9 @@ async def append_confirmed(
     assert 1 <= len(batch) <= BATCH_MAX
     loop = asyncio.get_running_loop()
     deadline = loop.time() + patience_seconds
-    pauses, checks, unstored = doubling_pauses(0.05, 2.0), 0, 0
+    pauses = doubling_pauses(0.05, 2.0)
+    checks = 0
+    unstored = 0
     while True:
         outcome = await tape.append(batch)
         if isinstance(outcome, Appended):
@@ -111,7 +113,8 @@ async def append_confirmed(
                 await _check_not_shorter(tape, batch[0].position - 1, checks := checks + 1)
             unstored = unstored + 1 if isinstance(outcome, AppendUnknown) else 0
         except TransientError as error:
-            found, unstored = [], 0
+            found = []
+            unstored = 0
             outcome = AppendUnknown(str(error))
         if found:
             if found[0].digest == batch[0].digest:

@@ -114,7 +114,8 @@ def read_archive(
     Progress is counted in segments. Raises SegmentCorrupt, naming the segment, for an altered
     segment, a gap or a fork (different events at one position).
     """
-    names, chain = list_segments(store, run), Chain(run)
+    names = list_segments(store, run)
+    chain = Chain(run)
     recent = deque[bytes](maxlen=RECORDS_MAX + 1)  # the digests that a later segment can overlap
 
     def digest_at(position: int) -> bytes:

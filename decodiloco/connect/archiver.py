@@ -114,9 +114,11 @@ class Archiver:
 
     async def _read_end(self) -> Chain:
         """The tape's end, which must continue the newest record that was seen."""
-        seen, tape = self._seen, f"the tape of run {self._tape.run}"
+        seen = self._seen
+        tape = f"the tape of run {self._tape.run}"
         for _ in range(END_READS_MAX):
-            last, end = await self._tape.last(), seen
+            last = await self._tape.last()
+            end = seen
             # The new end is read first: a tape that is replaced between the two reads then fails
             # this check or the next.
             if last > seen.position:
@@ -150,7 +152,8 @@ class Archiver:
             self.event_count += after.position - self.chain.position
             self.segment_count += 1
             self._newest_first = self.chain.position + 1
-            self.chain, self._encoded_segment = after, None
+            self.chain = after
+            self._encoded_segment = None
 
     async def _skip_archived(self, records: list[Envelope]) -> None:
         """Moves past another writer's segments. Raises ChainBroken unless the tape has them."""
@@ -207,7 +210,8 @@ class ArchiveGuard:
                     self._end = _end_at(self._tape.run, records[-1])
 
     async def _skip_archived(self, last: int) -> None:
-        store, run = self._store, self._tape.run
+        store = self._store
+        run = self._tape.run
         if self._newest_first:
             newest = await asyncio.to_thread(newest_segment, store, run, self._newest_first)
         else:
@@ -268,7 +272,8 @@ async def _archive_until_closed(
     clock = asyncio.get_running_loop().time
     since: float | None = None  # when the oldest pending event was first seen
     active_at = clock()
-    waits, denial = Waits("archive"), DenialLimit(clock, ARCHIVE_DENIED_SECONDS_MAX)
+    waits = Waits("archive")
+    denial = DenialLimit(clock, ARCHIVE_DENIED_SECONDS_MAX)
     while not stop.is_set():
         try:
             pending = await archiver.count_pending()

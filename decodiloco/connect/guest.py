@@ -43,7 +43,8 @@ def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config
 
     Raises ServerUnreachable after `seconds_max`.
     """
-    began_seconds, logged_seconds = time.monotonic(), -math.inf
+    began_seconds = time.monotonic()
+    logged_seconds = -math.inf
     while True:
         try:
             name = _served_run(config)
@@ -53,7 +54,8 @@ def await_host(config: Config, seconds_max: float = HOST_WAIT_SECONDS) -> Config
             if not waited < seconds_max:
                 raise ServerUnreachable(f"{error} (waited {format_age(waited)})") from None
             if waited - logged_seconds >= HOST_LOG_SECONDS:
-                logged_seconds, left = waited, format_age(seconds_max - waited)
+                logged_seconds = waited
+                left = format_age(seconds_max - waited)
                 get_logger("guest").info("waiting for the host", reason=str(error), at_most=left)
         time.sleep(HOST_POLL_SECONDS)
 

@@ -52,7 +52,8 @@ def highest_keys(
             return NumberedKeys()
         return NumberedKeys(highest, tuple(key for key in numbers if numbers[key] == highest))
 
-    best, ceiling = above(floor), 0
+    best = above(floor)
+    ceiling = 0
     for _ in range(SEARCH_STEPS_MAX if searches else 0):
         if not best.keys or not (higher := above(best.number)).keys:
             break

@@ -96,7 +96,8 @@ def resolve_run(location: str, store_endpoint: str | None = None) -> RunAddress:
     here = config.here
     endpoint = store_endpoint or here.store_endpoint
     recorded = toml.parent if _is_file(toml.parent / "run.tape") else None
-    nats, own_key = toml.parent / "nats", "access/operator.nk"
+    nats = toml.parent / "nats"
+    own_key = "access/operator.nk"
     if (here.nats_key or "").endswith(f"/{own_key}") and not _is_file(Path(here.nats_key or "")):
         key = toml.parent / own_key  # the folder of `up --listen` was moved, or copied without it
         here = here.model_copy(update={"nats_key": str(key) if _is_file(key) else None})

@@ -224,7 +224,8 @@ class TapeWatch:
                 log.warning(text, error=str(error))
             self._is_failing = True
         else:
-            self._checked_at, self._is_failing = began, False
+            self._checked_at = began
+            self._is_failing = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,13 +273,16 @@ def find_evidence(
     Every role may list keys. With `may_read`, the newest segment and recovery note are read too.
     Without `searches`, any later round will do: a search would chase the end of a live run.
     """
-    prefixes, note = prefixes_of(run), newest_note(store, run)
-    position, round_ = end.position, end.round or 0
+    prefixes = prefixes_of(run)
+    note = newest_note(store, run)
+    position = end.position
+    round_ = end.round or 0
     given_up: Collection[str] = ()
     if note.snapshot > position or note.round > round_:
         given_up = read_given_up_keys(store, note) if may_read else ()
         if not given_up:  # lost and new blobs cannot be told apart
-            position, round_ = max(position, note.snapshot), max(round_, note.round)
+            position = max(position, note.snapshot)
+            round_ = max(round_, note.round)
     snapshot = highest_keys(store, prefixes["snapshot"], position, given_up).number
     merged = 0
     if end.round is not None:
@@ -318,7 +322,8 @@ class RecoveryNote(NamedTuple):
 
 def newest_note(store: BlobStore, run: str) -> RecoveryNote:
     """All zeros for a run that was never recovered."""
-    prefix, newest = prefixes_of(run)["recovery"], RecoveryNote()
+    prefix = prefixes_of(run)["recovery"]
+    newest = RecoveryNote()
     for key in store.keys_after(prefix, "", PAGE_KEYS):
         if match := _NOTE_NAME.fullmatch(key, len(prefix)):
             number, position, snapshot, round_ = map(int, match.groups())
@@ -342,7 +347,8 @@ def read_given_up_keys(store: BlobStore, note: RecoveryNote) -> frozenset[str]:
 
 def write_note(store: BlobStore, run: str, position: int, round_: int) -> None:
     """Gives up the snapshots after a position and the reports after a round. Lists them all."""
-    prefixes, before = prefixes_of(run), newest_note(store, run)
+    prefixes = prefixes_of(run)
+    before = newest_note(store, run)
     keys: list[str] = []
     numbers = [before.number + 1, position]
     for prefix, floor in ((prefixes["snapshot"], position), (prefixes["report"], round_)):

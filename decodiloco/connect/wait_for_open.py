@@ -45,8 +45,10 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
     """`wait_for_open` as a coroutine."""
     if math.isnan(seconds_max):
         raise UsageError("--wait-for-open must be a number of seconds, got nan")
-    log, clock = get_logger(role), asyncio.get_running_loop().time
-    began, logged_at = clock(), -math.inf
+    log = get_logger(role)
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    logged_at = -math.inf
     async with await connect_role(address.nats, role, seconds_max) as connection:
         while True:
             is_due = clock() - logged_at >= OPEN_LOG_SECONDS
@@ -76,7 +78,8 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
 
 async def _why_not_open(connection: Connection, address: RunAddress, asks_store: bool) -> str:
     """Returns "" for an open run."""
-    run, identity = address.run, connection.identity
+    run = address.run
+    identity = connection.identity
     tape = connection.tape(run)
     may_read_tape = identity is None or identity.role != "merger"
     if may_read_tape and await last_position(tape):
@@ -105,5 +108,6 @@ async def _why_not_open(connection: Connection, address: RunAddress, asks_store:
 async def _backends_of(connection: Connection, address: RunAddress) -> AsyncIterator[Backends]:
     assert address.store is not None
     async with opened_store(address.store, address.store_endpoint) as store:
-        tape, heartbeats = connection.tape(address.run), connection.heartbeats(address.run)
+        tape = connection.tape(address.run)
+        heartbeats = connection.heartbeats(address.run)
         yield Backends(tape, {}, heartbeats, store, connections=(connection,))

@@ -255,7 +255,7 @@ def _describe_endpoint(invitation: Invitation) -> Iterator[str]:
 def _bucket_advice(config: Config, identity: Identity, path: Path) -> Iterator[str]:
     yield f"it has no keys for {config.here.store}: the other machine needs credentials of its own"
     if config.here.store.startswith("s3://"):
-        from decodiloco.store.backends.s3_client import parse_s3_url
+        from decodiloco.store.backends.s3_address import parse_s3_url
 
         policy, file = policy_of(identity, *parse_s3_url(config.here.store)), f"{path}.policy.json"
         _write(Path(file), json.dumps(policy, indent=1))

@@ -17,14 +17,17 @@ from decodiloco.store.blobs import BlobStore
 
 # For more transfers of `doctor` in one direction; then: it takes the rate from those so far.
 BANDWIDTH_PROBE_SECONDS_MAX = 8.0
-SMALL_BYTES, FIRST_BYTES, BLOB_BYTES_MAX = 1024, 16 * 1024, 16 * 1024 * 1024
+SMALL_BYTES = 1024
+FIRST_BYTES = 16 * 1024
+BLOB_BYTES_MAX = 16 * 1024 * 1024
 REQUESTS = 5  # the fastest gives the latency: the others have also waited for something else
 BATCH_LATENCIES = 20  # a batch that takes so many hides its latency
 STREAMS = 8  # over a long round trip, fewer connections take many seconds to fill a connection
 FRAGMENTS_MIN = 48  # so many have spent a token bucket's burst
 GROWTH_MAX = 8  # from one batch to the next
 # One direction ends at the first of these limits, or after its time.
-BATCHES_MAX, BYTES_MAX = 24, 256 * 1024 * 1024
+BATCHES_MAX = 24
+BYTES_MAX = 256 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +107,9 @@ def steady_rate(
     is not held for minutes, and grow until they hide the latency and have a fragment's size.
     """
     batches: list[tuple[int, float]] = []
-    size, spent, moved = max(SMALL_BYTES, min(FIRST_BYTES, fragment_bytes)), 0.0, 0
+    size = max(SMALL_BYTES, min(FIRST_BYTES, fragment_bytes))
+    spent = 0.0
+    moved = 0
     long_seconds = BATCH_LATENCIES * latency_seconds
     is_far = long_seconds > BANDWIDTH_PROBE_SECONDS_MAX / 4  # the time may not suffice to hide it
     while len(batches) < BATCHES_MAX and moved < BYTES_MAX:
@@ -112,7 +117,8 @@ def steady_rate(
         is_long = seconds >= long_seconds
         net_seconds = seconds if is_long else max(seconds - latency_seconds, seconds / GROWTH_MAX)
         batches.append((STREAMS * size, net_seconds if is_far else seconds))
-        spent, moved = spent + seconds, moved + STREAMS * size
+        spent = spent + seconds
+        moved = moved + STREAMS * size
         left_seconds = BANDWIDTH_PROBE_SECONDS_MAX - spent
         is_enough = is_long and moved >= FRAGMENTS_MIN * fragment_bytes
         if is_enough or seconds > left_seconds:
@@ -122,11 +128,14 @@ def steady_rate(
             size = min(int(growth * size), BLOB_BYTES_MAX)
         elif 2 * seconds <= left_seconds:
             size = max(size, min(2 * size, fragment_bytes, BLOB_BYTES_MAX))
-    late_bytes, late_seconds, spent = 0, 0.0, sum(seconds for _, seconds in batches)
+    late_bytes = 0
+    late_seconds = 0.0
+    spent = sum(seconds for _, seconds in batches)
     for size, seconds in reversed(batches):
         if late_bytes and late_seconds + seconds > spent / 2:
             break
-        late_bytes, late_seconds = late_bytes + size, late_seconds + seconds
+        late_bytes = late_bytes + size
+        late_seconds = late_seconds + seconds
     # On a far link a lost packet can spoil the last batch, so a long one before it counts too.
     others = (size / seconds for size, seconds in batches if is_far and seconds > spent / 4)
     return max([late_bytes / late_seconds, *others])

@@ -75,7 +75,8 @@ async def check_server(config: Config) -> CheckOutcome:
             report = [f"JetStream answers at {connection.address}"]
         else:
             report = [f"authenticated at {connection.address} as {identity}"]
-        run, mirror = config.run, None
+        run = config.run
+        mirror = None
         if identity is not None and identity.role == "merger":
             await _check_heartbeats(connection, run.name)
             report.append("may subscribe to syncer heartbeats")
@@ -153,14 +154,16 @@ def check_billing(config: Config) -> str | None:
 
 def fragment_bytes(outline: RunOutline) -> tuple[int, int]:
     """The mean size of a fragment on its way up and down."""
-    layout, settings = outline.layout, outline.settings
+    layout = outline.layout
+    settings = outline.settings
     up, down = (model_bytes(layout, codec) for codec in (settings.delta, settings.fragment))
     return up // layout.fragments, down // layout.fragments
 
 
 async def _check_run(connection: Connection, config: Config, last: int, is_mirror: bool) -> str:
     """Check the configuration of the run's streams and the permission to publish to its inbox."""
-    run, region = config.run.name, config.here.region
+    run = config.run.name
+    region = config.here.region
     report = f"run {run} exists, its tape ends at {last}"
     identity = connection.identity
     if identity is None or identity.role in ("learner", "syncer", "operator"):

@@ -42,7 +42,8 @@ def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
 
     Requests are those of S3.
     """
-    run, fragments = size.run, size.layout.fragments
+    run = size.run
+    fragments = size.layout.fragments
     delta = size.blobs_bytes(run.codecs.delta)
     uploaded = size.learners * _uploaded_checkpoint_bytes(size)
     whole = [LOSSLESS] if run.codecs.fragment == LOSSLESS else [LOSSLESS, LOSSLESS, "bf16"]
@@ -71,7 +72,8 @@ def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
 
 def _deletions(size: StoreSize) -> Deletions:
     """Of old checkpoints, of replaced versions, and in sweeps below the horizon."""
-    run, fragments = size.run, size.layout.fragments
+    run = size.run
+    fragments = size.layout.fragments
     checkpoints = 0.0
     if run.retention.checkpoints_kept:
         uploaded = size.learners * _uploaded_checkpoint_bytes(size)
@@ -104,7 +106,8 @@ def _uploaded_checkpoint_bytes(size: StoreSize) -> float:
 
 def _disk_bytes(size: StoreSize) -> float:
     """The most that one learner writes to its own disk in a cycle."""
-    run, written = size.run, 0.0
+    run = size.run
+    written = 0.0
     if run.codecs.fragment != LOSSLESS:
         is_held = not run.adoption.alpha and all(x.dtype == "float32" for x in size.layout.tensors)
         written += size.blobs_bytes(LOSSLESS) / (run.store_every_versions if is_held else 1)

@@ -38,10 +38,14 @@ from decodiloco.training.ranks import Ranks
 
 DEVICE_STEP_SECONDS = 0.03  # for merges to keep up in `doctor --device`; then: the next step
 DEVICE_KILL_PAUSE_SECONDS = 1.0  # for a checkpoint in `doctor --device`; then: the kill
-COPIED_ELEMENTS, ADOPTIONS = 2**24, 4
+COPIED_ELEMENTS = 2**24
+ADOPTIONS = 4
 QUEUED_KERNELS = 16  # before each copy, so that the device lags behind the host
-LAYERS, WIDTH, BATCH = 4, 64, 64
-LEARNER_STEPS, KILLED_STEP = 120, 48
+LAYERS = 4
+WIDTH = 64
+BATCH = 64
+LEARNER_STEPS = 120
+KILLED_STEP = 48
 LOSS_SHARE_MAX = 0.01  # of the initial loss: so far may a run end above plain training
 
 
@@ -50,7 +54,8 @@ def check_copies(device: torch.device) -> str:
     link = DeviceLink(device)
     for dtype in (torch.bfloat16, torch.float32):
         first = (torch.arange(COPIED_ELEMENTS, dtype=torch.int32) % 127).to(dtype)
-        anchors, live = Anchors(AdoptionConfig(carry=True), link), {"": first.to(device, copy=True)}
+        anchors = Anchors(AdoptionConfig(carry=True), link)
+        live = {"": first.to(device, copy=True)}
         anchors.load(live, 0, link.to_host(live))
         copies = []
         for step in range(ADOPTIONS):
@@ -61,7 +66,8 @@ def check_copies(device: torch.device) -> str:
         for step, copy in enumerate(copies, 1):
             if not torch.equal(copy.flat("")[1], first + (QUEUED_KERNELS + 1) * step - 1):
                 raise Disagreement(f"a copy in {dtype} has other values than on the CPU")
-    host, rates = copies[0].live, []
+    host = copies[0].live
+    rates = []
     for move in (lambda: link.fill(host, live), lambda: live[""].copy_(link.to_device(host)[""])):
         synchronize(device)
         begun_seconds = time.perf_counter()
@@ -76,7 +82,9 @@ def check_copies(device: torch.device) -> str:
 
 def check_pinning(needs: dict[str, list[int]]) -> str:
     """Holds tensors of all these sizes at once."""
-    pool, held, texts = PinnedPool(), [], []
+    pool = PinnedPool()
+    held = []
+    texts = []
     for purpose, sizes in needs.items():
         texts.append(f"{sum(sizes) / 1e9:.2f} GB for {purpose}")
         try:
@@ -105,9 +113,11 @@ class _Regression(nn.Module):
 class _Training:
     def __init__(self, ranks: Ranks, parallel: str, steps: int) -> None:
         is_narrow = parallel == "ddp" and choose_precision("auto", ranks.device) == "bf16"
-        self._ranks, self.dtype = ranks, torch.bfloat16 if is_narrow else torch.float32
+        self._ranks = ranks
+        self.dtype = torch.bfloat16 if is_narrow else torch.float32
         torch.manual_seed(0)
-        model, ddp = _Regression(ranks.count).to(ranks.device, self.dtype), DistributedDataParallel
+        model = _Regression(ranks.count).to(ranks.device, self.dtype)
+        ddp = DistributedDataParallel
         self.model = ddp(model) if parallel == "ddp" else ranks.distribute(model, "fsdp")
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.02)
         self.schedule = torch.optim.lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, steps)
@@ -133,7 +143,8 @@ class _Training:
 
 def check_training(device: torch.device, parallel: str, folder: Path) -> dict[str, str]:
     """A user's script that is killed once, and in the end compares itself with plain training."""
-    launch, ranks = Launch.read(), Ranks(device)
+    launch = Launch.read()
+    ranks = Ranks(device)
     if parallel != "plain":
         backends = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
         ranks = Ranks(device, dist.get_node_local_rank(), torch.accelerator.device_count())
@@ -142,13 +153,16 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
     own = _Training(ranks, parallel, steps := LEARNER_STEPS * int(launch.learners))
     length: dict[str, Any] = {"steps": steps, "tokens_per_step": BATCH}
     session = join(model=own.model, optimizer=own.optimizer, scheduler=own.schedule, **length)
-    killed, states, pauses = folder / f"{launch.learner}-{ranks.rank}.killed", [], [0.0]
+    killed = folder / f"{launch.learner}-{ranks.rank}.killed"
+    states = []
+    pauses = [0.0]
     is_restored = killed.exists() and not session.finished
     if is_restored and _digest(own.moments()) not in killed.read_text().split():
         raise Disagreement("the optimizer's state after a restart is not one from before it")
     for _ in session.steps():
         time.sleep(DEVICE_STEP_SECONDS)
-        loss, begun_seconds = own.step(), time.perf_counter()
+        loss = own.step()
+        begun_seconds = time.perf_counter()
         session.step(loss=loss)
         pauses.append(time.perf_counter() - begun_seconds)
         states += [] if is_restored else [own.moments()]
@@ -156,7 +170,8 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
             killed.write_text(" ".join(map(_digest, states)))
             time.sleep(DEVICE_KILL_PAUSE_SECONDS)
             signal.raise_signal(signal.SIGKILL)
-    final, plain = session.evaluate(own.validation_loss), _Training(ranks, parallel, steps)
+    final = session.evaluate(own.validation_loss)
+    plain = _Training(ranks, parallel, steps)
     result = {"weights": "" if parallel == "fsdp" else _digest([*own.model.parameters()])}
     if launch.role == "sibling":
         return result
@@ -176,7 +191,8 @@ def _digest(tensors: list[torch.Tensor]) -> str:
 
 def main(folder: Path, check: str, setting: str) -> None:
     """`setting` is as `here.device`."""
-    own, device = folder / str(os.getpid()), torch.device("cpu")
+    own = folder / str(os.getpid())
+    device = torch.device("cpu")
     try:
         device = usable_device(setting, dist.get_node_local_rank(0))
         if check == "copies":

@@ -118,17 +118,22 @@ class Outlook:
 
         And the least H that allows this overlap and moves each fragment before its next round.
         """
-        speeds, count = self.speeds, self.outline.layout.fragments
+        speeds = self.speeds
+        count = self.outline.layout.fragments
         up_bytes, down_bytes = fragment_bytes(self.outline)
-        up, down = up_bytes / speeds.up, down_bytes / speeds.down
+        up = up_bytes / speeds.up
+        down = down_bytes / speeds.down
         busy = 2 * speeds.step_seconds + up + down + speeds.fixed_seconds
         pace = self.outline.settings.inner_steps / count * speeds.step_seconds
-        load, steps = self.forecast.load, self.outline.settings.inner_steps
+        load = self.forecast.load
+        steps = self.outline.settings.inner_steps
         across = count * busy / max(1, count - 1) / speeds.step_seconds
         return math.ceil(busy / pace), math.ceil(max(load.up * steps, load.down * steps, across))
 
     def _advice(self) -> list[str]:
-        found, run, speeds = self.forecast, self.outline.run, self.speeds
+        found = self.forecast
+        run = self.outline.run
+        speeds = self.speeds
         advice = []
         if found.bound in ("line up", "line down"):
             limits = {"adapt.codecs": True, "adapt.inner_steps_max": INNER_STEPS_MAX}
@@ -167,14 +172,14 @@ def outlook_of(
 ) -> Outlook:
     """`step_seconds` and `steps` are the options; a step time on the tape goes first."""
     run = outline.run
-    step, source = run.window.step_seconds, "window.step_seconds; give yours with --step-seconds"
+    step = run.window.step_seconds
+    source = "window.step_seconds; give yours with --step-seconds"
     if outline.step_seconds:
-        step, source = (
-            outline.step_seconds,
-            "the tape" + ", not --step-seconds" * bool(step_seconds),
-        )
+        step = outline.step_seconds
+        source = "the tape" + ", not --step-seconds" * bool(step_seconds)
     elif step_seconds:
-        step, source = step_seconds, "--step-seconds"
+        step = step_seconds
+        source = "--step-seconds"
     timed = (sizing[key] if sizing else 0.0 for key in ("merging_seconds", "coding_seconds"))
     merge, coding = (seconds / outline.layout.fragments for seconds in timed)
     fixed = message_seconds, outline.merge_seconds or merge, line.put_seconds, line.read_seconds
@@ -304,7 +309,9 @@ def _add_sizing(
     line: MeasuredBandwidth | None = None,
 ) -> None:
     """Compares the needs with this machine; what an open run has taken counts as free."""
-    run, here, disks = outline.run, config.here, disk_folder(config)
+    run = outline.run
+    here = config.here
+    disks = disk_folder(config)
     budget = StoreBudget.of(run, outline.layout, options.learners or outline.learners)
     folder = folder_of(here.store)
     if not outline.is_open:

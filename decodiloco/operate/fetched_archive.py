@@ -30,7 +30,8 @@ class FetchedArchive:
 
     def fetch(self, report_progress: ReportProgress) -> Iterator[Envelope]:
         """Yields the records while it copies them. Raises as `read_archive` does."""
-        records, chain = read_archive(self.store, self.run, report_progress), Chain(self.run)
+        records = read_archive(self.store, self.run, report_progress)
+        chain = Chain(self.run)
         while batch := list(islice(records, BATCH_MAX)):
             payload = encode_segment(chain, batch)
             with _disk_errors():

@@ -115,7 +115,8 @@ def forecast(
     first, load = (each.load(layout, speeds.line(opened, layout)) for each in (now, settled))
     if steps is None:
         kept = _kept_share(opened, layout, settled, speeds)
-        overwritten, merged = 1 - kept, kept if load.down <= 1 else 0.0
+        overwritten = 1 - kept
+        merged = kept if load.down <= 1 else 0.0
     else:
         overwritten, merged = _whole_run(opened, layout, (now, settled), speeds, steps)
     return Forecast(first, settled, load, _round_share(load), overwritten, merged)
@@ -153,7 +154,8 @@ def _whole_run(
     counted = kept_first * early + kept * (steps - early)
     # The learner trains on while the closing pass uploads every fragment, one after the other.
     # On average, the last copy of a fragment is half of that time old.
-    up, down = load.up * last.inner_steps, load.down * last.inner_steps
+    up = load.up * last.inner_steps
+    down = load.down * last.inner_steps
     closed = run.model_copy(update={"inner_steps": last.inner_steps})
     limit = closing_seconds_max(closed, speeds.step_seconds) / speeds.step_seconds
     closing = min(up, limit)

@@ -160,7 +160,8 @@ def fork_run(
     parent: ParentRun, request: ForkRequest, report_progress: Callable[[int, int], None]
 ) -> ForkReport:
     """Raises UsageError before it writes anything, if the request does not fit the parent."""
-    began_seconds, name = time.monotonic(), request.name
+    began_seconds = time.monotonic()
+    name = request.name
     local = [each for each in request.settings if each.startswith("here.")]
     values = parse_assignments([each for each in request.settings if each not in local])
     if name == parent.opening.run.name:
@@ -178,7 +179,8 @@ def fork_run(
     run, changed = _fitted_to_disk(point.state, config, values)
     config = parse_config(tables := {**tables, "run": _stated(run)}, "fork")
     disks = disk_folder(parse_config({"run": {"name": name}, "here": parent.here}, parent.place))
-    here, is_same_text = config.here, not has_other_text(point.state.config, run)
+    here = config.here
+    is_same_text = not has_other_text(point.state.config, run)
     if not is_same_text:
         check_data_exists(run.training.data)
     with lock_folder(folder), closing(open_store(here.store, here.store_endpoint)) as store:
@@ -213,7 +215,8 @@ def _fitted_to_disk(
 ) -> tuple[RunConfig, ChangedValues]:
     """Lowers an inherited budget to the room in the fork's store, unless retention was stated."""
     run, changed = fork_settings(state, config.run.name, values)
-    budget, kept = StoreBudget.of(run, state.layout, len(state.learners)), run.retention
+    budget = StoreBudget.of(run, state.layout, len(state.learners))
+    kept = run.retention
     room_mb = budget.room_bytes(config.here.store, disk_folder(config)) / MB
     # A larger `keep_merges` may have overruled the budget since.
     peak_mb = StoreBudget.of(run, state.layout).peak_bytes(kept) / MB
@@ -238,7 +241,8 @@ def _default_folder(parent: ParentRun, name: str) -> Path:
 
 def _fork_here(parent: ParentRun, folder: Path) -> dict[str, Any]:
     """What the parent has in its folder, the fork gets in its own. Keys belong to one run."""
-    here, old = {**parent.here, "fork_of": parent.opening.run.name}, parent.folder
+    here = {**parent.here, "fork_of": parent.opening.run.name}
+    old = parent.folder
     is_own_store = old is not None and parent.store.url == folder_store(old)
     here["store"] = folder_store(folder) if is_own_store else here["store"]
     if "nats" not in here or (old and (holds_tape(old) or (old / "summary.json").exists())):
@@ -267,7 +271,8 @@ def _stated(run: RunConfig) -> dict[str, Any]:
 
 def _open(config: Config, folder: Path, opening: Opening) -> tuple[str, ...]:
     """Creates the run on a server that runs already and needs no new keys. The next commands."""
-    here, place = config.here, quote(str(folder))
+    here = config.here
+    place = quote(str(folder))
     if here.nats == EMBEDDED_NATS_URL:
         access = AccessFolder(folder)
         guests = {key.identity.id for key in (*access.guests(), *access.revoked())}
@@ -329,7 +334,8 @@ def fork_settings(
 
 def has_other_text(parent: RunConfig, fork: RunConfig) -> bool:
     """Whether the parent's cursors and losses mean nothing in the fork."""
-    old, new = flatten(parent.model_dump()), flatten(fork.model_dump())
+    old = flatten(parent.model_dump())
+    new = flatten(fork.model_dump())
     return any(old[key] != new[key] for key in (*TEXT_KEYS, "training.shards"))
 
 
@@ -343,7 +349,8 @@ def store_fork(
     """Every blob is checked against its digest. The opening is last, so a failure leaves no run."""
     if stores.fork.keys_after(prefixes_of(run.name)["opening"], "", 1):
         raise UsageError(f"{stores.fork.url} has a run {run.name} already; choose another --name")
-    state, parent = point.state, _fitted(point.parent(source), point.state, run)
+    state = point.state
+    parent = _fitted(point.parent(source), point.state, run)
     opening = replace(state.opening, run=run, fragments=state.parameters, stored=b"", parent=parent)
     as_parent = replace(opening, run=state.opening.run)
     pairs = zip(initial_blobs(as_parent), initial_blobs(opening), strict=True)
@@ -425,7 +432,8 @@ def _with_checkpoint(
     point: ForkPoint, run: RunConfig, learner: ParentLearner, stores: ForkStores
 ) -> ParentLearner:
     """Copies the newest checkpoint within reach, and names a newer one on another machine."""
-    parent, on_disk = point.state.opening.run, None
+    parent = point.state.opening.run
+    on_disk = None
     if run.training.optimizer != parent.training.optimizer:
         return learner
     disk = DiskStore(stores.disks / disk_name(parent.name, point.opened_digest, learner.id), "")

@@ -136,7 +136,7 @@ def operator_endpoint(config: Config, folder: Path) -> str:
 
 def store_policies(config: Config, folder: Path) -> dict[str, Any]:
     """An S3 policy for each key, by the name of its file, and one for the bucket."""
-    from decodiloco.store.backends.s3_client import parse_s3_url  # s3fs loads only here
+    from decodiloco.store.backends.s3_address import parse_s3_url
 
     store = config.here.store
     if not store.startswith("s3://"):

@@ -120,7 +120,8 @@ class ArchiveSummary:
 
     def describe(self, now_seconds: float) -> Iterator[str]:
         """Lines that report what was restored, what was lost and where each learner resumes."""
-        run, chain = self.chain.run, self.chain
+        run = self.chain.run
+        chain = self.chain
         age_seconds = max(0.0, now_seconds - self.time_seconds)
         yield (
             f"run {run} is restored: positions 1 to {chain.position}, {self.step} merges; its last "
@@ -159,9 +160,11 @@ def restore_run(
     `folder` contains run.toml and possibly a recording; `keys` is the run's key folder.
     `old_tape` says what to do with a tape that the server still has.
     """
-    endpoint, learners = config.here.nats_endpoint, list[Identity]()
+    endpoint = config.here.nats_endpoint
+    learners = list[Identity]()
     if keys is not None:
-        endpoint, learners = operator_endpoint(config, keys), roster_learners(keys, config.run.name)
+        endpoint = operator_endpoint(config, keys)
+        learners = roster_learners(keys, config.run.name)
     if old_tape == "continue":
         yield from asyncio.run(give_up_run(config, endpoint, learners))
     else:
@@ -218,7 +221,8 @@ async def restore(
         archive = stack.enter_context(closing(FetchedArchive(store, run.name)))
         summary = await asyncio.to_thread(check_archive, config, archive, show_progress)
         connection = await stack.enter_async_context(await connect(endpoint, "restore"))
-        tape, position = connection.tape(run.name), summary.chain.position
+        tape = connection.tape(run.name)
+        position = summary.chain.position
         if replace:
             await _check_same_history(tape, archive)
             archived = (summary.whole or summary).chain.position
@@ -241,7 +245,8 @@ def check_archive(
     config: Config, archive: FetchedArchive, show_progress: ShowProgress = progress
 ) -> ArchiveSummary:
     """Fetch and verify the whole archive, and check that it belongs to the configured run."""
-    run, store = archive.run, archive.store
+    run = archive.run
+    store = archive.store
     summary = ArchiveSummary(Chain(run))
     with show_progress("fetching the archive") as report_progress:
         for record in archive.fetch(report_progress):
@@ -349,7 +354,8 @@ def _next_batch(records: Iterator[Envelope]) -> list[Envelope]:
 
 
 def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConfig:
-    opened, run = first.event, config.run
+    opened = first.event
+    run = config.run
     if not isinstance(opened, RunOpened) or opened.run != run.name:
         raise SegmentCorrupt(f"the archive of run {run.name} does not begin with RunOpened")
     if opened.config_digest == run.digest:
@@ -372,7 +378,8 @@ async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity
     run = config.run
     store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
     connection = await connect(endpoint, WRITER)
-    tape, heartbeats = connection.tape(run.name), connection.heartbeats(run.name)
+    tape = connection.tape(run.name)
+    heartbeats = connection.heartbeats(run.name)
     async with Backends(tape, {}, heartbeats, store, connections=(connection,)) as backends:
         state, event = await give_up_lost_events(config, backends)
         await delete_old_inboxes(connection, run.name, state.inboxes)
@@ -418,7 +425,8 @@ async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunSt
 
 async def _record_loss(backends: Backends, state: RunState) -> int:
     """Takes over, since only a leader writes, and appends EventsGivenUp; returns its position."""
-    end, fence = TapeEnd(state.position, state.next_round - 1), state.fence + 1
+    end = TapeEnd(state.position, state.next_round - 1)
+    fence = state.fence + 1
     lost = await asyncio.to_thread(find_evidence, backends.store, state.run, end, True)
     takeover = SyncerTookOver(
         syncer=WRITER,

@@ -185,7 +185,8 @@ async def retain(
     TransientError if no syncer records a change.
     """
     async with connect_run(address, SENDER) as connection:
-        run, pinned = await _read_run(connection), ""
+        run = await _read_run(connection)
+        pinned = ""
         if pin or unpin:
             run, pinned = await _change_pins(address, connection, run, pin, unpin)
         state = run.state
@@ -345,7 +346,8 @@ def _deletable(run: StoredRun, keep_merges: int) -> list[StoredBlob]:
 
 def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> list[int]:
     """The run's pins after a request. Raises UsageError if it cannot be met."""
-    state, before = run.state, set(run.state.config.retention.pins)
+    state = run.state
+    before = set(run.state.config.retention.pins)
     if both := set(pin) & set(unpin):
         raise UsageError(f"merge {min(both)} is given for both --pin and --unpin")
     if unknown := set(unpin) - before:

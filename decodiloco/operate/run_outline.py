@@ -73,7 +73,8 @@ def estimate_outline(
     run = with_chosen_outer(with_preset(run) if count else with_recipe(run))
     if count:
         parameters = float(count[1]) * 1000 ** " kmb".index(count[2] or " ")
-        specs, source = _square_matrices(parameters, dtype), "matrices like a decoder's"
+        specs = _square_matrices(parameters, dtype)
+        source = "matrices like a decoder's"
     else:
         specs = _model_specs(run, dtype)
         source = run.model.source or "the built-in decoder; for your own model, give --model"
@@ -154,7 +155,8 @@ def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) ->
 async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
     """Reads backwards for a limited time. Returns the records, and whether these are all."""
     records: list[Envelope] = []
-    stop, end_seconds = await tape.last(), time.monotonic() + DOCTOR_READ_SECONDS_MAX
+    stop = await tape.last()
+    end_seconds = time.monotonic() + DOCTOR_READ_SECONDS_MAX
     while stop and time.monotonic() < end_seconds:
         start = max(0, stop - READ_RECORDS)
         records[:0] = [
@@ -183,7 +185,8 @@ def _model_specs(run: RunConfig, dtype: Dtype) -> list[TensorSpec]:
     from decodiloco.training.hf_model import CONFIG_FILE, fresh_model
     from decodiloco.training.text.hf_source import fetch_folder, read_files
 
-    config, adapter = None, lora.new_adapter(run.model.lora) if run.model.lora else None
+    config = None
+    adapter = lora.new_adapter(run.model.lora) if run.model.lora else None
     if run.model.source:
         folder = fetch_folder("run.model.from", run.model.source, with_weights=False)
         if (folder / lora.ADAPTER_CONFIG).exists():

@@ -99,7 +99,8 @@ async def change_settings(
         )
         before = state
         async for envelope in read_events(connection.tape, position, state.position):
-            before, state = state, fold(state, envelope)
+            before = state
+            state = fold(state, envelope)
         return _report(before, state, recorded)
 
 
@@ -142,7 +143,8 @@ def _own_record(
 def _report(before: RunState, after: RunState, event: SettingsChanged) -> SettingsReport:
     old, new = (with_values(x.settings, {KEEP_MERGES: x.keep_merges}) for x in (before, after))
     values = changed_values(old, new, (each.key for each in event.values))
-    live, warnings = len(after.live_learners), []
+    live = len(after.live_learners)
+    warnings = []
     if "quorum" in values and after.quorum > live:
         warnings.append(f"{live} learners are live; nothing is merged until {after.quorum} are")
     merged_steps = after.merged_steps.get(0, 0)
@@ -204,7 +206,8 @@ def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, 
 
 def changed_values(before: RunConfig, after: RunConfig, keys: Iterable[str]) -> ChangedValues:
     """The old and the new value of these settings, by the names that a user writes."""
-    old, new = flatten(before.model_dump()), flatten(after.model_dump())
+    old = flatten(before.model_dump())
+    new = flatten(after.model_dump())
     shown = (key for key in sorted(keys) if not key.startswith(RAMP_PREFIX))
     return {setting_name(f"run.{key}")[4:]: (old.get(key), new.get(key)) for key in shown}
 

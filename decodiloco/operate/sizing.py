@@ -119,15 +119,16 @@ def sizing_of(
     that without mergers and on fast connections; the shared one has the syncer, and learners
     without GPUs, on one host. `write_rate` is the store's in bytes per second, if known.
     """
-    layout, now = outline.layout, outline.settings
-    count, steps = (
-        sum(each.elements for each in layout.tensors),
-        now.inner_steps * hosts.step_seconds,
-    )
-    coding, merging = count * (costs.up_ns + costs.down_ns) / 1e9, count * costs.merge_ns / 1e9
+    layout = outline.layout
+    now = outline.settings
+    count = sum(each.elements for each in layout.tensors)
+    steps = now.inner_steps * hosts.step_seconds
+    coding = count * (costs.up_ns + costs.down_ns) / 1e9
+    merging = count * costs.merge_ns / 1e9
     budget = StoreBudget(outline.run, layout, hosts.learners, outline.rules)
     memory, disk = learner_bytes(layout)
-    up, down = model_bytes(layout, now.delta), model_bytes(layout, now.fragment)
+    up = model_bytes(layout, now.delta)
+    down = model_bytes(layout, now.fragment)
     merged = down + budget.whole_bytes / budget.stores_every
     seconds = {
         "steps": steps,
@@ -135,7 +136,8 @@ def sizing_of(
         "merging": merging / hosts.cores,
         "storing": (merged + hosts.learners * up) / write_rate,
     }
-    bound, pauses = max(seconds, key=seconds.__getitem__), count * costs.pause_ns / 1e9
+    bound = max(seconds, key=seconds.__getitem__)
+    pauses = count * costs.pause_ns / 1e9
     working = SHARED_HOST_FACTOR * (hosts.learners * (coding + pauses) + merging) / hosts.cores
     # Two merges at a time take turns at the cores and the disk (mean value analysis).
     shared = working + seconds["storing"] ** 2 / (working + seconds["storing"])
@@ -198,7 +200,8 @@ def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
 
     Raises TransientError if TMPDIR has no room.
     """
-    tensors, deltas = sample_tensors(outline.layout), min(learners, TIMED_DELTAS_MAX)
+    tensors = sample_tensors(outline.layout)
+    deltas = min(learners, TIMED_DELTAS_MAX)
     timings: list[tuple[float, ...]] = []
     try:
         while len(timings) < TIMINGS_MAX and sum(map(sum, timings)) < SIZING_CPU_SECONDS:
@@ -217,12 +220,14 @@ def measure_costs(outline: RunOutline, learners: int) -> FragmentCosts:
 def sample_tensors(layout: Layout) -> tuple[LayoutTensor, ...]:
     """A fragment with each shape's share of the model. Matrices lose rows, but never columns."""
     elements = sum(each.elements for each in layout.tensors)
-    share, tensors = min(1 / layout.fragments, SAMPLE_ELEMENTS_MAX / elements), list[LayoutTensor]()
+    share = min(1 / layout.fragments, SAMPLE_ELEMENTS_MAX / elements)
+    tensors = list[LayoutTensor]()
     kinds = Counter(
         (each.shape or (1,), each.rule, each.is_hidden) for each in layout.model_tensors
     )
     for ((rows, *rest), rule, is_hidden), count in kinds.items():
-        copies, rows_min = math.ceil(count * share), STRIP_ROWS if len(rest) == 1 else 1
+        copies = math.ceil(count * share)
+        rows_min = STRIP_ROWS if len(rest) == 1 else 1
         shape = (min(rows, max(rows_min, round(rows * count * share / copies))), *rest)
         like = partial(LayoutTensor, shape=shape, dtype="float32", rule=rule, is_hidden=is_hidden)
         tensors += [like(name=f"{len(tensors) + x:06}", fragment=0) for x in range(copies)]
@@ -233,7 +238,9 @@ def _time_fragment(
     outline: RunOutline, tensors: tuple[LayoutTensor, ...], deltas: int, folder: Path
 ) -> tuple[float, float, float, float]:
     """The second merge is timed: the first loads the kernels, and reads no momentum or residual."""
-    run, store, random = outline.run, LocalStore(folder / "store"), np.random.default_rng(0)
+    run = outline.run
+    store = LocalStore(folder / "store")
+    random = np.random.default_rng(0)
     anchor = {each.name: random.random(each.shape, np.float32) for each in tensors}
     live = {
         name: x + 1e-3 * random.standard_normal(x.shape, np.float32) for name, x in anchor.items()
@@ -282,7 +289,8 @@ def time_up(run: RunConfig, anchor: Arrays, live: Arrays) -> tuple[PreparedBlob,
     if max(each.size for each in live.values()) >= codec_loading.LARGE_ELEMENTS_MIN:
         with suppress(Exception):  # a learner then codes without the compiled loops, too
             codec_loading.load_codecs()
-    copy, codec = HostCopy(_tensors(anchor), _tensors(live)), run.codecs.delta
+    copy = HostCopy(_tensors(anchor), _tensors(live))
+    codec = run.codecs.delta
     _, residual = encode_delta(copy, codec, [] if run.codecs.feeds_back else None, True)
     began_seconds = time.process_time()
     delta, _ = encode_delta(copy, codec, [residual] if residual else None, True)
@@ -296,7 +304,8 @@ def time_down(store: BlobStore, old: Version, new: Version, patch: Version | Non
     """
     shapes = {name: each.shape for name, each in read_tensors(store, *old).items()}
     layout = PartLayout({name: Share.whole(each) for name, each in shapes.items()}, shapes)
-    link, began_seconds = DeviceLink(torch.device("cpu")), time.process_time()
+    link = DeviceLink(torch.device("cpu"))
+    began_seconds = time.process_time()
     staged = link.allocate({name: (each, torch.float32) for name, each in shapes.items()})
     if patch is None:
         read_tensors(store, *new)
@@ -309,7 +318,8 @@ def time_down(store: BlobStore, old: Version, new: Version, patch: Version | Non
 
 def time_pause(live: Arrays) -> float:
     """The CPU seconds of a copy and an adoption, in the training thread of a learner on the CPU."""
-    tensors, began_seconds = _tensors(live), time.process_time()
+    tensors = _tensors(live)
+    began_seconds = time.process_time()
     copy = DeviceLink(torch.device("cpu")).to_host(tensors)
     add_progress(tensors, copy, copy)
     return time.process_time() - began_seconds

@@ -117,12 +117,13 @@ class CallProgress:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.moves = 0  # rises whenever a call reports progress
         self._clock = clock
-        self._calls: dict[object, list[float]] = {}
+        self._calls: dict[object, list[float]] = {}  # each list holds the time of the last progress
 
     @contextmanager
     def track(self) -> Iterator[Callable[[], None]]:
         """Tracks one call. Yields the function with which it reports progress."""
-        key, moved_seconds = object(), [self._clock()]
+        key = object()
+        moved_seconds = [self._clock()]
 
         def on_progress() -> None:
             moved_seconds[0] = self._clock()
@@ -137,7 +138,11 @@ class CallProgress:
     def silent_seconds(self) -> float | None:
         """The longest time for which a call has not moved; None while there is no call."""
         calls = self._calls.copy().values()
-        return self._clock() - min(calls)[0] if calls else None
+        if not calls:
+            return None
+        now_seconds = self._clock()
+        (oldest_seconds,) = min(calls)
+        return now_seconds - oldest_seconds
 
 
 def progress_of(store: object) -> CallProgress | None:
@@ -230,7 +235,8 @@ class LazyParts(Sequence[Part]):
     def __getitem__(self, index: int | slice) -> Part | Sequence[Part]:
         if isinstance(index, slice):
             return LazyParts(self._lazy[index])
-        return self._lazy[index][1]()
+        _, load = self._lazy[index]
+        return load()
 
 
 class BackgroundParts(LazyParts):
@@ -268,7 +274,8 @@ class JoinedParts:
         pieces = []
         index = bisect_right(self._starts, start) - 1
         while index < len(self._parts) and self._starts[index] < stop:
-            view, origin = memoryview(self._parts[index]).cast("B"), self._starts[index]
+            view = memoryview(self._parts[index]).cast("B")
+            origin = self._starts[index]
             pieces.append(view[max(start - origin, 0) : stop - origin])
             index += 1
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)

@@ -74,6 +74,7 @@ class TensorPool(MemoryPool):
     WASTE_MAX = 0.0  # the fraction by which a reused block may be too large
 
     def _reuse(self, nbytes: int) -> Bytes:
+        """The oldest free block that fits, or else a new one."""
         for _ in range(len(self._free)):
             with suppress(IndexError):  # another thread has taken it
                 block = self._free.pop(0)
@@ -169,7 +170,8 @@ class FileBuffer:
         with self._translate_errors():
             while remaining.nbytes:
                 written = os.pwrite(self._descriptor, remaining, start)
-                remaining, start = remaining[written:], start + written
+                remaining = remaining[written:]
+                start += written
 
     def read(self, start: int, stop: int) -> Bytes:
         return np.array(self.view(start, stop))
@@ -232,15 +234,16 @@ def allocate_buffer(nbytes: int) -> ByteBuffer:
 
 
 def allocate_in_memory(nbytes: int) -> MemoryBuffer | None:
-    """None if too little memory is free."""
+    """A buffer in memory, or None if too little memory is free."""
     if nbytes <= MEMORY_BYTES_MAX:
         return MemoryBuffer(nbytes)
     with _lock:
         # Pages count as free until they are written to.
-        promised_bytes = sum(each.nbytes for each in _large_buffers)
+        promised_bytes = sum(large.nbytes for large in _large_buffers)
         if promised_bytes + nbytes > FREE_MEMORY_FRACTION * free_memory_bytes():
             return None
-        _large_buffers.add(buffer := MemoryBuffer(nbytes))
+        buffer = MemoryBuffer(nbytes)
+        _large_buffers.add(buffer)
     return buffer
 
 
@@ -259,7 +262,7 @@ def _warn_of_files(folder: str) -> None:
 
 
 def _make_writable(folder: Path) -> bool:
-    """False where the folder cannot be created, as in a container with a read-only root."""
+    """Creates the folder. False if it is not writable, as in a container with a read-only root."""
     with suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True)
     return os.access(folder, os.W_OK)

@@ -73,9 +73,12 @@ class DeltaOrigin(NamedTuple):
 def origin_of_delta(run: str, key: str) -> DeltaOrigin | None:
     """The inverse of `delta_key`; None for any other key."""
     found = re.fullmatch(r"([^/]+)/delta/([^/]+)/(\d+)/f(\d+)-(\d+)-[0-9a-f]{16}", key)
-    if found is None or found[1] != run:
+    if found is None:
         return None
-    return DeltaOrigin(found[2], int(found[3]), int(found[4]), int(found[5]))
+    its_run, learner, incarnation, fragment, learner_step = found.groups()
+    if its_run != run:
+        return None
+    return DeltaOrigin(learner, int(incarnation), int(fragment), int(learner_step))
 
 
 class SubmittedDelta(Protocol):
@@ -168,7 +171,7 @@ VERSION_BLOBS = VersionManifests._fields
 
 
 def manifests_of(merge: object) -> VersionManifests:
-    """Those of a merge's event or stored result."""
+    """The manifests in a merge's event or stored result."""
     return VersionManifests(*(getattr(merge, name) for name in VERSION_BLOBS))
 
 
@@ -180,18 +183,24 @@ def stored_names(is_whole: bool, has_patch: bool) -> tuple[str, ...]:
 
 
 def version_blobs(
-    run: str, fragment: int, version: int, round_number: int, made: VersionManifests
+    run: str, fragment: int, version: int, round_number: int, manifests: VersionManifests
 ) -> dict[str, tuple[str, Manifest]]:
     """Key and manifest of each blob that a merge made, by the names in `VERSION_BLOBS`."""
     blobs = {
-        "parameters": (global_key(run, fragment, version, made.parameters), made.parameters),
-        "momentum": (outer_key(run, fragment, version, made.momentum), made.momentum),
-        "report": (report_key(run, round_number, made.report), made.report),
+        "parameters": (
+            global_key(run, fragment, version, manifests.parameters),
+            manifests.parameters,
+        ),
+        "momentum": (outer_key(run, fragment, version, manifests.momentum), manifests.momentum),
+        "report": (report_key(run, round_number, manifests.report), manifests.report),
     }
-    if made.patch:
-        blobs["patch"] = patch_key(run, fragment, version, made.patch), made.patch
-    if made.residual:
-        blobs["residual"] = residual_key(run, fragment, version, made.residual), made.residual
+    if manifests.patch:
+        blobs["patch"] = patch_key(run, fragment, version, manifests.patch), manifests.patch
+    if manifests.residual:
+        blobs["residual"] = (
+            residual_key(run, fragment, version, manifests.residual),
+            manifests.residual,
+        )
     return blobs
 
 
@@ -204,5 +213,9 @@ def state_blobs(
     run: str, fragment: int, version: int, manifests: Iterable[Manifest | None]
 ) -> tuple[tuple[str, Manifest], ...]:
     """Key and manifest of parameters, momentum and residual, as far as they are given."""
-    named = zip((global_key, outer_key, residual_key), manifests, strict=True)
-    return tuple((key_of(run, fragment, version, each), each) for key_of, each in named if each)
+    keyed = zip((global_key, outer_key, residual_key), manifests, strict=True)
+    return tuple(
+        (key_of(run, fragment, version, manifest), manifest)
+        for key_of, manifest in keyed
+        if manifest
+    )

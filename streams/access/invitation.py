@@ -136,7 +136,8 @@ def parse_invitation(payload: bytes, name: str) -> Invitation:
         if found is None:
             raise ValueError("its beginning or its end is missing")
         decoded = base64.urlsafe_b64decode(found[2])
-        body, checksum = decoded[:-CHECKSUM_BYTES], decoded[-CHECKSUM_BYTES:]
+        body = decoded[:-CHECKSUM_BYTES]
+        checksum = decoded[-CHECKSUM_BYTES:]
         if blake3(body).digest(CHECKSUM_BYTES) != checksum:
             raise ValueError("wrong checksum")
         invitation = Invitation.model_validate_json(body)

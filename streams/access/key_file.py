@@ -49,7 +49,8 @@ def gateway_secret(key: Key) -> str:
 
 def key_path(folder: Path, identity: Identity) -> Path:
     """`learner-a.nk`, or `operator.nk` if the id equals the role."""
-    role, id_ = identity.role, identity.id
+    role = identity.role
+    id_ = identity.id
     return folder / (f"{role}.nk" if role == id_ else f"{role}-{id_}.nk")
 
 

@@ -174,7 +174,8 @@ def services_of(identity: Identity, domains: Collection[str] = ()) -> tuple[Serv
 
     A learner connects to the server of its region, so the region's domain is the server's own.
     """
-    run, tape = identity.run, tape_stream(identity.run)
+    run = identity.run
+    tape = tape_stream(identity.run)
     calls = [f"STREAM.INFO.{tape}"]
     if identity.role == "learner":
         for consumer in consumers_of(identity):
@@ -262,7 +263,8 @@ def mirror_subject(run: str, region: str) -> str:
 
 def _syncer_publishes(identity: Identity, domains: Collection[str]) -> tuple[str, ...]:
     """Writes the tape, reads it and the inboxes through its own consumers, and calls mergers."""
-    run, tape = identity.run, tape_stream(identity.run)
+    run = identity.run
+    tape = tape_stream(identity.run)
     inboxes = [
         (_region_api_prefix(region, domains), inbox_stream(run, region))
         for region in identity.regions

@@ -57,7 +57,8 @@ async def follow_stream(
     stream if it is not the server's own. Raises ApiError (stream not found), PermissionDenied, and
     TransientError once the link is closed.
     """
-    cursor, pause_seconds = after, 0.0
+    cursor = after
+    pause_seconds = 0.0
     while True:
         await asyncio.sleep(pause_seconds)
         pause_seconds = min(2 * pause_seconds + 0.02, PULL_PAUSE_SECONDS_MAX)
@@ -69,7 +70,8 @@ async def follow_stream(
                 await on_open()
             while (message := await consumer.next_message()) is not None:
                 assert message.sequence > cursor
-                cursor, pause_seconds = message.sequence, 0.0
+                cursor = message.sequence
+                pause_seconds = 0.0
                 yield message
         except ServerUnreachable:
             continue

@@ -62,12 +62,14 @@ class JetStreamInbox:
         Raises StreamMissing, and StreamUnfit if the inbox was recreated or ends before the cursor:
         its sequences then belong to other messages.
         """
-        inbox_id, sequence = "", after
+        inbox_id = ""
+        sequence = after
 
         async def check_same_stream() -> None:
             nonlocal inbox_id
             info = await self._info()
-            found, last = inbox_id_of(info), int(info["state"]["last_seq"])
+            found = inbox_id_of(info)
+            last = int(info["state"]["last_seq"])
             inbox_id = inbox_id or found
             if last < sequence:
                 raise StreamUnfit(
@@ -107,7 +109,8 @@ class JetStreamInbox:
         message = Message(subject, payload, {"Nats-Msg-Id": message_id})
         loop = asyncio.get_running_loop()
         deadline = loop.time() + SEND_SECONDS
-        pauses, first_link = doubling_pauses(0.02, 0.5), self._link.live_link_now()
+        pauses = doubling_pauses(0.02, 0.5)
+        first_link = self._link.live_link_now()
         while True:
             left_seconds = max(0.05, deadline - loop.time())
             try:

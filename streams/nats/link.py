@@ -58,7 +58,9 @@ _PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription
 
 # nats-py splits a control line at any white space, the server only at blanks and tabs, so a
 # subject may contain a form feed.
-_SUBJECT, _NUMBER, _GAP = rb"([^ \t\r\n]+)", rb"([0-9]+)", rb"[ \t]+"
+_SUBJECT = rb"([^ \t\r\n]+)"
+_NUMBER = rb"([0-9]+)"
+_GAP = rb"[ \t]+"
 _HEAD = _SUBJECT + _GAP + _SUBJECT + _GAP + rb"(" + _SUBJECT + _GAP + rb")?"
 _STATUS = b"NATS/1.0 "
 parser.MSG_RE = re.compile(rb"\AMSG" + _GAP + _HEAD + _NUMBER + rb"\r\n")
@@ -174,7 +176,8 @@ class Link:
         first next time. Raises ServerUnreachable, PermissionDenied, or TransientError if it is too
         old.
         """
-        shown, seconds = self.endpoint.address.redacted, CONNECT_SECONDS
+        shown = self.endpoint.address.redacted
+        seconds = CONNECT_SECONDS
         if shown.startswith("ws"):
             from streams.nats.websocket import WebSocket
 
@@ -420,7 +423,8 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
         raise TransientError(f"the answer to {subject} is not JSON: is this a JetStream server?")
     if "error" in answer:
         error = answer["error"]
-        code, description = int(error.get("err_code", 0)), str(error.get("description", ""))
+        code = int(error.get("err_code", 0))
+        description = str(error.get("description", ""))
         if code in UNAVAILABLE_CODES or (
             code == INSUFFICIENT_RESOURCES
             and ".CONSUMER.CREATE." in subject  # its stream is offline

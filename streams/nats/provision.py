@@ -308,7 +308,8 @@ async def provision_mirrors(connection: Connection, run: str, regions: Sequence[
 async def _ensure_mirror(
     connection: Connection, run: str, region: str, wanted: dict[str, Any]
 ) -> None:
-    name, link = wanted["name"], connection.link
+    name = wanted["name"]
+    link = connection.link
     try:
         info = await link.idempotent_request(f"STREAM.INFO.{name}", region=region)
     except ApiError as error:
@@ -337,7 +338,9 @@ async def _create_mirror(
     connection: Connection, run: str, region: str, wanted: dict[str, Any]
 ) -> None:
     """Creates the mirror with a new consumer: an old one would not deliver its records again."""
-    name, tape, link = mirror_name(region), tape_stream(run), connection.link
+    name = mirror_name(region)
+    tape = tape_stream(run)
+    link = connection.link
     try:
         await link.api_request(f"CONSUMER.DELETE.{tape}.{name}")
     except ApiError as error:

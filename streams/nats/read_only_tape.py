@@ -144,7 +144,8 @@ async def follow(
     The stream's first record must match the consumer's filters. Raises ApiError (no such consumer),
     PermissionDenied, ChainBroken for an altered stream, and TransientError once the link is closed.
     """
-    cursor, payload = 0, b""
+    cursor = 0
+    payload = b""
     while True:
         try:
             link = await consumer.link.live_link(None)
@@ -154,7 +155,8 @@ async def follow(
                 await on_open(cursor)
                 async for message in _receive_batch(queue, max(cursor, 1)):
                     if message.sequence > cursor:
-                        cursor, payload = message.sequence, message.payload
+                        cursor = message.sequence
+                        payload = message.payload
                         yield message
                     elif message.sequence == cursor and message.payload != payload:
                         expected, found = digest_of(payload), digest_of(message.payload)

@@ -145,7 +145,8 @@ class ReconnectingLink:
         self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
     ) -> dict[str, Any]:
         """See `Link.idempotent_request`. If the link ends first, the next one repeats it."""
-        deadline, seconds = time.monotonic() + API_SECONDS, float(API_SECONDS)
+        deadline = time.monotonic() + API_SECONDS
+        seconds = float(API_SECONDS)
         while True:
             link = await self.live_link(seconds)
             try:

@@ -65,7 +65,8 @@ async def _account_bytes_max(link: ReconnectingLink) -> int | None:
 
 
 def _size(info: dict[str, Any], region: str | None, account_max: int | None) -> StreamSize:
-    state, config = info["state"], info["config"]
+    state = info["state"]
+    config = info["config"]
     bytes_max = int(config.get("max_bytes", -1))
     replicas = (info.get("cluster") or {}).get("replicas") or []
     return StreamSize(

@@ -65,7 +65,8 @@ class JetStreamTape:
         for earlier, later in itertools.pairwise(batch):
             assert later.position == earlier.position + 1
             assert later.previous == earlier.digest
-        messages, self._sent = self._messages(batch), {(x.position, x.digest): x for x in batch}
+        messages = self._messages(batch)
+        self._sent = {(x.position, x.digest): x for x in batch}
         try:
             await self._check_not_mirror()
             await self._check_predecessor(batch[0])

@@ -42,7 +42,8 @@ class WebSocket(WebSocketTransport):
 
     async def _connect_to_server(self, server: Srv) -> None:
         """In place of the client's method, which would make a transport of its own."""
-        client, seconds = self._nats, self._nats.options["connect_timeout"]
+        client = self._nats
+        seconds = self._nats.options["connect_timeout"]
         if not client._tls_required:
             await self.connect(server.uri, DEFAULT_BUFFER_SIZE, seconds)
             return
@@ -60,7 +61,8 @@ class WebSocket(WebSocketTransport):
         assert isinstance(uri, ParseResult)
         proxy = None if proxy_bypass(uri.netloc) else getproxies().get("https")
         proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy
-        key, headers = self._endpoint.key, {}
+        key = self._endpoint.key
+        headers = {}
         if key is not None and key.invitation is not None:
             headers["Authorization"] = f"Bearer {key.public}:{gateway_secret(key)}"
             headers[RUN_HEADER] = key.identity.run
@@ -81,7 +83,8 @@ class WebSocket(WebSocketTransport):
         await self._session.close()
 
     def _refusal_of(self, error: Exception, proxy: str) -> TransientError | None:
-        key, server = self._endpoint.key, self._endpoint.address.redacted
+        key = self._endpoint.key
+        server = self._endpoint.address.redacted
         status = error.status if isinstance(error, aiohttp.ClientResponseError) else None
         is_untrusted = isinstance(error, aiohttp.ClientConnectorCertificateError)
         is_of_server = is_untrusted or isinstance(error, aiohttp.WSServerHandshakeError)

@@ -40,7 +40,8 @@ class CloudStore(ABC):
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
-        scheme, (extra, module, name) = url[:2], CLIENTS[url[:2]]
+        scheme = url[:2]
+        extra, module, name = CLIENTS[scheme]
         if not re.fullmatch(r"..://[a-z0-9][\w.-]+(/\w[\w.-]*)*", self.url, re.ASCII):
             raise ConfigInvalid(f"store {scheme}://...: write {scheme}://bucket/prefix, no secrets")
         try:
@@ -51,7 +52,9 @@ class CloudStore(ABC):
         self._uploads = TransferPool(host_connections())
 
     def put(self, key: str, parts: Sequence[blobs.Part]) -> None:
-        body, failure = blobs.JoinedParts(parts), None
+        """Uploads the blob unless it exists, then checks the stored size."""
+        body = blobs.JoinedParts(parts)
+        failure = None
         is_serial = body.nbytes <= SERIAL_BYTES_MAX or isinstance(parts, blobs.BackgroundParts)
         if (stored_bytes := self.size(key)) is None:
             try:
@@ -66,11 +69,13 @@ class CloudStore(ABC):
         blobs.check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> blobs.Part:
+        """Reads a range. If that fails, the blob's size tells which error to raise."""
         failure = StoreUnreachable(f"blob {key} of {self.url}: another range was returned")
         try:
-            data = start < stop and self._call(key, self._files.cat_file, start, stop)
-            if data and len(data) == stop - start:
-                return bytes(data)
+            if start < stop:
+                data = self._call(key, self._files.cat_file, start, stop)
+                if data and len(data) == stop - start:
+                    return bytes(data)
         except StoreUnreachable as error:  # each service has its own for a range beyond the end
             failure = error
         if (stored_bytes := self.size(key)) is None:
@@ -90,7 +95,10 @@ class CloudStore(ABC):
         return sorted(key for key in found if key.startswith(prefix) and blobs.is_key(key))
 
     def keys_after(self, prefix: str, after: str, limit: int) -> list[str]:
-        folder, found, token = blobs.checked_prefix(prefix)[:-1], list[str](), ""
+        """Lists page by page until `limit` keys are found; see `BlobStore.keys_after`."""
+        folder = blobs.checked_prefix(prefix)[:-1]
+        found = list[str]()
+        token = ""
         while len(found) < limit:
             # A server that ignores the start, as emulators do, may need many further pages.
             count = PAGE_KEYS_MAX if token else min(limit, PAGE_KEYS_MAX)
@@ -110,7 +118,7 @@ class CloudStore(ABC):
         self._uploads.close()
 
     def probe_deletion(self, key: str) -> blobs.DeletionProbe:
-        """See `BilledStore`."""
+        """Stores and deletes a blob at this unused key, and reports what the bucket keeps of it."""
         self._call(key, self._files.pipe_file, b"?")
         try:
             storage_class = self._call(key, self._storage_class) or ""
@@ -150,11 +158,14 @@ class CloudStore(ABC):
             file.closed = True  # or the garbage collector would commit a part of the blob
 
     def _key_of(self, path: str) -> str:
-        """For a path that begins with the bucket."""
+        """The key of a listed path, which begins with the bucket."""
         return f"{self.url[:5]}{path}".removeprefix(f"{self.url}/")
 
     def _call(self, key: str, function: Callable[..., Any], *arguments: object) -> Any:
-        """Calls with the key's URL; None if it is missing. The errors have no common base."""
+        """Calls `function` with the key's URL and translates its errors; None for a missing blob.
+
+        The errors of gcsfs and adlfs have no common base, so a denial is told by its text.
+        """
         try:
             return function(f"{self.url}/{blobs.checked_key(key)}", *arguments)
         except FileNotFoundError:
@@ -173,7 +184,7 @@ class GoogleStore(CloudStore):
     _may_delete_pieces = True
 
     def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
-        """See `StagingStore`."""
+        """Deletes the pieces of uploads below `prefix` that have been idle; see `StagingStore`."""
         folder = blobs.checked_prefix(prefix)[:-1]
         return int(self._call(folder, self._delete_idle_pieces, idle_seconds) or 0)
 
@@ -191,10 +202,13 @@ class GoogleStore(CloudStore):
         return storage_class
 
     def _delete_idle_pieces(self, folder: str, idle_seconds: float) -> int:
-        uploads: dict[str, dict[str, float]] = defaultdict(dict)
+        """Deletes each upload whose newest piece is so old, or all with 0. Returns how many."""
+        uploads: dict[str, dict[str, float]] = defaultdict(dict)  # when each piece was written
         for name, info in self._files.find(folder, detail=True).items():
-            if PIECE_MARK in name.rpartition("/")[2]:
-                uploads[name.rpartition("-")[0]][name] = info["mtime"].timestamp()
+            file_name = name.rpartition("/")[2]
+            if PIECE_MARK in file_name:
+                upload, _, _ = name.rpartition("-")
+                uploads[upload][name] = info["mtime"].timestamp()
         before = time.time() - idle_seconds if idle_seconds else math.inf
         idle = [pieces for pieces in uploads.values() if max(pieces.values()) <= before]
         for pieces in idle:
@@ -202,6 +216,7 @@ class GoogleStore(CloudStore):
         return len(idle)
 
     def _upload_in_parallel(self, path: str, body: blobs.JoinedParts) -> None:
+        """Uploads pieces as objects of their own, joins them, and deletes them."""
         if not self._may_delete_pieces:
             self._upload(path, body, 0, body.nbytes)
             return
@@ -222,7 +237,7 @@ class GoogleStore(CloudStore):
             self._delete_pieces(stored)
 
     def _delete_pieces(self, pieces: list[str]) -> None:
-        """A failure is only logged: the leader deletes what remains, with `abort_uploads`."""
+        """Deletes these objects. A failure is only logged: `abort_uploads` deletes what remains."""
         with ThreadPoolExecutor(PIECES_MAX, "delete") as pool:
             deletions = [pool.submit(self._files.rm_file, piece) for piece in pieces]
         for deletion in deletions:
@@ -237,6 +252,7 @@ class GoogleStore(CloudStore):
             return
 
     def _remedies_for_remains(self, path: str) -> list[str]:
+        """How to turn off soft delete or versioning, if either still lists this deleted blob."""
         bucket, name, _ = self._files.split_path(path)
         update = f"gcloud storage buckets update gs://{bucket}"
         remedies = {
@@ -246,6 +262,7 @@ class GoogleStore(CloudStore):
         return [remedy for kind, remedy in remedies.items() if self._lists(bucket, name, kind)]
 
     def _lists(self, bucket: str, name: str, kind: str) -> bool:
+        """Whether the bucket has this object in a listing with the option `kind`."""
         query = {"prefix": name, kind: "true"}
         try:
             page = self._files.call("GET", "b/{}/o", bucket, json_out=True, **query)
@@ -261,6 +278,7 @@ class AzureStore(CloudStore):
     """Azure itself discards the blocks of an unfinished upload after a week."""
 
     def _list_page(self, folder: str, start: str, count: int, token: str) -> tuple[list[str], str]:
+        """One page of a listing, and the next page's token; adlfs itself lists only all at once."""
         container, name, _ = self._files.split_path(folder)
         client = self._files.service_client.get_container_client(container)
 
@@ -269,7 +287,10 @@ class AzureStore(CloudStore):
             options = {"include": ["metadata"], "start_from": first, "results_per_page": count}
             listing = client.list_blobs(f"{name}/", **options)
             pages = listing.by_page(token or None)
-            paths = [f"{container}/{x.name}" async for x in await anext(pages) if not _is_folder(x)]
+            blobs_of_page = await anext(pages)
+            paths = [
+                f"{container}/{blob.name}" async for blob in blobs_of_page if not _is_folder(blob)
+            ]
             return paths, pages.continuation_token or ""
 
         page: tuple[list[str], str] = sync(self._files.loop, list_page)
@@ -282,6 +303,7 @@ class AzureStore(CloudStore):
         return tier
 
     def _upload_in_parallel(self, path: str, body: blobs.JoinedParts) -> None:
+        """Stages the parts as blocks, and commits them as one blob."""
         container, name, _ = self._files.split_path(path)
         blob = self._files.service_client.get_blob_client(container, name)
 
@@ -294,6 +316,7 @@ class AzureStore(CloudStore):
         sync(self._files.loop, blob.commit_block_list, blocks, metadata={"is_directory": "false"})
 
     def _remedies_for_remains(self, path: str) -> list[str]:
+        """How to turn off soft delete or versioning, if either still lists this deleted blob."""
         update = "az storage account blob-service-properties update --account-name ACCOUNT"
         remedies = {
             "deleted": f"turn off soft delete: {update} --enable-delete-retention false",
@@ -303,6 +326,7 @@ class AzureStore(CloudStore):
         return [remedy for kind, remedy in remedies.items() if sync(loop, self._lists, path, kind)]
 
     async def _lists(self, path: str, kind: str) -> bool:
+        """Whether the container has this blob in a listing that includes `kind`."""
         container, name, _ = self._files.split_path(path)
         client = self._files.service_client.get_container_client(container)
         try:
@@ -319,5 +343,5 @@ def _is_folder(blob: Any) -> bool:
 
 
 def _describe(error: BaseException) -> str:
-    """The text may reach the tape, so it loses queries, which may hold a signature."""
+    """The error as one line for the tape, without URL queries, which may hold a signature."""
     return re.sub(r"\?\S+|\s+", " ", f"{type(error).__name__}: {error}")

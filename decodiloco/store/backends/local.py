@@ -2,10 +2,6 @@
 
 Linking is atomic and never replaces a file, so a partial blob is never visible, even after a crash.
 A killed writer leaves only a temporary file, whose name is not a valid key.
-
-`DiskStore` is a store in a folder that is a cache: it may be wiped or damaged while it is in use.
-Unlike `LocalStore` it maps no file, since a mapped file that shrinks kills the process. A put
-recreates missing folders and replaces the old file, which may be damaged.
 """
 
 from __future__ import annotations
@@ -77,18 +73,23 @@ class LocalStore:
 
     @cached_property
     def maps_files(self) -> bool:
-        """On NFS or FUSE, a mapped file that another host deletes kills its reader with SIGBUS."""
+        """Whether reads may map files into memory, which is only safe on a local file system.
+
+        On NFS or FUSE, a mapped file that another host deletes kills its reader with SIGBUS.
+        """
         try:
-            kinds = {
-                Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)
-            }
+            mounts = psutil.disk_partitions(all=True)
         except OSError:
             return False
+        file_systems = {Path(mount.mountpoint): mount.fstype for mount in mounts}
         folder = self.folder.resolve()
-        kind = next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "")
-        return LOCAL_FILE_SYSTEMS.fullmatch(kind) is not None
+        for ancestor in (folder, *folder.parents):
+            if ancestor in file_systems:
+                return LOCAL_FILE_SYSTEMS.fullmatch(file_systems[ancestor]) is not None
+        return False
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
+        """Stores the blob unless it exists. One that was built in this store is only linked."""
         path = self._path(key)
         body = JoinedParts(parts)
         # A background upload pauses on purpose, which must not count as the store's silence.
@@ -97,10 +98,11 @@ class LocalStore:
             self._make_durable_folder(path.parent)
             stored_bytes = _file_size(path)
             staged = parts.buffer if isinstance(parts, LazyParts) else None
-            if stored_bytes is None and isinstance(staged, StagedFile) and staged.store is self:
-                stored_bytes = staged.link(path)
-            elif stored_bytes is None:
-                stored_bytes = _write(path, body, on_progress)
+            if stored_bytes is None:
+                if isinstance(staged, StagedFile) and staged.store is self:
+                    stored_bytes = staged.link(path)
+                else:
+                    stored_bytes = _write(path, body, on_progress)
             # Also when another process wrote it: its name may not have reached the disk yet.
             sync_folder(path.parent)
         check_same_size(key, stored_bytes, body.nbytes)
@@ -110,11 +112,12 @@ class LocalStore:
         folder = self._path(key).parent
         with self._translate_errors(f"cannot write blob {key}"):
             self._make_durable_folder(folder)
-            (temporary := folder / f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}").touch(0o644)
+            temporary = folder / f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}"
+            temporary.touch(0o644)
         return temporary
 
     def commit(self, key: str, temporary: Path) -> None:
-        """Like `put`, without a copy. The caller deletes the temporary file."""
+        """Stores a file from `stage` as a blob, without a copy. The caller deletes the file."""
         with self._translate_errors(f"cannot write blob {key}"):
             size_bytes = temporary.stat().st_size
             stored_bytes = _link(temporary, self._path(key), size_bytes)
@@ -122,6 +125,7 @@ class LocalStore:
         check_same_size(key, stored_bytes, size_bytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """Reads a range; a large one is mapped into memory where that is safe."""
         path = f"{self.folder}/{checked_key(key)}"  # a Path takes longer than a small read
         what = f"cannot give blob {key}"  # recorded on the tape
         with self._translate_errors(what), self.progress.track():
@@ -161,11 +165,14 @@ class LocalStore:
         """There are no connections to close."""
 
     def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
-        """See `StagingStore`."""
-        count, before = 0, time.time() - idle_seconds
+        """Deletes temporary files that have been idle for so long, or all with 0; counts them."""
+        count = 0
+        before = time.time() - idle_seconds
         with self._translate_errors(f"cannot delete temporary files in {prefix}"):
             for folder, _, names in os.walk(self.folder / checked_prefix(prefix)):
-                for name in (name for name in names if name.startswith(TEMPORARY_PREFIX)):
+                for name in names:
+                    if not name.startswith(TEMPORARY_PREFIX):
+                        continue
                     path = Path(folder, name)
                     with suppress(FileNotFoundError):  # finished meanwhile
                         if not idle_seconds or path.stat().st_mtime <= before:
@@ -243,8 +250,11 @@ class StagedFile(FileBuffer):
     """A blob that is built in the folder of `key`, so that `put` need not copy it."""
 
     def __init__(self, store: LocalStore, key: str, nbytes: int) -> None:
-        store.abort_uploads(key.rpartition("/")[0] + "/", STAGED_IDLE_SECONDS_MAX)  # of a kill
-        self.store, self._key, self._path = store, key, store.stage(key)
+        # A merge that was killed has left its temporary file in this folder.
+        store.abort_uploads(key.rpartition("/")[0] + "/", STAGED_IDLE_SECONDS_MAX)
+        self.store = store
+        self._key = key
+        self._path = store.stage(key)
         super().__init__(nbytes)
 
     def commit(self, start: int, piece: Bytes) -> None:
@@ -261,7 +271,7 @@ class StagedFile(FileBuffer):
             return memoryview(_read_range(self._descriptor, start, stop))
 
     def link(self, path: Path) -> int:
-        """See `_write`."""
+        """Syncs the file and links it. Returns the size at `path`, where another may have won."""
         os.fsync(self._descriptor)
         return _link(self._path, path, self.nbytes)
 
@@ -333,7 +343,11 @@ def _read_range(descriptor: int, start: int, stop: int) -> bytes:
 
 
 class DiskStore(LocalStore):
-    """Only blobs below `durable_prefix` are synced, and so survive a power failure."""
+    """A store in a folder that is a cache: it may be wiped or damaged while it is in use.
+
+    It maps no file, since a mapped file that shrinks kills the process. Only blobs below
+    `durable_prefix` are synced, and so survive a power failure.
+    """
 
     maps_files = False
 
@@ -342,8 +356,13 @@ class DiskStore(LocalStore):
         self._durable_prefix = durable_prefix
 
     def put(self, key: str, parts: Sequence[Part], spent: str = "") -> None:
-        """Overwrites the file of the blob `spent`, so that no pages are allocated or freed."""
-        path, body = self._path(key), JoinedParts(parts)
+        """Stores a blob. It recreates missing folders and replaces the old, maybe damaged, file.
+
+        `spent` is the key of a blob that is no longer needed. If it has the same size, its file is
+        overwritten, so that no pages are allocated or freed.
+        """
+        path = self._path(key)
+        body = JoinedParts(parts)
         temporary = path.with_name(f"{TEMPORARY_PREFIX}{secrets.token_hex(8)}")
         is_durable = key.startswith(self._durable_prefix)
         with self._translate_errors(f"cannot write blob {key}"):
@@ -352,8 +371,10 @@ class DiskStore(LocalStore):
                 with suppress(OSError):
                     if spent and self._path(spent).stat().st_size == body.nbytes:
                         self._path(spent).rename(temporary)
-                usage, is_new = shutil.disk_usage(path.parent), not temporary.exists()
-                if is_new and usage.total and usage.free < body.nbytes:  # before a part is made
+                usage = shutil.disk_usage(path.parent)
+                is_new = not temporary.exists()
+                lacks_space = usage.total > 0 and usage.free < body.nbytes
+                if is_new and lacks_space:  # fail before any lazy part is computed
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                 with temporary.open("xb" if is_new else "r+b") as file:
                     if is_durable:
@@ -374,7 +395,7 @@ class DiskStore(LocalStore):
 
 
 def _write_header_last(file: BinaryIO, parts: Sequence[Part]) -> None:
-    """A lazy header has the digests of the other parts, which are written as they are made."""
+    """Writes the first part last: a lazy header has the digests of the parts that follow it."""
     file.seek(sum(sizes_of(parts[:1])))
     file.writelines(parts[1:])
     file.seek(0)
@@ -382,6 +403,7 @@ def _write_header_last(file: BinaryIO, parts: Sequence[Part]) -> None:
 
 
 def _write_synced(file: BinaryIO, body: JoinedParts) -> None:
+    """Writes the body, and syncs after every `UNSYNCED_BYTES_MAX` and at the end."""
     written_bytes = synced_bytes = 0
     for part in body:
         written_bytes += file.write(part)

@@ -77,7 +77,8 @@ def configured_endpoint(url: str, profile: str | None = None) -> str:
 
 def url_to_record(url: str, endpoint: str | None) -> str:
     """A store's URL as `RunOpened` holds it."""
-    return url + ENDPOINT_MARK * (url.startswith("s3://") and _has_endpoint(endpoint))
+    has_own_server = url.startswith("s3://") and _has_endpoint(endpoint)
+    return url + ENDPOINT_MARK if has_own_server else url
 
 
 def recorded_store(opened: RunOpened, endpoint: str | None) -> str:

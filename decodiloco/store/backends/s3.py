@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any
 
 from decodiloco.config.times import (
@@ -18,7 +18,8 @@ from decodiloco.config.times import (
 )
 from decodiloco.errors import BlobCorrupt, BlobMissing, StoreDenied, StoreUnreachable
 from decodiloco.process.logs import get_logger
-from decodiloco.store.backends.s3_client import Credentials, S3Client, parse_s3_url
+from decodiloco.store.backends.s3_address import parse_s3_url
+from decodiloco.store.backends.s3_client import Credentials, S3Client
 from decodiloco.store.backends.s3_errors import AlreadyExists, RequestRefused, server_time
 from decodiloco.store.backends.transfer_pool import TransferPool
 from decodiloco.store.blobs import (
@@ -76,6 +77,7 @@ class S3Store:
         self._downloads = TransferPool(self._client.parts_max)
 
     def put(self, key: str, parts: Sequence[Part]) -> None:
+        """Uploads a small blob with one request and a large one in parts, unless it exists."""
         path = self._object_key(key)
         body = JoinedParts(parts)
         in_background = isinstance(parts, BackgroundParts)
@@ -86,9 +88,14 @@ class S3Store:
                 # Some servers leave an empty object behind after an interrupted PUT.
                 self._call(key, "put_object", Key=path, Body=data)
         else:
-            # Check first: a merge recomputed after a failover may be uploaded already.
-            attempts = takewhile(lambda _: self.size(key) is None, range(UPLOADS_MAX))
-            created = any(self._put_multipart(key, path, body, in_background) for _ in attempts)
+            created = False
+            for _ in range(UPLOADS_MAX):
+                # Check first: a merge recomputed after a failover may be uploaded already.
+                if self.size(key) is not None:
+                    break
+                created = self._put_multipart(key, path, body, in_background)
+                if created:
+                    break
         if not created:
             stored_bytes = self.size(key)
             if stored_bytes is None:
@@ -96,6 +103,7 @@ class S3Store:
             check_same_size(key, stored_bytes, body.nbytes)
 
     def read(self, key: str, start: int, stop: int, bypass_cache: bool = False) -> Part:
+        """Reads a range; a large one comes over several connections."""
         path = self._object_key(key)
         if start == stop:
             stored_bytes = self.size(key)
@@ -138,6 +146,7 @@ class S3Store:
         return list(islice(self._list(prefix, after, min(limit, PAGE_KEYS_MAX)), limit))
 
     def delete(self, key: str) -> None:
+        """Deletes a blob and, in a versioned bucket, its versions. Warns once if that is denied."""
         path = self._object_key(key)
         with suppress(BlobMissing):  # unlike AWS, some servers report a missing key
             response = self._call(key, "delete_object", Key=path)
@@ -152,7 +161,10 @@ class S3Store:
                     )
 
     def delete_batch(self, keys: Sequence[str]) -> Sequence[str]:
-        """See `BatchDeletingStore`. `delete` raises a key's error, and removes its versions."""
+        """Deletes blobs with one request. Returns the keys that still need `delete`.
+
+        Those are the keys that failed, whose error `delete` raises, and those that have versions.
+        """
         if not self._can_delete_batches or len(keys) < 2:
             return keys
         objects = [{"Key": self._object_key(key)} for key in keys]
@@ -168,7 +180,10 @@ class S3Store:
         return [key for key in keys if self._object_key(key) not in paths]
 
     def probe_deletion(self, key: str) -> DeletionProbe:
-        """See `BilledStore`. Versions cost nothing if `delete` may remove them."""
+        """Stores and deletes a blob at this unused key, and reports what the bucket keeps of it.
+
+        Versions cost nothing if `delete` may remove them.
+        """
         if self._client.hosted:  # a folder of the host
             return DeletionProbe()
         path = self._object_key(key)
@@ -192,9 +207,13 @@ class S3Store:
         self._client.close()
 
     def abort_uploads(self, prefix: str, idle_seconds: float) -> int:
-        """See `StagingStore`. Ages are measured on the server's clock."""
+        """Aborts the multipart uploads that have been idle for so long, or all with 0; counts them.
+
+        Ages are measured on the server's clock.
+        """
         path = self._object_key(checked_prefix(prefix)[:-1]) + "/"
-        count, page = 0, dict[str, str]()
+        count = 0
+        page = dict[str, str]()
         while True:
             response = self._call(prefix, "list_multipart_uploads", Prefix=path, **page)
             before = (server_time(response) or time.time()) - idle_seconds
@@ -206,19 +225,20 @@ class S3Store:
                     if not idle_seconds or self._last_activity(prefix, upload) <= before:
                         self._call(prefix, "abort_multipart_upload", **request)
                         count += 1
-            last_page, page = (
-                page,
-                {name: response.get(f"Next{name}", "") for name in UPLOAD_MARKERS},
-            )
+            last_page = page
+            page = {name: response.get(f"Next{name}", "") for name in UPLOAD_MARKERS}
             if not response.get("IsTruncated") or page == last_page:
                 return count
 
     def _delete_versions(self, key: str, path: str) -> None:
-        """A versioned bucket has only hidden the blob. Markers go last, or it would reappear."""
+        """Deletes a blob that a versioned bucket has only hidden behind a delete marker.
+
+        The markers go last, or the blob would reappear.
+        """
         found = self._call(key, "list_object_versions", Prefix=path)
-        for each in (*found.get("Versions", ()), *found.get("DeleteMarkers", ())):
-            if each["Key"] == path:
-                self._call(key, "delete_object", Key=path, VersionId=each["VersionId"])
+        for version in (*found.get("Versions", ()), *found.get("DeleteMarkers", ())):
+            if version["Key"] == path:
+                self._call(key, "delete_object", Key=path, VersionId=version["VersionId"])
 
     def _last_activity(self, prefix: str, upload: dict[str, Any]) -> float:
         """Unix time of an upload's start or newest part; infinite if the server gives neither."""
@@ -228,7 +248,9 @@ class S3Store:
             response = self._call(prefix, "list_parts", **request)
             times += [part.get("LastModified") for part in response.get("Parts", ())]
             if not response.get("IsTruncated"):
-                return max((float(each.timestamp()) for each in times if each), default=math.inf)
+                return max(
+                    (float(moment.timestamp()) for moment in times if moment), default=math.inf
+                )
             request["PartNumberMarker"] = response["NextPartNumberMarker"]
 
     def _list(self, prefix: str, after: str, page_keys: int) -> Iterator[str]:
@@ -246,7 +268,8 @@ class S3Store:
 
     def _put_multipart(self, key: str, path: str, body: JoinedParts, in_background: bool) -> bool:
         """Upload in equal parts; False if the object exists. A failed upload is aborted."""
-        part_bytes, size_bytes = BACKGROUND_PART_BYTES if in_background else PART_BYTES, body.nbytes
+        part_bytes = BACKGROUND_PART_BYTES if in_background else PART_BYTES
+        size_bytes = body.nbytes
         while part_bytes * PARTS_MAX < size_bytes:
             part_bytes *= 2
         upload = self._call(key, "create_multipart_upload", Key=path)["UploadId"]
@@ -309,11 +332,13 @@ class S3Store:
         return f"{self._prefix}/{checked_key(key)}" if self._prefix else checked_key(key)
 
     def _describe(self, key: str) -> str:
-        return f"blob {key}" + f" of {self.url} at {self._endpoint}" * (not self._client.hosted)
+        if self._client.hosted:
+            return f"blob {key}"
+        return f"blob {key} of {self.url} at {self._endpoint}"
 
 
 def _storage_class(head: dict[str, Any]) -> str:
-    """Wasabi has only one, which it calls standard. Its server's name shows at any endpoint."""
+    """The storage class in a HEAD response. Wasabi calls its own standard, so its name counts."""
     if head["ResponseMetadata"]["HTTPHeaders"].get("server", "").startswith("Wasabi"):
         return "Wasabi"
     return str(head.get("StorageClass", ""))

@@ -167,9 +167,10 @@ def to_store_error(
 
 
 def _host_error(error: BaseException, kind: ErrorKind, where: str, hosted: Invitation) -> Failure:
-    """A guest has no bucket and no keys of its own to check, and the gateway names its causes."""
+    """The error for a guest, who has no bucket or keys to check: the host names the cause."""
     answer = _response_of(error).get("Error", {})
-    code, message = answer.get("Code", ""), sanitize(str(answer.get("Message", "")))[:300]
+    code = answer.get("Code", "")
+    message = sanitize(str(answer.get("Message", "")))[:300]
     if code == "OtherRun":
         return RunForked(hosted.describe_fork())
     if kind is ErrorKind.DENIED:
@@ -179,12 +180,13 @@ def _host_error(error: BaseException, kind: ErrorKind, where: str, hosted: Invit
         why = message if code.isalpha() else f"the host answers {code}"
         return StoreUnreachable(f"{where}: {why}")
     cause = error
-    while inner := cause.__cause__ or getattr(cause, "kwargs", {}).get("error"):  # botocore's
+    # botocore keeps the cause of some errors in `kwargs`.
+    while inner := cause.__cause__ or getattr(cause, "kwargs", {}).get("error"):
         cause = inner
     if isinstance(cause, ssl.SSLCertVerificationError):
         return StoreUnreachable(hosted.describe_foreign(True))
     number = cause.errno if isinstance(cause, ConnectionError) else None
-    why = os.strerror(number) if number else str(cause) or "no answer in time"
+    why = os.strerror(number) if number else (str(cause) or "no answer in time")
     return StoreUnreachable(hosted.describe_silence(why))
 
 
@@ -209,7 +211,8 @@ def _denial_cause(response: Mapping[str, Any]) -> str:
     if not response:
         return f"no valid credentials were found; set {_KEYS}"
     error = response.get("Error", {})
-    code, message = error.get("Code", ""), str(error.get("Message", "")).lower()
+    code = error.get("Code", "")
+    message = str(error.get("Message", "")).lower()
     skew_seconds = abs((server_time(response) or time.time()) - time.time())
     if skew_seconds > S3_CLOCK_SKEW_SECONDS and code != "InvalidAccessKeyId":
         return _CLOCKS.format(f" by {skew_seconds:.0f} s")
@@ -227,7 +230,11 @@ def _denial_cause(response: Mapping[str, Any]) -> str:
 
 def _response_of(error: BaseException) -> Mapping[str, Any]:
     """The server's response; empty if no request was sent."""
-    return next((each.response for each in _causes(error) if isinstance(each, ClientError)), {})
+    for cause in _causes(error):
+        if isinstance(cause, ClientError):
+            response: Mapping[str, Any] = cause.response
+            return response
+    return {}
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
@@ -241,6 +248,7 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 
 def _classify_response(error: ClientError) -> ErrorKind:
+    """Classifies a server's answer by its error code, or else by its HTTP status."""
     code = error.response.get("Error", {}).get("Code", "")
     status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0)
     text = f"{code} {error.response.get('Error', {}).get('Message', '')}".lower()

@@ -66,6 +66,7 @@ class TransferPool:
         self._threads.shutdown()
 
     def _move_in_turn[T](self, move: Callable[[int, int], T], start: int, stop: int) -> T:
+        """Moves one part once a connection is free, then adjusts the number of connections."""
         with self._changed:
             turn = self._parts_queued
             self._parts_queued += 1

@@ -51,10 +51,13 @@ class BlobBuilder:
         self._entries = {entry.name: entry for entry in entries}
         nbytes = entries[-1].stop if entries else 0
         starts = range(0, nbytes, CHUNK_BYTES)
-        self._origin = origin = len(self._header((bytes(32),) * len(starts))[0])
-        self._buffer = allocate(origin + nbytes)
+        # A digest's value does not change the header's length.
+        blank_header, _ = self._header((bytes(32),) * len(starts))
+        self._origin = len(blank_header)
+        self._buffer = allocate(self._origin + nbytes)
         self._chunks = [
-            _Chunk(origin + at, origin + min(at + CHUNK_BYTES, nbytes)) for at in starts
+            _Chunk(self._origin + start, self._origin + min(start + CHUNK_BYTES, nbytes))
+            for start in starts
         ]
 
     def tensor(self, name: str, is_rewritten: bool = False) -> TensorWriter:
@@ -64,10 +67,16 @@ class BlobBuilder:
         in a file. Finalize each before the next one is begun.
         """
         assert self._codec == LOSSLESS
-        start, elements = self._origin + self._entries[name].start, math.prod(self._shapes[name])
+        start = self._origin + self._entries[name].start
+        elements = math.prod(self._shapes[name])
         drafts = self._drafts if is_rewritten and not self._buffer.is_in_memory else None
-        place = (drafts, 0) if drafts else (self._buffer, start)
-        return TensorWriter(elements, *place, lambda at, piece: self._finalize(start + at, piece))
+
+        def finalize(offset: int, piece: Bytes) -> None:
+            self._finalize(start + offset, piece)
+
+        if drafts:
+            return TensorWriter(elements, drafts, 0, finalize)
+        return TensorWriter(elements, self._buffer, start, finalize)
 
     def codec_of(self, name: str) -> str:
         return tensor_codec(self._codec, self._shapes[name])
@@ -90,12 +99,15 @@ class BlobBuilder:
             return PreparedBlob((header, payload) if self._chunks else (header,), manifest)
         buffer.commit(0, np.frombuffer(header, np.uint8))
         parts: list[LazyPart] = [(len(header), lambda: header)]
-        parts += [(c.stop - c.start, partial(buffer.view, c.start, c.stop)) for c in self._chunks]
+        parts += [
+            (chunk.stop - chunk.start, partial(buffer.view, chunk.start, chunk.stop))
+            for chunk in self._chunks
+        ]
         return PreparedBlob(LazyParts(parts, buffer), manifest)
 
     @cached_property
     def _drafts(self) -> ByteBuffer | None:
-        return allocate_in_memory(max(each.stop - each.start for each in self._entries.values()))
+        return allocate_in_memory(max(entry.stop - entry.start for entry in self._entries.values()))
 
     def _offset(self, name: str, element: int) -> int:
         start = self._origin + self._entries[name].start
@@ -107,10 +119,12 @@ class BlobBuilder:
         return build_header(self._specs, digests, self._codec, None, shapes, checksum=total)
 
     def _finalize(self, start: int, piece: Bytes) -> None:
+        """Stores final bytes at offset `start`, and adds them to the digests of their chunks."""
         self._buffer.commit(start, piece)
         while piece.nbytes:
             chunk = self._chunks[(start - self._origin) // CHUNK_BYTES]
-            inside, piece = piece[: chunk.stop - start], piece[chunk.stop - start :]
+            inside = piece[: chunk.stop - start]
+            piece = piece[chunk.stop - start :]
             chunk.add(start, inside.data, self._buffer)
             start = chunk.stop
 
@@ -119,7 +133,8 @@ class _Chunk:
     """The digest of one chunk, from pieces that come in any order. No thread waits for another."""
 
     def __init__(self, start: int, stop: int) -> None:
-        self.start, self.stop = start, stop
+        self.start = start
+        self.stop = stop
         self._hasher = blake3()
         self._hashed_to = start
         self._missing_bytes = stop - start

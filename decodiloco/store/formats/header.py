@@ -76,7 +76,8 @@ class BlobHeader(Value):
 
 def lay_out(specs: Sequence[tuple[str, str, tuple[int, ...]]]) -> tuple[TensorEntry, ...]:
     """Contiguous entries for tensors given as (name, dtype, shape)."""
-    entries, start = [], 0
+    entries = []
+    start = 0
     for name, dtype, shape in specs:
         stop = start + math.prod(shape) * ITEM_BYTES[dtype]
         entries.append(TensorEntry(name, dtype, shape, start, stop))
@@ -141,7 +142,8 @@ def _header_from_json(table: Any) -> BlobHeader:
     specs = []
     for name, entry in table.items():
         specs.append((name, str(entry["dtype"]), _checked_shape(name, entry["shape"])))
-    squares, shapes = metadata["squares"], metadata.get("shapes")
+    squares = metadata["squares"]
+    shapes = metadata.get("shapes")
     header = BlobHeader(
         lay_out(specs),
         tuple(bytes.fromhex(chunk) for chunk in metadata["chunks"]),
@@ -150,7 +152,8 @@ def _header_from_json(table: Any) -> BlobHeader:
         tuple(metadata.get("active", ())),
         int(metadata["checksum"], 16) if "checksum" in metadata else None,
     )
-    if len(header.chunks) != -(-header.payload_bytes // CHUNK_BYTES):
+    chunk_count = -(-header.payload_bytes // CHUNK_BYTES)  # rounded up
+    if len(header.chunks) != chunk_count:
         raise ValueError("one digest for each chunk of payload")
     if any(len(chunk) != 32 for chunk in header.chunks):
         raise ValueError("a digest has 32 bytes")

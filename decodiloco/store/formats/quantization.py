@@ -22,7 +22,8 @@ BATCH_ELEMENTS = 1 << 18  # a multiple of both block sizes; buffers of this size
 Floats = npt.NDArray[np.float32]
 Bytes = npt.NDArray[np.uint8]
 
-_LOWER, _SHIFT = np.uint8(15), np.uint8(4)
+_LOWER = np.uint8(15)
+_SHIFT = np.uint8(4)
 _BYTE_VALUES = np.arange(256, dtype=np.uint8)
 _NIBBLES = np.stack([_BYTE_VALUES & 15, _BYTE_VALUES >> 4], 1)
 _CODE_PAIRS = (_NIBBLES ^ 8).astype(np.float32) - np.float32(8)
@@ -58,7 +59,8 @@ class BlockQuantizer:
         out = np.empty(self.encoded_bytes(len(flat)), np.uint8)
         for start in range(0, len(flat), BATCH_ELEMENTS):
             part = flat[start : start + BATCH_ELEMENTS]
-            first, size = self.encoded_bytes(start), self.encoded_bytes(len(part))
+            first = self.encoded_bytes(start)
+            size = self.encoded_bytes(len(part))
             out[first : first + size] = self._encode_blocks(part).reshape(-1)[:size]
         return out
 
@@ -75,6 +77,7 @@ class BlockQuantizer:
         return out
 
     def _encode_blocks(self, flat: Floats) -> Bytes:
+        """One row of bytes for each block: its scale, then its codes. See `encode`."""
         rows = pad_to_blocks(flat, self.elements)
         peaks = np.maximum(rows.max(axis=1, initial=-np.inf), -rows.min(axis=1, initial=np.inf))
         # In a block of zeros the maximum may be -0.0, whose bits would count as too large below.
@@ -94,6 +97,7 @@ class BlockQuantizer:
         return np.concatenate([scale_bits.view(np.uint8).reshape(-1, SCALE_BYTES), codes], axis=1)
 
     def _decode_blocks(self, payload: Bytes, out: Floats) -> None:
+        """Writes the values of the full blocks to `out`, then those of a shorter last block."""
         full = len(out) // self.elements
         rest = len(out) - full * self.elements
         size = full * self.block_bytes
@@ -103,7 +107,8 @@ class BlockQuantizer:
             np.multiply(self._read_codes(table), read_scales(table), out=values)
         if rest:
             tail = payload[None, size:]
-            if self.bits == 4 and rest % 2 and int(tail[0, -1]) >> 4:
+            ends_in_half_byte = self.bits == 4 and rest % 2 == 1
+            if ends_in_half_byte and int(tail[0, -1]) >> 4:
                 raise ValueError("a half of a byte that belongs to no element is not zero")
             out[full * self.elements :] = (self._read_codes(tail) * read_scales(tail))[0, :rest]
 

@@ -86,7 +86,7 @@ class RotatedQuantizer:
         return table.reshape(-1)
 
     def decode(self, payload: Bytes, elements: int) -> Floats:
-        """Raises ValueError for a wrong length or an invalid scale."""
+        """The values of these blocks. Raises ValueError for a wrong length or an invalid scale."""
         if len(payload) != self.encoded_bytes(elements):
             raise ValueError(f"{len(payload)} bytes for {elements} elements")
         table = payload.reshape(-1, self.block_bytes)
@@ -114,13 +114,13 @@ class RotatedQuantizer:
         gains = (NORM / np.sqrt(np.maximum(squares, 1))).astype(np.float32)
         integers = np.rint(whole * gains[:, None]).astype(np.int16) * SIGNS
         rotated = _hadamard(integers.T.copy())  # a block is a column from here on
-        magnitudes, indices = np.abs(rotated), np.zeros(rotated.shape, np.uint8)
+        magnitudes = np.abs(rotated)
+        indices = np.zeros(rotated.shape, np.uint8)
         for border in self.borders:
             indices += magnitudes > border
         levels = np.array(self.levels, np.int32).take(indices)
-        fit = (magnitudes * levels).sum(axis=0, dtype=np.int32) / (levels * levels).sum(
-            axis=0, dtype=np.int32
-        )
+        along = (magnitudes * levels).sum(axis=0, dtype=np.int32)
+        fit = along / (levels * levels).sum(axis=0, dtype=np.int32)
         scale_bits = to_bf16((self.stretch * fit / (BLOCK * factors * gains)).astype(np.float32))
         scale_bits[exponents > EXPONENT_MAX] = BF16_NAN
         codes = indices | (rotated < 0) * np.uint8(len(self.levels))
@@ -152,7 +152,8 @@ def _hadamard(columns: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """H times each column, where H[i, j] = (-1)^popcount(i & j). Overwrites its argument."""
     other = np.empty_like(columns)
     for stage in range(BLOCK.bit_length() - 1):
-        pairs, out = columns.reshape(2**stage, 2, -1), other.reshape(2**stage, 2, -1)
+        pairs = columns.reshape(2**stage, 2, -1)
+        out = other.reshape(2**stage, 2, -1)
         np.add(pairs[:, 0], pairs[:, 1], out=out[:, 0])
         np.subtract(pairs[:, 0], pairs[:, 1], out=out[:, 1])
         columns, other = other, columns

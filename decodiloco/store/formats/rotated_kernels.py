@@ -1,8 +1,7 @@
-"""Compiled loops of q4 and q2, with the bits of `rotated`; see `codec_loading`.
+"""Compiled loops of q4 and q2, which give the same bits as `rotated`; see `codec_loading`.
 
-A block is rotated and coded in *pieces*: LLVM vectors of 16 lanes, which LLVM splits as the CPU
-needs. Importing this module compiles the loops or loads them from the cache, and compares them with
-the definition. The cache holds the constants of `rotated`; only a change to this file renews it.
+Importing this module compiles the loops or loads them from the cache, and compares them with the
+definition. The cache holds the constants of `rotated`; only a change to this file renews it.
 """
 
 from __future__ import annotations
@@ -29,8 +28,11 @@ from decodiloco.store.formats.rotated import (
     SIGNS,
 )
 
-_INT8, _INT16, _INT32 = ir.IntType(8), ir.IntType(16), ir.IntType(32)
-_FLOAT, _DOUBLE = ir.FloatType(), ir.DoubleType()
+_INT8 = ir.IntType(8)
+_INT16 = ir.IntType(16)
+_INT32 = ir.IntType(32)
+_FLOAT = ir.FloatType()
+_DOUBLE = ir.DoubleType()
 _SUMMED_BLOCKS = BLOCK_ELEMENTS // BLOCK
 _PIECE_LANES = 16  # of int16: a register of AVX2; and of int8: a table for a shuffle
 _PIECE_STARTS = range(0, BLOCK, _PIECE_LANES)
@@ -46,10 +48,11 @@ def _constant(item, values):
 
 
 class _BlockBuilder:
-    """Emits LLVM code on the vectors of one block."""
+    """Emits LLVM code for one block, which it handles in pieces: vectors of 16 lanes."""
 
     def __init__(self, builder, quantizer):
-        self.builder, self.quantizer = builder, quantizer
+        self.builder = builder
+        self.quantizer = quantizer
         self.code_bytes = quantizer.block_bytes - SCALE_BYTES
 
     def offset(self, address, size):
@@ -70,13 +73,17 @@ class _BlockBuilder:
         return self.builder.shuffle_vector(vector, vector, _constant(_INT32, lanes))
 
     def broadcast(self, scalar):
-        one = self.builder.insert_element(_lanes(scalar.type, 1)(ir.Undefined), scalar, _INT32(0))
-        return self.pick(one, [0] * _PIECE_LANES)
+        single = self.builder.insert_element(
+            _lanes(scalar.type, 1)(ir.Undefined), scalar, _INT32(0)
+        )
+        return self.pick(single, [0] * _PIECE_LANES)
 
     def dot(self, pairs):
         """The sum of the products of pairs of pieces, which fits into int32, as float64."""
-        build, wide = self.builder, _lanes(_INT32, _PIECE_LANES)
-        even, odd = range(0, _PIECE_LANES, 2), range(1, _PIECE_LANES, 2)
+        build = self.builder
+        wide = _lanes(_INT32, _PIECE_LANES)
+        even = range(0, _PIECE_LANES, 2)
+        odd = range(1, _PIECE_LANES, 2)
         totals = _lanes(_INT32, len(even))(0)
         for left, right in pairs:
             products = build.mul(build.sext(left, wide), build.sext(right, wide))
@@ -105,7 +112,8 @@ class _BlockBuilder:
 
     def levels_of(self, codes):
         """The signed levels of a piece of codes, as int16."""
-        build, levels = self.builder, self.quantizer.levels
+        build = self.builder
+        levels = self.quantizer.levels
         signed = [*levels, *(-level for level in levels)]
         table = _constant(_INT8, signed + [0] * (_PIECE_LANES - len(signed)))
         found = table.type(ir.Undefined)
@@ -129,7 +137,9 @@ class _BlockBuilder:
 
     def load_levels(self, source):
         """The pieces of signed levels for a block's codes."""
-        build, bits, pieces = self.builder, self.quantizer.bits, []
+        build = self.builder
+        bits = self.quantizer.bits
+        pieces = []
         for first in _PIECE_STARTS:
             plane, byte = divmod(first, self.code_bytes)
             packed = self.load(self.offset(source, byte), _BYTES)
@@ -138,6 +148,7 @@ class _BlockBuilder:
         return pieces
 
     def store_codes(self, pieces, target):
+        """Packs the pieces of codes into bytes, in the layout that `rotated` describes."""
         build = self.builder
         packed = dict.fromkeys(range(0, self.code_bytes, _PIECE_LANES), _BYTES(0))
         for first, codes in zip(_PIECE_STARTS, pieces, strict=True):
@@ -156,7 +167,7 @@ class _BlockBuilder:
         return self.call(f"rint.v{_PIECE_LANES}f32", _FLOATS, product)
 
     def encode(self, source, target, factor):
-        """Stores the codes and returns the scale."""
+        """Stores the codes of a block and returns its scale, as `encode_blocks` of `rotated`."""
         build = self.builder
         values = (self.load(self.offset(source, 4 * first), _FLOATS) for first in _PIECE_STARTS)
         whole = [self.rounded_product(piece, factor) for piece in values]
@@ -174,6 +185,7 @@ class _BlockBuilder:
         return build.fdiv(stretched, build.fmul(_DOUBLE(BLOCK), exact_factor))
 
     def decode(self, source, target, scale):
+        """Stores the values s D H l of a block. The result only fits the signature of `encode`."""
         build = self.builder
         levels = self.load_levels(source)
         for first, piece in zip(_PIECE_STARTS, self.hadamard(levels), strict=True):
@@ -196,14 +208,19 @@ def _block_intrinsic(emit, quantizer):
     return on_block
 
 
-_encode_q4, _encode_q2 = (_block_intrinsic(_BlockBuilder.encode, each) for each in (Q4, Q2))
-_decode_q4, _decode_q2 = (_block_intrinsic(_BlockBuilder.decode, each) for each in (Q4, Q2))
+_encode_q4 = _block_intrinsic(_BlockBuilder.encode, Q4)
+_encode_q2 = _block_intrinsic(_BlockBuilder.encode, Q2)
+_decode_q4 = _block_intrinsic(_BlockBuilder.decode, Q4)
+_decode_q2 = _block_intrinsic(_BlockBuilder.decode, Q2)
 
 
 @intrinsic
 def _peak_exponent(_context, _source):
+    """The biased exponent of the largest magnitude in the block at an address."""
+
     def generate(_context, builder, _signature, arguments):
-        block, wide = _BlockBuilder(builder, Q4), _lanes(_INT32)
+        block = _BlockBuilder(builder, Q4)
+        wide = _lanes(_INT32)
         magnitudes = builder.and_(block.load(arguments[0], wide), wide(0x7FFFFFFF))
         peak = block.call(f"vector.reduce.smax.v{BLOCK}i32", _INT32, magnitudes)
         return builder.lshr(peak, _INT32(23))
@@ -213,28 +230,32 @@ def _peak_exponent(_context, _source):
 
 @intrinsic
 def _subtract(_context, _base, _live, _target, _growth, _rounding):
-    """Of one block. `growth` has a count, a largest gain and a largest loss for each lane."""
+    """Stores base - live of one block at `target`, and records how the magnitudes have changed.
+
+    `growth` has three vectors of 16 lanes: how many elements grew, the largest gain and the largest
+    loss. A change is |live| - rounding |base|.
+    """
 
     def generate(_context, build, _signature, arguments):
         base_at, live_at, target, growth, rounding = arguments
         block = _BlockBuilder(build, Q4)
-        floats, wide = _lanes(_FLOAT, _PIECE_LANES), _lanes(_INT32, _PIECE_LANES)
+        floats = _lanes(_FLOAT, _PIECE_LANES)
+        wide = _lanes(_INT32, _PIECE_LANES)
         factor = block.broadcast(rounding)
         offsets = [target.type(4 * lane) for lane in range(0, BLOCK, _PIECE_LANES)]
         places = [build.add(growth, offset) for offset in offsets[:3]]
         grown, gain, loss = map(block.load, places, (wide, floats, floats), strict=False)
         for offset in offsets:
-            base, live = (block.load(build.add(at, offset), floats) for at in (base_at, live_at))
+            base = block.load(build.add(base_at, offset), floats)
+            live = block.load(build.add(live_at, offset), floats)
             block.store(build.fsub(base, live), build.add(target, offset))
-            before, after = (
-                block.call(f"fabs.v{_PIECE_LANES}f32", floats, x) for x in (base, live)
-            )
+            before = block.call(f"fabs.v{_PIECE_LANES}f32", floats, base)
+            after = block.call(f"fabs.v{_PIECE_LANES}f32", floats, live)
             change = build.fsub(after, build.fmul(before, factor))
             grown = build.add(grown, build.zext(build.fcmp_ordered(">", change, floats(0)), wide))
-            gain, loss = (
-                build.select(build.fcmp_ordered(">", new, most), new, most)
-                for new, most in ((change, gain), (build.fneg(change), loss))
-            )
+            drop = build.fneg(change)
+            gain = build.select(build.fcmp_ordered(">", change, gain), change, gain)
+            loss = build.select(build.fcmp_ordered(">", drop, loss), drop, loss)
         for value, place in zip((grown, gain, loss), places, strict=True):
             block.store(value, place)
 
@@ -247,8 +268,9 @@ def _in_place(emit):
     @intrinsic
     def on_blocks(_context, _target, _source):
         def generate(_context, build, _signature, arguments):
-            block, floats = _BlockBuilder(build, Q4), _lanes(_FLOAT)
-            values = (block.load(at, floats) for at in arguments)
+            block = _BlockBuilder(build, Q4)
+            floats = _lanes(_FLOAT)
+            values = (block.load(address, floats) for address in arguments)
             block.store(emit(build, *values, floats(SIGNS.astype(float).tolist())), arguments[0])
 
         return types.void(types.intp, types.intp), generate
@@ -266,6 +288,7 @@ def _table(item, is_input=False):
 
 @njit(inline="always")
 def _encode_block(source, bits, table, block):
+    """Encodes the values at address `source` into row `block` of `table`."""
     target = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
     exponent = _peak_exponent(source)
     if EXPONENT_MIN <= exponent <= EXPONENT_MAX:
@@ -275,16 +298,18 @@ def _encode_block(source, bits, table, block):
         else:
             scale = _encode_q2(source, target, factor)
         wide = int(np.float32(scale).view(np.uint32))
-        scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16
+        scale_bits = (wide + 0x7FFF + (wide >> 16 & 1)) >> 16  # as `to_bf16` rounds
     else:
-        for at in range(table.shape[1]):
-            table[block, at] = 0
+        for column in range(table.shape[1]):
+            table[block, column] = 0
         scale_bits = BF16_NAN if exponent > EXPONENT_MAX else 0
-    table[block, 0], table[block, 1] = scale_bits & 0xFF, scale_bits >> 8
+    table[block, 0] = scale_bits & 0xFF
+    table[block, 1] = scale_bits >> 8
 
 
 @njit(inline="always")
 def _decode_block(table, block, bits, target):
+    """Decodes row `block` of `table` to address `target`. Returns whether its scale is valid."""
     source = np.intp(table.ctypes.data) + block * table.strides[0] + SCALE_BYTES
     scale_bits = np.int64(table[block, 0]) | np.int64(table[block, 1]) << 8
     scale = np.uint32(scale_bits << 16).view(np.float32)
@@ -305,10 +330,12 @@ def encode_blocks(rows, bits, table):
 @compile_cached([types.boolean(_table(types.uint8, True), types.intp, _table(types.float32))])
 def decode_blocks(table, bits, rows):
     """See `RotatedQuantizer.decode_blocks`. Returns False at the first invalid scale."""
-    is_valid, block = True, 0
+    is_valid = True
+    block = 0
     while is_valid and block < len(rows):
         target = np.intp(rows.ctypes.data) + block * rows.strides[0]
-        is_valid, block = _decode_block(table, block, bits, target), block + 1
+        is_valid = _decode_block(table, block, bits, target)
+        block = block + 1
     return is_valid
 
 
@@ -319,14 +346,21 @@ _OUTPUTS = _table(types.uint8), _SUMMED, _table(types.uint8), _table(types.float
 
 @compile_cached([types.void(*_INPUTS, *_OUTPUTS)])
 def _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level):
-    """`scratch` has rows for the values of one block of `squares`, as many decoded, and growth."""
-    count, size = _SUMMED_BLOCKS, 4 * BLOCK
+    """Encodes base - live + residuals into `table`, and what that loses into `lost`, as q4.
+
+    `squares` gets the sum of squares of each group of `_SUMMED_BLOCKS` decoded blocks. `scratch`
+    has rows for the values of one group, as many for the decoded values, and one for the growth.
+    """
+    count = _SUMMED_BLOCKS
+    size = 4 * BLOCK
     values_at = np.intp(scratch.ctypes.data)
-    sent_at, growth_at = values_at + count * size, values_at + 2 * count * size
+    sent_at = values_at + count * size
+    growth_at = values_at + 2 * count * size
     for first in range(0, len(base), count):
         for row in range(count):
-            at = (first + row) * size
-            base_at, live_at = np.intp(base.ctypes.data) + at, np.intp(live.ctypes.data) + at
+            offset = (first + row) * size
+            base_at = np.intp(base.ctypes.data) + offset
+            live_at = np.intp(live.ctypes.data) + offset
             _subtract(base_at, live_at, values_at + row * size, growth_at, rounding)
             for block in range(first + row, len(residuals), len(base)):
                 _decode_block(residuals, block, 4, sent_at)
@@ -339,7 +373,8 @@ def _code_differences(base, live, residuals, bits, rounding, table, squares, los
         for row in range(count if len(lost) else 0):
             _encode_block(values_at + row * size, 4, lost, first + row)
         for row in range(count // 2):  # the halving tree of `exact.SquareSum`
-            lower, upper = scratch[count + row], scratch[count + count // 2 + row]
+            lower = scratch[count + row]
+            upper = scratch[count + count // 2 + row]
             sums = level[row * BLOCK :]
             for lane in range(BLOCK):
                 sums[lane] = np.float64(lower[lane]) ** 2 + np.float64(upper[lane]) ** 2
@@ -359,7 +394,8 @@ def code_differences(base, live, residuals, bits, rounding, table, squares, lost
     Returns the elements' growth.
     """
     scratch = np.empty((2 * _SUMMED_BLOCKS + 1, BLOCK), np.float32)
-    scratch[-1], level = 0, np.empty(BLOCK_ELEMENTS // 2)
+    scratch[-1] = 0
+    level = np.empty(BLOCK_ELEMENTS // 2)
     _code_differences(base, live, residuals, bits, rounding, table, squares, lost, scratch, level)
     grown, gain, loss = scratch[-1].reshape(-1, _PIECE_LANES)[:3]
     return int(grown.view(np.int32).sum()), float(gain.max()), float(loss.max())

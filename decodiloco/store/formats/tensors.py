@@ -120,7 +120,8 @@ def build_header(
     header = BlobHeader(lay_out(specs), chunks, squares, shapes, tuple(active), checksum)
     start = render_header(header)
     assert len(start) <= HEADER_BYTES_MAX, f"a header of {len(start)} bytes"
-    size_bytes, digest = len(start) + header.payload_bytes, blake3(start).digest()
+    size_bytes = len(start) + header.payload_bytes
+    digest = blake3(start).digest()
     return start, Manifest(bytes=size_bytes, digest=digest, codec=codec)
 
 
@@ -142,9 +143,9 @@ def open_tensors(
         start, rest = _read_header(store, key, manifest, first_bytes, bypass_cache=False)
     except BlobCorrupt:
         start, rest = _read_header(store, key, manifest, first_bytes, bypass_cache=True)
-    size = len(start)
+    header_bytes = len(start)
     header = parse_header(start, key)
-    if size + header.payload_bytes != manifest.bytes:
+    if header_bytes + header.payload_bytes != manifest.bytes:
         raise BlobCorrupt(f"blob {key}: its tensors do not fill {manifest.bytes} bytes")
     wanted = _DTYPE_OF_CODEC.get(manifest.codec)
     known = _RAW_DTYPES if manifest.codec == RAW else (wanted,)
@@ -208,7 +209,8 @@ class TensorBlob:
         self._payload_start = manifest.bytes - header.payload_bytes
         self._entries = {entry.name: index for index, entry in enumerate(header.entries)}
         self._lock = threading.Lock()
-        self._cached_chunk: tuple[int, memoryview] | None = None
+        self._cached_chunk: memoryview | None = None
+        self._cached_index = 0
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -216,7 +218,8 @@ class TensorBlob:
         return tuple(self._entries)
 
     def shape(self, name: str) -> tuple[int, ...]:
-        index, shapes = self._entries[name], self.header.shapes
+        index = self._entries[name]
+        shapes = self.header.shapes
         return self.header.entries[index].shape if shapes is None else shapes[index]
 
     def squares(self, name: str) -> float | None:
@@ -226,7 +229,8 @@ class TensorBlob:
 
     def active_elements(self, name: str) -> int:
         """How many of the tensor's elements had a gradient, according to a delta's header."""
-        counts, elements = self.header.active, math.prod(self.shape(name))
+        counts = self.header.active
+        elements = math.prod(self.shape(name))
         return min(elements, counts[self._entries[name]]) if counts else elements
 
     def iter_elements(self, name: str, elements_max: int) -> Iterator[Floats]:
@@ -270,7 +274,8 @@ class TensorBlob:
     def read_bytes(self, name: str, start: int, stop: int) -> npt.NDArray[np.uint8]:
         """A range of a tensor's stored bytes, as a new array. Holds one chunk at a time."""
         assert 0 <= start <= stop <= self.size_bytes(name), (name, start, stop)
-        origin, done = self._entry(name).start + start, 0
+        origin = self._entry(name).start + start
+        done = 0
         if start < stop:  # a blob that is shorter than its header claims fails before allocation
             self._read_cached_chunk(origin // CHUNK_BYTES)
         result = allocate_bytes(stop - start)
@@ -300,7 +305,8 @@ class TensorBlob:
 
     def _read_payload(self, start: int, stop: int) -> Part:
         """Verified payload bytes: a view if they are within one chunk, else a copy."""
-        first, last = start // CHUNK_BYTES, max(start, stop - 1) // CHUNK_BYTES
+        first = start // CHUNK_BYTES
+        last = max(start, stop - 1) // CHUNK_BYTES
         if start == stop:
             return b""
         parts = []
@@ -323,29 +329,31 @@ class TensorBlob:
         Retries a digest mismatch once, since the network or a cache may be at fault. Raises
         BlobMissing or BlobCorrupt.
         """
+        reader = store or self._store
         start = index * CHUNK_BYTES
         stop = min(start + CHUNK_BYTES, self.header.payload_bytes)
         for bypass_cache in (False, True):
-            read = b"" if index else self._head
-            if read and bypass_cache:  # a cache replaces only the very range that it has served
-                again = (store or self._store).read(
-                    self.key, 0, self._payload_start + len(read), True
-                )
-                read = memoryview(again)[self._payload_start :]
-            first, last = self._payload_start + start + len(read), self._payload_start + stop
+            data = b"" if index else self._head
+            if data and bypass_cache:  # a cache replaces only the very range that it has served
+                again = reader.read(self.key, 0, self._payload_start + len(data), True)
+                data = memoryview(again)[self._payload_start :]
+            first = self._payload_start + start + len(data)
+            last = self._payload_start + stop
             if first < last:
-                rest = (store or self._store).read(self.key, first, last, bypass_cache)
-                read = b"".join((read, rest)) if read else rest
-            if blake3(read).digest() == self.header.chunks[index]:
-                return memoryview(read)
+                rest = reader.read(self.key, first, last, bypass_cache)
+                data = b"".join((data, rest)) if data else rest
+            if blake3(data).digest() == self.header.chunks[index]:
+                return memoryview(data)
         raise BlobCorrupt(f"blob {self.key}: chunk {index} does not match its digest")
 
     def _read_cached_chunk(self, index: int) -> memoryview:
         with self._lock:
-            if self._cached_chunk is None or self._cached_chunk[0] != index:
+            if self._cached_chunk is None or self._cached_index != index:
                 self._cached_chunk = None  # free the old chunk before loading the next
-                self._cached_chunk = index, (self._chunk_source or self.read_chunk)(index)
-            return self._cached_chunk[1]
+                load = self._chunk_source or self.read_chunk
+                self._cached_chunk = load(index)
+                self._cached_index = index
+            return self._cached_chunk
 
 
 def blob_of_encoded(
@@ -359,7 +367,7 @@ def blob_of_encoded(
     payload = [part for _, parts in encoded for part in parts]
     shapes = tuple(shape_of[name] for name, _ in encoded)
     if sum(active) == sum(map(math.prod, shapes)):
-        active = ()
+        active = ()  # the header leaves the counts out if all elements had a gradient
     specs = [entry_spec(name, shape_of[name], codec) for name, _ in encoded]
     decoded = shapes if codec in QUANTIZERS else None
     start, manifest = build_header(specs, chunk_digests(payload), codec, sums, decoded, active)
@@ -384,15 +392,19 @@ def entry_spec(name: str, shape: tuple[int, ...], codec: str) -> tuple[str, str,
 
 def chunk_digests(payload: Iterable[memoryview]) -> tuple[bytes, ...]:
     """The digest of each chunk of the concatenated parts."""
-    digests, hasher, remaining = [], blake3(), CHUNK_BYTES
+    digests = []
+    hasher = blake3()
+    remaining = CHUNK_BYTES
     for part in payload:
         while part.nbytes:
-            piece, part = part[:remaining], part[remaining:]
+            piece = part[:remaining]
+            part = part[remaining:]
             hasher.update(piece)
             remaining -= piece.nbytes
             if remaining == 0:
                 digests.append(hasher.digest())
-                hasher, remaining = blake3(), CHUNK_BYTES
+                hasher = blake3()
+                remaining = CHUNK_BYTES
     if remaining < CHUNK_BYTES:
         digests.append(hasher.digest())
     return tuple(digests)

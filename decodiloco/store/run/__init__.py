@@ -1,1 +1,1 @@
-"""What a run keeps in its store: the opening, model files, and what may be deleted."""
+"""What a run keeps in its store besides tensors, and who may read, write and delete there."""

@@ -42,34 +42,37 @@ class BilledStore(Protocol):
 
 
 def billing_warning(store: BlobStore, prefix: str) -> str | None:
-    """None if deleting below `prefix` frees the space. Raises a Failure if that is unknown."""
+    """A warning if the bucket bills for blobs deleted below `prefix`; None if it does not.
+
+    Raises a Failure if the store does not tell.
+    """
     if not isinstance(store, BilledStore):
         return None
     executor = DaemonExecutor(1, "billing-probe")
     try:
-        probe = executor.submit(store.probe_deletion, prefix + secrets.token_hex(8))
-        found = probe.result(BILLING_PROBE_SECONDS_MAX)
+        probing = executor.submit(store.probe_deletion, prefix + secrets.token_hex(8))
+        probe = probing.result(BILLING_PROBE_SECONDS_MAX)
     except TimeoutError:
         raise StoreUnreachable(f"{store.url}: no answer in time") from None
     finally:
         executor.shutdown()
     warnings = []
-    if found.remedies:
+    if probe.remedies:
         warnings.append(
             f"{store.url} keeps deleted blobs, so you pay for all that the run writes, which can "
-            f"be many times its budget; {'; '.join(found.remedies)}"
+            f"be many times its budget; {'; '.join(probe.remedies)}"
         )
-    if days := MINIMUM_DAYS.get(found.storage_class):
+    if days := MINIMUM_DAYS.get(probe.storage_class):
         warnings.append(
             f"{store.url} bills each blob for up to {days} days after it is deleted "
-            f"({found.storage_class} storage), so you pay for all that the run writes, which can "
+            f"({probe.storage_class} storage), so you pay for all that the run writes, which can "
             "be many times its budget; use a bucket without a minimum storage time"
         )
     return ". ".join(warnings) or None
 
 
 def warn_of_billing(store: BlobStore, run: str) -> None:
-    """For run creation, which must not depend on the answer. `doctor` says if there is none."""
+    """Warns if deleted blobs are still billed. A failed probe must not stop a run's creation."""
     with suppress(Failure):
         if warning := billing_warning(store, prefixes_of(run)["doctor"]):
             warn(warning)

@@ -1,4 +1,4 @@
-"""What a run of a Hugging Face model stores at its opening, besides the trained weights.
+"""What a run of a Hugging Face model stores at its creation, besides the trained weights.
 
 `run.model.files` is the digest of an index, which has the digest of each file. So `RunOpened`
 determines all of them, and no later process needs the hub or the opener's folder.
@@ -69,6 +69,7 @@ class ModelFiles:
             store.put(_key(run, digest), [self._read(name, digest)])
 
     def _read(self, name: str, digest: str) -> bytes:
+        """Reads the file with this digest; a mismatch is retried once, bypassing caches."""
         key = _key(self._run, digest)
         size = self._store.size(key)
         if size is None:

@@ -34,14 +34,13 @@ from streams.manifest import Manifest
 def initial_blobs(opening: Opening) -> Iterator[tuple[str, Manifest]]:
     """Key and manifest of the tensors that a run begins with: first those of each fragment."""
     run = opening.run.name
-    for index, (parameters, outer) in enumerate(
-        zip(opening.fragments, opening.outer_states, strict=True)
-    ):
+    fragments = zip(opening.fragments, opening.outer_states, strict=True)
+    for index, (parameters, outer) in enumerate(fragments):
         manifests = parameters, outer.momentum, outer.residual
         yield from state_blobs(run, index, outer.version, manifests)
     for name, learner in opening.inherited.items():
-        for each in learner.stored.manifests if learner.stored else ():
-            yield checkpoint_key(run, name, 0, each), each
+        for manifest in learner.stored.manifests if learner.stored else ():
+            yield checkpoint_key(run, name, 0, manifest), manifest
     if opening.buffers:
         yield key_of_buffers(run, opening.buffers), opening.buffers.manifest
 
@@ -64,7 +63,7 @@ def blobs_named_by(
             return state_blobs(run, event.fragment, event.version, state)
         case CheckpointStored(learner=learner, learner_step=step):
             manifests = (event.manifest, *event.parts)
-            return tuple((checkpoint_key(run, learner, step, each), each) for each in manifests)
+            return tuple((checkpoint_key(run, learner, step, part), part) for part in manifests)
         case BuffersStored():
             return ((key_of_buffers(run, event), event.manifest),)
         case SnapshotStored():

@@ -1,8 +1,6 @@
-"""The opening of a run, stored as one blob: settings, layout, and its first versions.
+"""A run's opening: the blob, written at its creation, with its settings, layout and first weights.
 
-`Parent` is what a fork takes over from its parent, as part of its opening. A fork continues the
-parent's merges, versions and tokens. Its positions, its rounds and the counters of its learners
-begin anew. All blobs named here are copies under the fork's own keys.
+The opening of a fork also has a `Parent`, with what the fork takes over.
 """
 
 from __future__ import annotations
@@ -29,8 +27,8 @@ from streams.sanitize import describe_first_error, sanitize
 OPENING_BYTES_MAX = 64 * 1024 * 1024
 OPENING_DEPTH_MAX = 9
 SCHEMA = 3  # schema 1 ends after the manifests, and 2 after the parent
-_REST_LENGTHS = {1: 0, 2: 3, 3: 6}
-_REST_DEFAULTS = (None, None, None, "", None, None)
+_OPTIONAL_FIELD_COUNTS = {1: 0, 2: 3, 3: 6}  # by schema: the fields that follow the manifests
+_OPTIONAL_DEFAULTS = (None, None, None, "", None, None)
 
 LOSSES_MAX = 512
 
@@ -67,7 +65,10 @@ class ParentFragment(EventPart):
 
 
 class Parent(EventPart):
-    """The state of run `run` after its record at `position`.
+    """What a fork takes over: the state of run `run` after its record at `position`.
+
+    A fork continues the parent's merges, versions and tokens. Its positions, its rounds and the
+    counters of its learners begin anew. All blobs named here are copies under the fork's own keys.
 
     `opened_digest` and `record_digest` are of its first record and of that one. The cursors are
     those at `cursors_position`, which is later if data is skipped. `source` is where the tape was
@@ -97,7 +98,7 @@ class Parent(EventPart):
     @property
     def versions(self) -> tuple[int, ...]:
         """The version of each fragment."""
-        return tuple(each.version for each in self.fragments)
+        return tuple(fragment.version for fragment in self.fragments)
 
     @property
     def step(self) -> int:
@@ -105,7 +106,8 @@ class Parent(EventPart):
         return sum(self.versions)
 
 
-_REST = TypeAdapter(
+# The fields of `Opening` from `untrained` to `adapters`.
+_OPTIONAL_FIELDS = TypeAdapter(
     tuple[
         tuple[UntrainedTensor, ...] | None, str | None, Parent | None, str, str | None, str | None
     ]
@@ -159,7 +161,7 @@ class Opening:
     @property
     def inherited(self) -> dict[str, ParentLearner]:
         """The learners of the parent, by id."""
-        return {each.id: each for each in self.parent.learners} if self.parent else {}
+        return {learner.id: learner for learner in self.parent.learners} if self.parent else {}
 
     @property
     def changed(self) -> tuple[tuple[str, str], ...]:
@@ -182,19 +184,22 @@ class Opening:
 
 def encode_opening(opening: Opening) -> tuple[bytes, Manifest]:
     """The blob and its manifest, whose digest is the blake3 of the whole blob."""
-    listed = [[*(each if each.quantization else each[:-1])] for each in opening.untrained or ()]
-    untrained = None if opening.untrained is None else listed
-    rest = [untrained, opening.adapter, opening.parent]
-    rest += [opening.model_name, opening.model_config, opening.adapters]
-    # The oldest schema that holds it, so that a stored opening keeps its digest.
-    schema = 3 if opening.model_name else 1 if untrained is None and not opening.parent else 2
+    schema = _oldest_schema_for(opening)
+    optional = [
+        _plain_untrained(opening),
+        opening.adapter,
+        opening.parent,
+        opening.model_name,
+        opening.model_config,
+        opening.adapters,
+    ]
     payload = pack(
         [
             schema,
             _plain_settings(opening),
             opening.layout.as_plain(),
             [manifest.model_dump() for manifest in opening.fragments],
-            *rest[: _REST_LENGTHS[schema]],
+            *optional[: _OPTIONAL_FIELD_COUNTS[schema]],
         ]
     )
     assert len(payload) <= OPENING_BYTES_MAX
@@ -219,10 +224,10 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
     if len(payload) != manifest.bytes or blake3(payload).digest() != manifest.digest:
         raise BlobCorrupt("the run's manifest does not match the digest in RunOpened")
     try:
-        schema, run, layout, fragments, *rest = unpack(
+        schema, run, layout, fragments, *optional = unpack(
             payload, OPENING_BYTES_MAX, OPENING_DEPTH_MAX
         )
-        if (schema, len(rest)) not in list(_REST_LENGTHS.items()):
+        if (schema, len(optional)) not in list(_OPTIONAL_FIELD_COUNTS.items()):
             raise BlobCorrupt(
                 f"run manifest of schema {sanitize(str(schema)[:20])}; this build reads {SCHEMA}"
             )
@@ -231,7 +236,7 @@ def decode_opening(payload: bytes, manifest: Manifest) -> Opening:
             Layout.model_validate(layout),
             tuple(Manifest.model_validate(fragment) for fragment in fragments),
             pack(run),
-            *_REST.validate_python((*rest, *_REST_DEFAULTS[len(rest) :])),
+            *_OPTIONAL_FIELDS.validate_python((*optional, *_OPTIONAL_DEFAULTS[len(optional) :])),
         )
     except (Unreadable, ValidationError, ValueError, TypeError) as error:
         raise BlobCorrupt(f"unreadable run manifest: {describe_first_error(error)}") from None
@@ -271,6 +276,22 @@ def opening_mismatch(opened: RunOpened, opening: Opening) -> str | None:
         if expected != found:
             return f"the run's manifest holds {name} {found}, RunOpened says {expected}"
     return None
+
+
+def _oldest_schema_for(opening: Opening) -> int:
+    """The oldest schema that holds the opening, so that a stored opening keeps its digest."""
+    if opening.model_name:
+        return 3
+    if opening.untrained is not None or opening.parent:
+        return 2
+    return 1
+
+
+def _plain_untrained(opening: Opening) -> list[list[Any]] | None:
+    """The untrained tensors as lists. The last field, `quantization`, is left out if empty."""
+    if opening.untrained is None:
+        return None
+    return [list(tensor if tensor.quantization else tensor[:-1]) for tensor in opening.untrained]
 
 
 def _plain_settings(opening: Opening) -> Any:

@@ -73,7 +73,8 @@ def doctor_prefix(run: str, identity: Identity | None) -> str:
 
 def writable_prefixes(identity: Identity) -> tuple[str, ...]:
     """Where an identity may store blobs. Those of a learner are its alone."""
-    return _readable_and_writable(identity)[1]
+    _, writable = _readable_and_writable(identity)
+    return writable
 
 
 def _deletable_prefixes(identity: Identity) -> tuple[str, ...]:
@@ -95,23 +96,25 @@ def _readable_and_writable(identity: Identity) -> tuple[tuple[str, ...], tuple[s
     prefixes = prefixes_of(identity.run)
     match identity.role:
         case "learner":
-            own = [f"{prefixes[kind]}{identity.id}/" for kind in ("delta", "checkpoint", "buffers")]
+            written = ("delta", "checkpoint", "buffers")
+            own = {kind: f"{prefixes[kind]}{identity.id}/" for kind in written}
             # A joining learner may take its optimizer state from another learner's checkpoint.
             # It may not write tokens: one stolen key could choose what all learners train on.
             shared = ("opening", "model", "tokens", "global", "checkpoint", "buffers")
             doctor = doctor_prefix(identity.run, identity)
-            return (*(prefixes[kind] for kind in shared), own[0], doctor), (*own, doctor)
+            readable = (*(prefixes[kind] for kind in shared), own["delta"], doctor)
+            return readable, (*own.values(), doctor)
         case "evaluator":  # its key also serves `export`
-            kinds = ("opening", "model", "global", "report", "buffers", "snapshot")
-            return tuple(prefixes[kind] for kind in kinds), ()
+            read = ("opening", "model", "global", "report", "buffers", "snapshot")
+            return tuple(prefixes[kind] for kind in read), ()
         case "viewer":
             return (prefixes["run"],), ()
         case "merger":
             merged = (prefixes["global"], prefixes["outer"], prefixes["report"])
             return (prefixes["delta"], *merged), merged
         case "syncer":
-            written = ("global", "outer", "report", "snapshot", "archive")
-            return (prefixes["run"],), tuple(prefixes[kind] for kind in written)
+            kinds = ("global", "outer", "report", "snapshot", "archive")
+            return (prefixes["run"],), tuple(prefixes[kind] for kind in kinds)
         case "operator":
             return (prefixes["run"],), (prefixes["run"],)
         case "leaf":

@@ -28,5 +28,7 @@ def find_opening(store: BlobStore, run: str) -> Opening | None:
     keys = store.keys(prefixes_of(run)["opening"])
     if len(keys) != 1:
         return None
-    payload = bytes(store.read(keys[0], 0, min(store.size(keys[0]) or 0, OPENING_BYTES_MAX)))
+    (key,) = keys
+    size_bytes = min(store.size(key) or 0, OPENING_BYTES_MAX)
+    payload = bytes(store.read(key, 0, size_bytes))
     return decode_opening(payload, manifest_of(payload))

@@ -43,19 +43,24 @@ class UploadCleaner:
         self._has_warned = False
 
     async def abort(self, idle_seconds: float) -> None:
-        """Waits `UPLOADS_ABORT_SECONDS_MAX` at most; a slow cleanup continues in its thread."""
+        """Aborts the uploads that have been idle for so long; 0 aborts all.
+
+        Waits `UPLOADS_ABORT_SECONDS_MAX` at most; a slow cleanup continues in its thread.
+        """
         if not isinstance(self._store, StagingStore):
             return
         executor = self._host.daemon_executor(1, "abort-uploads")
         running = asyncio.wrap_future(executor.submit(self._abort, self._store, idle_seconds))
         try:
-            if (await asyncio.wait({running}, timeout=UPLOADS_ABORT_SECONDS_MAX))[0]:
+            done, _ = await asyncio.wait({running}, timeout=UPLOADS_ABORT_SECONDS_MAX)
+            if done:
                 running.result()
         finally:
             running.cancel()
             executor.shutdown(wait=False)
 
     def _abort(self, store: StagingStore, idle_seconds: float) -> None:
+        """Aborts the idle uploads below each prefix, and warns only of the first failure."""
         try:
             for prefix in self._prefixes:
                 if count := store.abort_uploads(prefix, idle_seconds):

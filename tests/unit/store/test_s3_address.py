@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decodiloco.errors import ConfigInvalid
-from decodiloco.store.backends.s3_client import parse_endpoint, parse_s3_url
+from decodiloco.store.backends.s3_address import parse_endpoint, parse_s3_url
 
 
 @pytest.mark.parametrize("bucket", ["my_bucket", "dotted.name", "a" * 200])
