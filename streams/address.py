@@ -81,6 +81,7 @@ def add_key_files(url: str, key: str | None, ca: str | None) -> str:
 
 
 def _redacted_server(server: str, url: str) -> str:
+    """One server as scheme://host:port. Raises UsageError, naming `url`, if it is invalid."""
     try:
         parts = urlsplit(server)
         port = parts.port
@@ -97,8 +98,8 @@ def _redacted_server(server: str, url: str) -> str:
 
 def strip_credentials(text: str) -> str:
     """The text without user name and password, even if it is no valid address."""
-    head, at, rest = text.rpartition("@")  # the last @: a password may contain others
+    head, at_sign, rest = text.rpartition("@")  # the last @: a password may contain others
     scheme, slashes, _ = head.partition("//")
     if slashes:
         return f"{scheme}//{rest}"
-    return rest if at and ":" in head else text  # a slash or the scheme is missing
+    return rest if at_sign and ":" in head else text  # a slash or the scheme is missing

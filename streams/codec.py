@@ -38,8 +38,10 @@ def pack(value: Any) -> bytes:
 
 
 def pack_plain(value: Any) -> bytes:
-    """Like `pack`, but many times faster. Only for our own values, whose keys are all text: it
-    does not refuse what would decode as something else, such as a set.
+    """Like `pack`, but many times faster.
+
+    It is only for our own values, whose keys are all text: it does not refuse what would decode as
+    something else, such as a set.
     """
     return _encode_sorted(value)
 
@@ -80,9 +82,10 @@ def decode_message(payload: bytes) -> LearnerMessage:
     The error's text is recorded as the `reason` of MessageRefused, so keep the texts below and in
     `unpack` as they are.
     """
-    event = len(payload) <= EVENT_BYTES_MAX and fast_decoder.try_decode_event(payload, SCHEMA)
-    if event and event.kind in _MESSAGE_KINDS:
-        return cast(LearnerMessage, event)
+    if len(payload) <= EVENT_BYTES_MAX:
+        event = fast_decoder.try_decode_event(payload, SCHEMA)
+        if event is not None and event.kind in _MESSAGE_KINDS:
+            return cast(LearnerMessage, event)
     value = unpack(payload, EVENT_BYTES_MAX)
     if not isinstance(value, tuple) or len(value) != 3:
         raise Unreadable("a word is an array of schema, kind and fields")
@@ -121,6 +124,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 
 
 def _pack_envelope(envelope: Envelope) -> bytes:
+    """Packs a record's fields in their fixed order, without checking the size."""
     source = envelope.source
     event = envelope.event
     return pack_plain(
@@ -176,6 +180,7 @@ def _decode_reference(payload: bytes) -> Envelope:
 
 
 def _decode_event(schema: Any, kind: str, fields: Any) -> Event:
+    """Validates the fields of an event of a known kind. Raises Unreadable."""
     if schema != SCHEMA or isinstance(schema, bool):
         raise Unreadable(f"schema {sanitize(str(schema)[:20])}; this build reads schema {SCHEMA}")
     if not isinstance(fields, dict):
@@ -232,8 +237,10 @@ _encode_sorted = msgspec.msgpack.Encoder(enc_hook=_stored_form, order="determini
 
 @lru_cache(256)
 def _optional_fields(kind: type[BaseModel]) -> Mapping[str, Any]:
-    """Fields with defaults. Encoding omits a default value, so records that were written before a
-    field existed keep their bytes and digests.
+    """The default of each field that has one, by name.
+
+    Encoding omits a default value, so records that were written before a field existed keep their
+    bytes and digests.
     """
     return {
         name: field.default for name, field in kind.model_fields.items() if not field.is_required()
@@ -241,6 +248,7 @@ def _optional_fields(kind: type[BaseModel]) -> Mapping[str, Any]:
 
 
 def _check_depth(value: Any, left: int) -> None:
+    """Raises Unreadable if arrays and maps are nested more than `left` deep."""
     if not isinstance(value, (tuple, dict)):
         return
     if left == 0:

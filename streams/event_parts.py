@@ -126,13 +126,13 @@ class BatchPart(EventPart):
 
     @property
     def steps(self) -> float:
-        """Its steps over those of the script alone."""
+        """The learner's steps as a fraction of those that the script would make alone."""
         rows = self.script_rows / self.rows if self.rows else 1
         return self.share * rows * self.script_batches / self.batches
 
     @property
     def divides_steps(self) -> bool:
-        """By more than rounding does."""
+        """Whether it makes fewer steps than the script alone, by more than rounding explains."""
         return self.steps < 0.7
 
 

@@ -64,14 +64,14 @@ def try_decode(payload: bytes, schema: int) -> Envelope | None:
         event = _canonical_event(record, payload, schema)
     except _REFUSALS:
         return None
-    _, position, previous, fence, writer, named, time_seconds, _, _ = record
-    source = named and Source(*named)
+    _, position, previous, fence, writer, source_fields, time_seconds, _, _ = record
+    source = Source(*source_fields) if source_fields else None
     digest = blake3(payload).digest()
     return Envelope(position, previous, fence, writer, source, time_seconds, event, digest)
 
 
 def try_decode_event(payload: bytes, schema: int) -> Event | None:
-    """The same for an event without an envelope, as an inbox has it."""
+    """Like `try_decode`, for an event without an envelope, as an inbox has it."""
     try:
         return _canonical_event(_decode_message(payload), payload, schema)
     except _REFUSALS:
@@ -79,9 +79,13 @@ def try_decode_event(payload: bytes, schema: int) -> Event | None:
 
 
 def _canonical_event(items: tuple[Any, ...], payload: bytes, schema: int) -> Event:
-    """The `items` of the payload begin with the schema, and end with kind and fields."""
+    """The event in a payload's decoded `items`: the schema first, and kind and fields last.
+
+    Raises ValueError unless encoding it again gives the payload.
+    """
     kind = items[-2]
-    if items[0] == schema and kind in EVENT_BY_KIND and (decoder := _decoder_for(kind)):
+    is_known = items[0] == schema and kind in EVENT_BY_KIND
+    if is_known and (decoder := _decoder_for(kind)):
         decode, to_event = decoder
         struct = decode(items[-1])
         if _encode_sorted((*items[:-1], struct)) == payload:
@@ -127,7 +131,7 @@ def _field_schemas(model: type[BaseModel]) -> Iterator[tuple[str, Mapping[str, A
     schema: Any = model.__pydantic_core_schema__
     definitions: dict[str, Any] = {}
     if schema["type"] == "definitions":
-        definitions = {one["ref"]: one for one in schema["definitions"]}
+        definitions = {definition["ref"]: definition for definition in schema["definitions"]}
         schema = schema["schema"]
     schema = _resolve_refs(_resolve_refs(schema, definitions)["schema"], definitions)
     if schema["type"] != "model-fields":
@@ -213,7 +217,7 @@ def _anchored_pattern(pattern: str | None) -> str | None:
 def _converter_for(model: type[BaseModel]) -> Converter:
     """A function that converts a struct, and the structs in its fields, to models.
 
-    Conversion of structs to events, without the cost of pydantic's validation.
+    It skips pydantic's validation, since the struct has the same limits.
     """
     single: list[tuple[str, Converter]] = []
     many: list[tuple[str, Converter]] = []
@@ -231,6 +235,7 @@ def _converter_for(model: type[BaseModel]) -> Converter:
     required = model.model_fields.keys() - dict(defaults).keys()  # shared: models are frozen
 
     def convert(struct: Any) -> Any:
+        """Builds the model as `model_construct` would. Raises ValueError for a stored default."""
         fields = asdict(struct)
         fields_set = required
         for name, default in defaults:
@@ -238,12 +243,12 @@ def _converter_for(model: type[BaseModel]) -> Converter:
                 if fields[name] == default:  # msgspec omits only the very object
                     raise ValueError("the canonical form omits a default")
                 fields_set = fields_set | {name}
-        for name, part in single:
+        for name, convert_part in single:
             if fields[name] is not None:
-                fields[name] = part(fields[name])
-        for name, part in many:
+                fields[name] = convert_part(fields[name])
+        for name, convert_part in many:
             if fields[name]:
-                fields[name] = tuple(map(part, fields[name]))
+                fields[name] = tuple(map(convert_part, fields[name]))
         event = _new(model)
         _set_dict(event, fields)
         _set_fields_set(event, fields_set)

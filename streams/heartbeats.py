@@ -85,10 +85,7 @@ def decode_heartbeat(role: str, sender: str, payload: bytes) -> Heartbeat | None
     if role not in HEARTBEAT_ROLES or not is_name(sender) or not isinstance(values, dict):
         return None
     for name, value in values.items():
-        if (
-            not isinstance(name, str)
-            or not isinstance(value, HeartbeatValue)
-            or isinstance(value, bool)
-        ):
+        is_valid_value = isinstance(value, HeartbeatValue) and not isinstance(value, bool)
+        if not isinstance(name, str) or not is_valid_value:
             return None
     return Heartbeat(role, sender, values)

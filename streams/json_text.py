@@ -13,6 +13,7 @@ def to_json(value: object, **options: Any) -> str:
 
 
 def _finite(value: object) -> object:
+    """A copy in which each NaN or infinity, at any depth, is None."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, dict):

@@ -25,5 +25,5 @@ class Manifest(BaseModel):
 
 
 def manifest_of(payload: bytes, codec: str = SMALL_CODEC) -> Manifest:
-    """For a small blob, whose digest is over all its bytes."""
+    """The manifest of a small blob, whose digest is over all its bytes."""
     return Manifest(bytes=len(payload), digest=blake3(payload).digest(), codec=codec)

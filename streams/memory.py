@@ -11,6 +11,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence, Sized
 from contextlib import suppress
+from typing import NamedTuple
 
 from streams.codec import decode_envelope, encode_envelope, encode_event
 from streams.envelope import Envelope, Source
@@ -20,7 +21,10 @@ from streams.inbox import InboxMessage
 from streams.subjects import check_name
 from streams.tape import BATCH_MAX, Appended, AppendOutcome, AppendRefused
 
-_Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
+
+class _Waiter(NamedTuple):
+    loop: asyncio.AbstractEventLoop
+    future: asyncio.Future[None]
 
 
 class MemoryTape:
@@ -65,7 +69,7 @@ class MemoryInbox:
         self.run = check_name(run, "run")
         self.region = check_name(region, "region")
         self._inbox_id = secrets.token_hex(8)
-        self._messages: list[tuple[str, str, bytes]] = []
+        self._messages: list[tuple[str, str, bytes]] = []  # sender, kind, payload
         self._notifier = _Notifier()
 
     async def inbox_id(self) -> str:
@@ -147,12 +151,12 @@ class _Notifier:
                     return
                 loop = asyncio.get_running_loop()
                 waiter: asyncio.Future[None] = loop.create_future()
-                self._waiters.append((loop, waiter))
+                self._waiters.append(_Waiter(loop, waiter))
             try:
                 await waiter
             finally:
                 with self.lock:
-                    self._waiters = [other for other in self._waiters if other[1] is not waiter]
+                    self._waiters = [other for other in self._waiters if other.future is not waiter]
 
 
 def _wake(waiter: asyncio.Future[None]) -> None:

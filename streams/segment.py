@@ -70,7 +70,7 @@ def decode_segment(payload: bytes, name: str) -> Segment:
         records = []
         end = len(payload) - SEAL_BYTES
         while offset < end:
-            length = LENGTH.unpack_from(payload, offset)[0]
+            (length,) = LENGTH.unpack_from(payload, offset)
             offset += LENGTH.size
             if not 0 < length <= min(ENVELOPE_BYTES_MAX, end - offset):
                 raise Unreadable(f"invalid record length {length}")
@@ -89,13 +89,14 @@ def decode_segment(payload: bytes, name: str) -> Segment:
 
 
 def _decode_header(payload: bytes) -> tuple[Chain, int]:
+    """The chain that a segment follows, and where its records begin. Raises Unreadable."""
     fixed = len(MAGIC) + 2 + LENGTH.size
     if len(payload) < fixed + SEAL_BYTES or payload[: len(MAGIC)] != MAGIC:
         raise Unreadable("it does not start as a segment does")
     version = int.from_bytes(payload[len(MAGIC) : len(MAGIC) + 2], "big")
     if version != VERSION:
         raise Unreadable(f"segment version {version}; this build reads {VERSION}")
-    length = LENGTH.unpack_from(payload, fixed - LENGTH.size)[0]
+    (length,) = LENGTH.unpack_from(payload, fixed - LENGTH.size)
     if length > min(HEADER_BYTES_MAX, len(payload) - fixed - SEAL_BYTES):
         raise Unreadable(f"invalid header length {length}")
     header = payload[fixed : fixed + length]

@@ -1,10 +1,6 @@
 """Port for the tape: an append-only event log in one total order, with one writer and a hash chain.
 
 Every implementation (memory, JetStream) passes the same contract tests.
-
-`explain_full` recognizes a NATS server without space, and says what to do about it. Freeing space
-is not enough. A stream stays frozen after a failed write, and the default of `max_file_store` is
-computed from the free space when the server starts.
 """
 
 from __future__ import annotations
@@ -23,12 +19,15 @@ BATCH_MAX = 200
 END_CHECKS_MAX = 5
 UNSTORED_APPENDS_MIN = 3  # in a row, each followed by a successful read, that suggest a full disk
 
+# Error codes of JetStream.
 ACCOUNT_LIMIT = 10002
 INSUFFICIENT_RESOURCES = 10023
 INSUFFICIENT_STORAGE = 10047
 STREAM_NOT_CREATED = 10049
 STORE_FAILED = 10077
 
+# Freeing space is not enough: a stream stays frozen after a failed write, and the default of
+# `max_file_store` is computed from the free space when the server starts.
 _REMEDY = "free space or raise max_file_store, then restart nats-server"
 HOST_FULL = "The host answers but stores nothing. Likeliest cause: its disk is full"
 ONLY_READS = f"NATS answers reads but stores nothing. Likeliest cause: disk full; {_REMEDY}"
@@ -102,7 +101,7 @@ async def append_confirmed(
     deadline = loop.time() + patience_seconds
     pauses = doubling_pauses(0.05, 2.0)
     checks = 0
-    unstored = 0
+    unstored = 0  # appends in a row that got no reply, although the server answers reads
     while True:
         outcome = await tape.append(batch)
         if isinstance(outcome, Appended):
@@ -110,7 +109,8 @@ async def append_confirmed(
         try:
             found = await tape.read(batch[0].position - 1, 1)
             if isinstance(outcome, AppendRefused) and not found:
-                await _check_not_shorter(tape, batch[0].position - 1, checks := checks + 1)
+                checks += 1
+                await _check_not_shorter(tape, batch[0].position - 1, checks)
             unstored = unstored + 1 if isinstance(outcome, AppendUnknown) else 0
         except TransientError as error:
             found = []

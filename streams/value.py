@@ -19,10 +19,10 @@ from pydantic_core import core_schema
 def _as_dataclass(class_: type[Struct]) -> Any:
     """A dataclass with the same fields and defaults."""
     fields = []
-    for each in structs.fields(class_):
-        defaults = {"default": each.default, "default_factory": each.default_factory}
+    for field in structs.fields(class_):
+        defaults = {"default": field.default, "default_factory": field.default_factory}
         given = {key: value for key, value in defaults.items() if value is not NODEFAULT}
-        fields.append((each.name, each.type, dataclasses.field(**given)))
+        fields.append((field.name, field.type, dataclasses.field(**given)))
     return dataclasses.make_dataclass(class_.__name__, fields, kw_only=True)
 
 
@@ -51,4 +51,8 @@ else:
         @classmethod
         def __get_pydantic_core_schema__(cls, _: Any, handler: Any) -> core_schema.CoreSchema:
             schema = handler.generate_schema(_as_dataclass(cls))
-            return core_schema.no_info_after_validator_function(lambda x: cls(**vars(x)), schema)
+
+            def to_value(parsed: Any) -> Value:
+                return cls(**vars(parsed))
+
+            return core_schema.no_info_after_validator_function(to_value, schema)

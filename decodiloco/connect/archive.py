@@ -97,7 +97,7 @@ def newest_segment(store: BlobStore, run: str, after: int = 0) -> Segment | None
 def read_longest(store: BlobStore, run: str, found: NumberedKeys) -> Segment:
     """The longest of the segments that begin at one position."""
     names = (SegmentName(found.number, key.rpartition("-")[2], key) for key in found.keys)
-    return max((read_segment(store, run, name) for name in names), key=lambda each: each.last)
+    return max((read_segment(store, run, name) for name in names), key=lambda segment: segment.last)
 
 
 def find_archive_end(store: BlobStore, run: str) -> Chain:
@@ -171,10 +171,11 @@ class ArchiveReader:
     def __init__(self, store: BlobStore, run: str) -> None:
         self._store = store
         self._run = run
-        self._cached: tuple[SegmentName, Segment] | None = None
+        self._last_read: dict[SegmentName, Segment] = {}  # at most one
 
     @cached_property
     def last(self) -> int:
+        """The last archived position. An earlier segment may reach further than the newest."""
         last = 0
         for name in reversed(self._names):
             if name.first_position + RECORDS_MAX - 1 <= last:
@@ -202,6 +203,7 @@ class ArchiveReader:
             after = segment.last
 
     def read_backwards(self, kind: str, upto: int) -> Iterator[Envelope]:
+        """The records of one kind of event, from position `upto` back to the start."""
         upto = min(upto, self.last)
         while upto > 0:
             segment = self._segment_with(upto)
@@ -218,6 +220,7 @@ class ArchiveReader:
         return list_segments(self._store, self._run)
 
     def _segment_with(self, position: int) -> Segment:
+        """A segment that holds this position. Raises SegmentCorrupt if none does."""
         count = bisect_right(self._names, position, key=lambda name: name.first_position)
         for name in reversed(self._names[:count]):
             if name.first_position + RECORDS_MAX <= position:
@@ -231,6 +234,9 @@ class ArchiveReader:
         )
 
     def _load(self, name: SegmentName) -> Segment:
-        if self._cached is None or self._cached[0] != name:
-            self._cached = name, read_segment(self._store, self._run, name)
-        return self._cached[1]
+        """Reads a segment, and keeps the last one."""
+        segment = self._last_read.get(name)
+        if segment is None:
+            segment = read_segment(self._store, self._run, name)
+            self._last_read = {name: segment}
+        return segment

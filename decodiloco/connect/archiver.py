@@ -14,6 +14,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from decodiloco.config.times import ARCHIVE_STOP_SECONDS_MAX
 from decodiloco.connect.archive import encode_archive_segment, newest_segment
@@ -47,6 +48,12 @@ class ArchiveResult:
     segment_count: int
 
 
+class _EncodedSegment(NamedTuple):
+    key: str
+    payload: bytes
+    end: Chain
+
+
 class Archiver:
     """Appends a run's new events to its archive. Create it with `open`."""
 
@@ -72,7 +79,7 @@ class Archiver:
         self._comparisons = ComparisonSchedule(poll_seconds)
         self._newest_first = 0  # where the newest known segment begins
         # Kept until it is stored, so that every retry uploads the same bytes.
-        self._encoded_segment: tuple[str, bytes, Chain] | None = None
+        self._encoded_segment: _EncodedSegment | None = None
         self._log = get_logger("archive")
 
     @classmethod
@@ -142,10 +149,12 @@ class Archiver:
                 records = await _next_records(self._tape, self.chain, end)
                 self._note_closing(records)
                 await self._skip_archived(records)
-                if not (records := _records_after(self.chain, records)):
+                records = _records_after(self.chain, records)
+                if not records:
                     continue
                 key, payload = encode_archive_segment(self.chain, records)
-                self._encoded_segment = key, payload, _end_at(self.chain.run, records[-1])
+                after = _end_at(self.chain.run, records[-1])
+                self._encoded_segment = _EncodedSegment(key, payload, after)
             key, payload, after = self._encoded_segment
             await asyncio.to_thread(self._store.put, key, [payload])
             self._log.info("archived", key=key, to=after.position, bytes=len(payload))
@@ -177,7 +186,7 @@ class Archiver:
             raise altered_error(tape, last.position, newest.end.digest, last.digest)
         self._newest_first = newest.first
         self.chain = newest.end
-        self._seen = max(self._seen, self.chain, key=lambda each: each.position)
+        self._seen = max(self._seen, self.chain, key=lambda chain: chain.position)
 
     def _note_closing(self, records: list[Envelope]) -> None:
         self.is_run_closed |= any(isinstance(record.event, RunClosed) for record in records)
@@ -210,6 +219,7 @@ class ArchiveGuard:
                     self._end = _end_at(self._tape.run, records[-1])
 
     async def _skip_archived(self, last: int) -> None:
+        """Moves past the segments that another writer has stored. `last` is the tape's end."""
         store = self._store
         run = self._tape.run
         if self._newest_first:
@@ -222,13 +232,13 @@ class ArchiveGuard:
 
 
 async def _next_records(tape: Tape, end: Chain, last: int) -> list[Envelope]:
-    """Those of the next segment. Reading takes long, so a writer looks for other segments after."""
+    """The records of the next segment. This takes long, so check for other segments afterwards."""
     events = read_events(tape, min(last, end.position + RECORDS_MAX), after=end.position)
-    return [each async for each in events]
+    return [record async for record in events]
 
 
 def _records_after(end: Chain, records: list[Envelope]) -> list[Envelope]:
-    return [each for each in records if each.position > end.position]
+    return [record for record in records if record.position > end.position]
 
 
 def _end_at(run: str, record: Envelope) -> Chain:
@@ -236,7 +246,7 @@ def _end_at(run: str, record: Envelope) -> Chain:
 
 
 def _newest_near(store: BlobStore, run: str, last: int) -> Segment | None:
-    """The newest segment. Near the tape's `last` position, where it usually is, few requests do."""
+    """The newest segment. It is sought near the tape's end first, which takes few requests."""
     if last > RECORDS_MAX and (near := newest_segment(store, run, last - RECORDS_MAX)):
         return near
     return newest_segment(store, run)
@@ -269,8 +279,9 @@ async def archive(
 async def _archive_until_closed(
     archiver: Archiver, stop: asyncio.Event, age_seconds: float, poll_seconds: float
 ) -> None:
+    """Archives events once they fill a segment or are `age_seconds` old, and the rest at a stop."""
     clock = asyncio.get_running_loop().time
-    since: float | None = None  # when the oldest pending event was first seen
+    pending_since: float | None = None  # when the oldest pending event was first seen
     active_at = clock()
     waits = Waits("archive")
     denial = DenialLimit(clock, ARCHIVE_DENIED_SECONDS_MAX)
@@ -279,17 +290,19 @@ async def _archive_until_closed(
             pending = await archiver.count_pending()
             if pending:
                 active_at = clock()
-                since = active_at if since is None else since
-            if pending >= RECORDS_MAX or (since is not None and clock() - since >= age_seconds):
+                if pending_since is None:
+                    pending_since = active_at
+            is_old = pending_since is not None and clock() - pending_since >= age_seconds
+            if pending >= RECORDS_MAX or is_old:
                 await archiver.archive_pending(pending)
-                since = None
+                pending_since = None
         except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
             denial.check(error)
             waits.begin("tape" if isinstance(error, ServerUnreachable) else "store", str(error))
         else:
             denial.reset()
             waits.end()
-        is_idle = since is None and clock() - active_at >= ARCHIVE_COMPLETE_SECONDS
+        is_idle = pending_since is None and clock() - active_at >= ARCHIVE_COMPLETE_SECONDS
         if archiver.is_run_closed and is_idle:
             return
         with suppress(TimeoutError):

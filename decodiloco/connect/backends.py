@@ -71,8 +71,10 @@ def cache_folder(disk: str | None) -> Path:
     if disk:
         return Path(os.path.expanduser(disk)).absolute()  # noqa: PTH111  # never raises
     caches = (os.environ.get("XDG_CACHE_HOME", ""), os.path.expanduser("~/.cache"))  # noqa: PTH111
-    cache = next((each for each in caches if Path(each).is_absolute()), None)
-    return Path(cache or tempfile.gettempdir(), "decodiloco")
+    for cache in caches:
+        if Path(cache).is_absolute():
+            return Path(cache, "decodiloco")
+    return Path(tempfile.gettempdir(), "decodiloco")
 
 
 def check_backends(config: Config) -> None:
@@ -121,7 +123,10 @@ async def opened_store(url: str, endpoint: str | None) -> AsyncIterator[BlobStor
 
 
 async def connect_role(url: str, name: str, seconds_max: float) -> Connection:
-    """Waits for a server that goes away in the handshake, but not at an address without one."""
+    """Connects to NATS, and retries for `seconds_max` if the server goes away in the handshake.
+
+    An address at which nothing listens fails at once.
+    """
     from streams.nats.connection import connect  # the NATS client loads only where it is used
     from streams.nats.link import HandshakeCut
 

@@ -29,7 +29,7 @@ FILE_BYTES_MAX = 2**30
 
 
 class CacheFile:
-    """`what` names it in notes. Its user checks that the content is that of its tape."""
+    """One cache file, called `what` in notes. Its user checks that it belongs to the tape."""
 
     def __init__(self, path: Path, what: str, note: Notify) -> None:
         self._path = path
@@ -38,7 +38,7 @@ class CacheFile:
         self._has_failed = False
 
     def read[T](self, decode: Callable[[bytes], T]) -> T | None:
-        """None if there is no usable file. `decode` raises Unreadable."""
+        """The decoded file, or None. If `decode` raises Unreadable, the file is deleted."""
         try:
             if not self._path.is_file():
                 return None
@@ -50,7 +50,7 @@ class CacheFile:
             return None
 
     def reject(self, why: str) -> None:
-        """Deletes the file, so that the note comes only once."""
+        """Notes why the file is unusable, and deletes it so that the note comes only once."""
         self._note(f"ignoring the {self._what} {self._path}: {why}; reading the whole tape")
         self.remove()
 
@@ -59,7 +59,7 @@ class CacheFile:
             self._path.unlink()
 
     def write(self, payload: bytes) -> None:
-        """Only the first failure is noted."""
+        """Replaces the file atomically. A failure is no error, and only the first is noted."""
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(self._path, payload, is_durable=False)
@@ -73,7 +73,7 @@ class CacheFile:
 
 
 def print_note(text: str) -> None:
-    """For a command whose output is the report."""
+    """Prints a note to stderr, for a command whose stdout is its report."""
     print(f"decodiloco: {text}", file=sys.stderr, flush=True)
 
 
@@ -123,6 +123,7 @@ def _to_plain(value: Any) -> Any:
 
 
 def _object_from_plain(kind: Any, plain: Any) -> Any:
+    """Builds a type that msgspec does not know. A plain class is filled without its `__init__`."""
     if kind == array[int]:
         return array("Q", plain)
     if kind == Counter[str]:

@@ -61,9 +61,9 @@ async def send_and_wait[Found](
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds), aclosing(connection.tape.follow(after)) as envelopes:
             async for envelope in envelopes:
-                line = describe(envelope.event, envelope.position)
-                if line is not None:
-                    return line
+                found = describe(envelope.event, envelope.position)
+                if found is not None:
+                    return found
     raise TransientError(
         f"run {connection.tape.run}: no syncer recorded the request within {seconds:.0f} s; "
         "it stays in the inbox and takes effect when you start a syncer"

@@ -34,7 +34,7 @@ REJOINS_MAX = 3  # in a row, after an outage of a host that answers again with t
 
 
 def invitation_of(config: Config) -> Invitation | None:
-    """None unless this machine is a guest."""
+    """This machine's invitation; None unless it is a guest."""
     return read_invitation(config.here.nats_key) if config.here.nats_key else None
 
 
@@ -66,7 +66,10 @@ def stay[Result](
     train: Callable[[Config], Result],
     on_rejoin: Callable[[], None] = lambda: None,
 ) -> Result:
-    """Calls `train`, and for a guest again after each failure that its host explains."""
+    """Calls `train`. A guest calls it again after an outage of its host, or a fork of the run.
+
+    If the host still serves the same run, only outages are retried, REJOINS_MAX times in a row.
+    """
     rejoins = 0
     while True:
         config = await_host(config, seconds_max)
@@ -82,25 +85,27 @@ def stay[Result](
                 is_unchanged = _served_run(config) == config.run.name
             is_in_a_row = time.monotonic() - began_seconds < REJOINS_RESET_SECONDS
             rejoins = rejoins + 1 if is_unchanged and is_in_a_row else 0
-            if is_unchanged and (rejoins > REJOINS_MAX or not isinstance(error, OUTAGES)):
+            may_retry = isinstance(error, OUTAGES) and rejoins <= REJOINS_MAX
+            if is_unchanged and not may_retry:
                 raise
             on_rejoin()
-            if not isinstance(error, RunForked):  # following it has said so
+            if not isinstance(error, RunForked):  # a fork was logged when it was followed
                 get_logger("guest").info("rejoining", reason=str(error))
         gc.collect()  # the model that `train` built
 
 
 async def check_invitation(config: Config, learner: str) -> None:
-    """Raises InvitationRevoked, which no restart fixes. Any other failure to connect may pass."""
+    """Connects once, and raises only InvitationRevoked: any other failure may pass by itself."""
     try:
-        await (await connect_role(config.here.nats_endpoint, learner, 0)).close()
+        connection = await connect_role(config.here.nats_endpoint, learner, 0)
+        await connection.close()
     except TransientError as error:
         if isinstance(error, InvitationRevoked):
             raise
 
 
 def _served_run(config: Config) -> str:
-    """Raises ServerUnreachable."""
+    """The name of the run that the host serves. Raises ServerUnreachable."""
     if (invitation := invitation_of(config)) is None:
         return config.run.name
     from streams.access.current_run import follow_fork  # keys load only where they are used

@@ -44,6 +44,7 @@ def highest_keys(
     page_keys = PAGE_KEYS + len(ignored)  # ignored keys must not fill a page
 
     def above(number: int) -> NumberedKeys:
+        """The highest keys above `number` in the two pages where the next ones would sort."""
         listed = store.keys_after(prefix, str(10 ** len(str(number))), page_keys)
         listed += store.keys_after(prefix, str(number), page_keys)
         numbers = {key: number_of(key, prefix) for key in listed if key not in ignored}
@@ -53,9 +54,12 @@ def highest_keys(
         return NumberedKeys(highest, tuple(key for key in numbers if numbers[key] == highest))
 
     best = above(floor)
-    ceiling = 0
+    ceiling = 0  # a guess that was too high
     for _ in range(SEARCH_STEPS_MAX if searches else 0):
-        if not best.keys or not (higher := above(best.number)).keys:
+        if not best.keys:
+            break
+        higher = above(best.number)
+        if not higher.keys:
             break
         guess = (higher.number + ceiling) // 2 if ceiling > higher.number else 2 * higher.number
         best = max(higher, above(guess))

@@ -128,7 +128,9 @@ def check_reader_key(url: str, needs_all: bool = False) -> None:
     from streams.nats.endpoint import Endpoint  # keys are read only where they are used
 
     key = Endpoint.from_url(url).key
-    fit = ("viewer", "operator", "syncer", *(() if needs_all else ("evaluator",)))
+    fit = ["viewer", "operator", "syncer"]
+    if not needs_all:
+        fit.append("evaluator")
     if key is not None and key.identity.role not in fit:
         raise UsageError(
             f"the key {key} reads only a part of the run; use a viewer's key: viewer.nk of "
@@ -137,7 +139,7 @@ def check_reader_key(url: str, needs_all: bool = False) -> None:
 
 
 def check_reader(address: RunAddress, needs_all: bool = False) -> None:
-    """What can be refused without a connection: a stopped server, and an unfit key."""
+    """Raises for what shows without a connection: a stopped server, or an unfit key."""
     if address.nats_folder and address.is_stopped():  # its port may be another server's by now
         folder = address.nats_folder.parent
         up = f"decodiloco up {quote(str(folder))}{command_suffix(folder)}"
@@ -163,7 +165,7 @@ async def connect_server(address: RunAddress, name: str) -> Connection:
 
 
 async def read_first_event(connection: Connection, run: str) -> RunOpened:
-    """Raises StreamMissing if the run is not open."""
+    """The run's `RunOpened`. Raises StreamMissing if the run is not open."""
     first = await connection.tape(run).read(0, 1)
     if not first or not isinstance(first[0].event, RunOpened):
         raise connection.link.missing(

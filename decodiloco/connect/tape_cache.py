@@ -96,7 +96,7 @@ class TapeCache[T]:
         return payload
 
     async def save(self, folded: Folded[Any], in_thread: InThread = asyncio.to_thread) -> None:
-        """Encodes before it waits, so the value may change meanwhile."""
+        """Writes the file. It encodes before it waits, so the value may change meanwhile."""
         await in_thread(partial(self.file.write, self.encode(folded)))
 
     def _decode(self, payload: bytes) -> Folded[T]:

@@ -42,7 +42,7 @@ def wait_for_open(run: Config | RunAddress, role: str, seconds_max: float) -> No
 
 
 async def wait_until_open(address: RunAddress, role: str, seconds_max: float) -> None:
-    """`wait_for_open` as a coroutine."""
+    """Polls until the run is open, and logs why it waits. Raises as `wait_for_open` does."""
     if math.isnan(seconds_max):
         raise UsageError("--wait-for-open must be a number of seconds, got nan")
     log = get_logger(role)
@@ -56,7 +56,8 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
             try:
                 reason = await _why_not_open(connection, address, is_due or waited >= seconds_max)
             except (ServerUnreachable, StoreUnreachable, StoreDenied) as error:
-                if isinstance(error, NoResponders) and logged_at < began:
+                is_first_attempt = logged_at < began
+                if isinstance(error, NoResponders) and is_first_attempt:
                     raise  # the server has no JetStream
                 reason = str(error)  # a server restarts; a new cluster has no leader, or no bucket
             if not reason:
@@ -77,7 +78,7 @@ async def wait_until_open(address: RunAddress, role: str, seconds_max: float) ->
 
 
 async def _why_not_open(connection: Connection, address: RunAddress, asks_store: bool) -> str:
-    """Returns "" for an open run."""
+    """Why the run is not open yet, or "" if it is. With `asks_store`, a lost tape raises."""
     run = address.run
     identity = connection.identity
     tape = connection.tape(run)

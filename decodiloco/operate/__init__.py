@@ -1,1 +1,1 @@
-"""An operator's jobs: doctor, keys, retention, archive and restore."""
+"""An operator's jobs: doctor, keys, set, retain, fork and restore."""

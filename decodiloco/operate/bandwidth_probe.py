@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -44,22 +45,35 @@ class MeasuredBandwidth:
     blobs_left: int = 0
 
 
+class _Blob(NamedTuple):
+    key: str
+    payload: bytes
+
+
+class _Batch(NamedTuple):
+    """One transfer on each connection: the bytes of all, and the time that they took."""
+
+    size_bytes: int
+    seconds: float
+
+
 def measure_bandwidth(
     store: BlobStore, prefix: str, up_bytes: int, down_bytes: int
 ) -> MeasuredBandwidth:
-    """Puts and reads blobs below `prefix`, of at least these sizes if there is time.
+    """Measures latency and bandwidth by putting and reading blobs below `prefix`.
 
+    The blobs grow to at least these sizes if there is time.
     Raises Disagreement if one does not read as written.
     """
     keys: list[str] = []
-    largest = "", b""
+    largest = _Blob("", b"")  # the one that was put last
 
     def put(payload: bytes) -> None:
         nonlocal largest
         key = prefix + blake3(payload).hexdigest()[:16]
         store.put(key, [payload])
         keys.append(key)
-        largest = key, payload
+        largest = _Blob(key, payload)
 
     def read(size: int) -> None:
         key, payload = largest
@@ -69,7 +83,10 @@ def measure_bandwidth(
     with ThreadPoolExecutor(STREAMS) as pool:
 
         def seconds_of[T](transfer: Callable[[T], None], batch: list[T]) -> float:
-            """Without the wait for the last few, which may be recovering from a lost packet."""
+            """The time that a batch takes at the best pace after two thirds of it have ended.
+
+            That leaves out the last few transfers, which may be recovering from a lost packet.
+            """
             began_seconds = time.monotonic()
 
             def timed(item: T) -> float:
@@ -84,29 +101,29 @@ def measure_bandwidth(
             return seconds_of(put, [secrets.token_bytes(16) + noise for _ in range(count)])
 
         def read_seconds(size: int) -> float:
-            """Downloads may be far faster than the upload of the blob was."""
-            count = math.ceil(size / len(largest[1]))
+            """Reads `size` bytes on each connection, in several reads if the blob is smaller."""
+            count = math.ceil(size / len(largest.payload))
             return seconds_of(read, [size // count] * count * STREAMS)
 
         put_seconds(SMALL_BYTES)  # opens the connections
-        store.put(largest[0], [largest[1]])  # retries repeat a put, so the store must allow it
+        store.put(largest.key, [largest.payload])  # retries repeat a put, so it must be allowed
         up_latency = min(put_seconds(SMALL_BYTES, 1) for _ in range(REQUESTS))
         down_latency = min(seconds_of(read, [SMALL_BYTES]) for _ in range(REQUESTS))
         up = steady_rate(put_seconds, up_bytes, up_latency)
         down = steady_rate(read_seconds, down_bytes, down_latency)
-        blobs_left = sum(pool.map(partial(_stays, store), keys))
+        blobs_left = sum(pool.map(partial(_fails_to_delete, store), keys))
     return MeasuredBandwidth(up, down, up_latency, down_latency, blobs_left)
 
 
 def steady_rate(
     batch_seconds: Callable[[int], float], fragment_bytes: int, latency_seconds: float = 0.0
 ) -> float:
-    """Bytes per second over the last half of the time, when a token bucket's burst is spent.
+    """Measures bytes per second. `batch_seconds(size)` moves `size` bytes on each connection.
 
-    A batch is one transfer on each connection. They begin small, so that a slow connection
-    is not held for minutes, and grow until they hide the latency and have a fragment's size.
+    The batches begin small, so that a slow connection is not held for minutes, and grow until they
+    hide the latency and have a fragment's size.
     """
-    batches: list[tuple[int, float]] = []
+    batches: list[_Batch] = []
     size = max(SMALL_BYTES, min(FIRST_BYTES, fragment_bytes))
     spent = 0.0
     moved = 0
@@ -116,9 +133,9 @@ def steady_rate(
         seconds = max(1e-9, batch_seconds(size))
         is_long = seconds >= long_seconds
         net_seconds = seconds if is_long else max(seconds - latency_seconds, seconds / GROWTH_MAX)
-        batches.append((STREAMS * size, net_seconds if is_far else seconds))
-        spent = spent + seconds
-        moved = moved + STREAMS * size
+        batches.append(_Batch(STREAMS * size, net_seconds if is_far else seconds))
+        spent += seconds
+        moved += STREAMS * size
         left_seconds = BANDWIDTH_PROBE_SECONDS_MAX - spent
         is_enough = is_long and moved >= FRAGMENTS_MIN * fragment_bytes
         if is_enough or seconds > left_seconds:
@@ -128,21 +145,26 @@ def steady_rate(
             size = min(int(growth * size), BLOB_BYTES_MAX)
         elif 2 * seconds <= left_seconds:
             size = max(size, min(2 * size, fragment_bytes, BLOB_BYTES_MAX))
+    return _late_rate(batches, is_far)
+
+
+def _late_rate(batches: list[_Batch], is_far: bool) -> float:
+    """Bytes per second over the last half of the time, when a token bucket's burst is spent."""
     late_bytes = 0
     late_seconds = 0.0
     spent = sum(seconds for _, seconds in batches)
     for size, seconds in reversed(batches):
         if late_bytes and late_seconds + seconds > spent / 2:
             break
-        late_bytes = late_bytes + size
-        late_seconds = late_seconds + seconds
+        late_bytes += size
+        late_seconds += seconds
     # On a far link a lost packet can spoil the last batch, so a long one before it counts too.
     others = (size / seconds for size, seconds in batches if is_far and seconds > spent / 4)
     return max([late_bytes / late_seconds, *others])
 
 
-def _stays(store: BlobStore, key: str) -> bool:
-    """Not every role may delete."""
+def _fails_to_delete(store: BlobStore, key: str) -> bool:
+    """Deletes a blob. True if that is denied, since not every role may delete."""
     try:
         store.delete(key)
     except StoreDenied:

@@ -28,11 +28,12 @@ from streams.access.permissions import MESSAGES_OF, SENDING_ROLES
 from streams.codec import make_envelope
 from streams.envelope import Envelope, genesis_digest
 from streams.errors import PermissionDenied, TransientError
-from streams.events import HardshipInjected, RunClosing
+from streams.events import EventBase, HardshipInjected, RunClosing
 from streams.nats.connection import Connection, connect
 from streams.nats.endpoint import Endpoint
 from streams.nats.link import VERSION_NEEDED, ApiError, Message, is_older, parse_api_reply
-from streams.nats.provision import Mirror, find_mirror, provision
+from streams.nats.mirrors import Mirror, find_mirror
+from streams.nats.provision import provision
 from streams.nats.tape import WRONG_LAST_SEQUENCE
 from streams.subjects import heartbeat_subject, inbox_stream, inbox_subject, tape_stream
 
@@ -129,19 +130,20 @@ def check_store(config: Config, outline: RunOutline) -> tuple[str, MeasuredBandw
     settings = outline.settings
     with closing(open_store(config.here.store, config.here.store_endpoint)) as store:
         try:
-            line = measure_bandwidth(store, prefix, up_bytes, down_bytes)
+            measured = measure_bandwidth(store, prefix, up_bytes, down_bytes)
         except StoreDenied:
             if key is None or key.identity.role in ("learner", "operator"):
                 raise
             store.keys_after(prefix, "", 1)
             return f"{store.url} answers; only a learner's credentials can measure bandwidth", None
-    left = f"; {line.blobs_left} blobs stay in {prefix}" if line.blobs_left else ""
+    left = f"; {measured.blobs_left} blobs stay in {prefix}" if measured.blobs_left else ""
     return (
-        f"{store.url}: {8e-6 * line.up:,.1f} Mbit/s up, {8e-6 * line.down:,.1f} down, "
-        f"{1000 * line.read_seconds:,.1f} ms round trip ({1000 * line.put_seconds:,.1f} for a "
-        f"put); a fragment has {up_bytes:,} bytes up in {settings.delta} and "
+        f"{store.url}: {8e-6 * measured.up:,.1f} Mbit/s up, {8e-6 * measured.down:,.1f} down, "
+        f"{1000 * measured.read_seconds:,.1f} ms round trip "
+        f"({1000 * measured.put_seconds:,.1f} for a put); "
+        f"a fragment has {up_bytes:,} bytes up in {settings.delta} and "
         f"{down_bytes:,} down in {settings.fragment} ({outline.source}){left}"
-    ), line
+    ), measured
 
 
 def check_billing(config: Config) -> str | None:
@@ -156,7 +158,8 @@ def fragment_bytes(outline: RunOutline) -> tuple[int, int]:
     """The mean size of a fragment on its way up and down."""
     layout = outline.layout
     settings = outline.settings
-    up, down = (model_bytes(layout, codec) for codec in (settings.delta, settings.fragment))
+    up = model_bytes(layout, settings.delta)
+    down = model_bytes(layout, settings.fragment)
     return up // layout.fragments, down // layout.fragments
 
 
@@ -173,9 +176,9 @@ async def _check_run(connection: Connection, config: Config, last: int, is_mirro
         await _check_heartbeats(connection, run)
     if identity is None or identity.role in SENDING_ROLES:
         sender = identity.id if identity else config.here.id or "doctor"
-        kind = (
-            MESSAGES_OF[identity.role][0] if identity and identity.has_own_account else RunClosing
-        )
+        kind: type[EventBase] = RunClosing
+        if identity and identity.has_own_account:
+            kind = MESSAGES_OF[identity.role][0]
         subject = inbox_subject(run, region, sender, kind)
         await _check_may_publish(connection, subject, inbox_stream(run, region))
         report += f"; may publish to inbox {region}"
@@ -223,7 +226,7 @@ async def _time_scratch_run(connection: Connection) -> float:
             await tape.append([envelope])
             read = await tape.read(position - 1, 1)
             seconds.append(time.monotonic() - began_seconds)
-            if [each.digest for each in read] != [envelope.digest]:
+            if [record.digest for record in read] != [envelope.digest]:
                 raise Disagreement(f"run {run}: position {position} was read back changed")
             previous = envelope.digest
         return statistics.median(seconds)
@@ -246,13 +249,11 @@ async def measure_round_trips(
 
     Empty if the server has no domain, or for roles without the permission: learner, evaluator,
     viewer and merger. Raises ServerUnreachable for a region that does not answer.
-    A round trip is a request to the other JetStream domain.
     """
     identity = connection.identity
     here = (await connection.link.live_link()).client.domain
-    if not here or (
-        identity is not None and (identity.has_own_account or identity.role == "merger")
-    ):
+    may_ask = identity is None or not (identity.has_own_account or identity.role == "merger")
+    if not here or not may_ask:
         return {}
     others = [mirror.domain] if mirror else [region for region in regions if region != here]
     trips = {}

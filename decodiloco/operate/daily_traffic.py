@@ -25,7 +25,8 @@ from decodiloco.store.backends.s3 import (
 from decodiloco.store.blobs import DELETE_BATCH_KEYS
 from decodiloco.store.formats.codecs import LOSSLESS
 
-LOOK_LISTINGS = 2  # of a writer of the archive for the other's segments, and again if it finds one
+# For a writer of the archive to check for the other's segments, and again if it finds one.
+ARCHIVE_CHECK_LISTINGS = 2
 SEGMENT_READS = 2  # its size and its bytes
 
 
@@ -38,9 +39,10 @@ class Deletions(NamedTuple):
 
 
 def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
-    """By `--json` key, for a run with a full history, one dashboard, and no joins or takeovers.
+    """A day's bytes and S3 requests, by `--json` key.
 
-    Requests are those of S3.
+    It assumes a run with a full history, one dashboard, and no joins or takeovers. In a cycle,
+    every fragment is merged once.
     """
     run = size.run
     fragments = size.layout.fragments
@@ -56,22 +58,23 @@ def daily_traffic(size: StoreSize, cycle_seconds: float) -> dict[str, int]:
     deletions = _deletions(size)
     archiver_segments = cycle_seconds / ARCHIVE_AGE_SECONDS
     segments = archiver_segments + deletions.times  # the leader archives before it deletes
-    turns = 2 * min(archiver_segments, deletions.times)  # one finds a segment of the other
+    handovers = 2 * min(archiver_segments, deletions.times)  # one finds a segment of the other
     watcher_gets = cycle_seconds / STATUS_CHECK_SECONDS
     per_cycle = {
         "written_bytes_per_day": stored + uploaded,
         "disk_written_bytes_per_day": _disk_bytes(size),
         "downloaded_bytes_per_day": size.learners * (delta + size.patch_bytes),
         "write_requests_per_day": fragments * puts + uploaded / BACKGROUND_PART_BYTES + segments,
-        "read_requests_per_day": fragments * gets + turns * SEGMENT_READS + watcher_gets,
-        "list_requests_per_day": (segments + turns) * LOOK_LISTINGS + deletions.listings,
+        "read_requests_per_day": fragments * gets + handovers * SEGMENT_READS + watcher_gets,
+        "list_requests_per_day": (segments + handovers) * ARCHIVE_CHECK_LISTINGS
+        + deletions.listings,
         "delete_requests_per_day": deletions.requests,
     }
-    return {key: round(each * DAY / cycle_seconds) for key, each in per_cycle.items()}
+    return {key: round(amount * DAY / cycle_seconds) for key, amount in per_cycle.items()}
 
 
 def _deletions(size: StoreSize) -> Deletions:
-    """Of old checkpoints, of replaced versions, and in sweeps below the horizon."""
+    """The leader's deletions in a cycle: old checkpoints, replaced versions, and old history."""
     run = size.run
     fragments = size.layout.fragments
     checkpoints = 0.0
@@ -95,7 +98,7 @@ def _deletions(size: StoreSize) -> Deletions:
 
 
 def _uploaded_checkpoint_bytes(size: StoreSize) -> float:
-    """By one learner in a cycle."""
+    """The bytes of checkpoints that one learner uploads in a cycle."""
     run = size.run
     if run.training.checkpoint_steps:
         return checkpoint_bytes(size.layout) * run.inner_steps / run.training.checkpoint_steps
@@ -109,7 +112,9 @@ def _disk_bytes(size: StoreSize) -> float:
     run = size.run
     written = 0.0
     if run.codecs.fragment != LOSSLESS:
-        is_held = not run.adoption.alpha and all(x.dtype == "float32" for x in size.layout.tensors)
+        is_held = not run.adoption.alpha and all(
+            tensor.dtype == "float32" for tensor in size.layout.tensors
+        )
         written += size.blobs_bytes(LOSSLESS) / (run.store_every_versions if is_held else 1)
     if not run.training.checkpoint_steps:
         checkpoint = checkpoint_bytes(size.layout)
@@ -118,7 +123,7 @@ def _disk_bytes(size: StoreSize) -> float:
 
 
 def _puts(size_bytes: float) -> int:
-    """An upload in parts takes a request to begin and one to complete."""
+    """The requests for one upload. One in parts takes a request to begin and one to complete."""
     return 1 if size_bytes <= SINGLE_PUT_BYTES_MAX else 2 + math.ceil(size_bytes / PART_BYTES)
 
 

@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -50,7 +51,10 @@ LOSS_SHARE_MAX = 0.01  # of the initial loss: so far may a run end above plain t
 
 
 def check_copies(device: torch.device) -> str:
-    """Copies and adoptions between kernels. All values are small integers, and so exact."""
+    """Checks copies and adoptions between queued kernels, and measures the rate of copies.
+
+    All values are small integers, and so exact. Raises Disagreement if a copy differs.
+    """
     link = DeviceLink(device)
     for dtype in (torch.bfloat16, torch.float32):
         first = (torch.arange(COPIED_ELEMENTS, dtype=torch.int32) % 127).to(dtype)
@@ -64,24 +68,31 @@ def check_copies(device: torch.device) -> str:
             copies.append(anchors.copy(live, 0, step))
             anchors.adopt(live, 0, link.to_host({"": live[""] + 1}), step)
         for step, copy in enumerate(copies, 1):
-            if not torch.equal(copy.flat("")[1], first + (QUEUED_KERNELS + 1) * step - 1):
+            _, copied = copy.flat("")
+            if not torch.equal(copied, first + (QUEUED_KERNELS + 1) * step - 1):
                 raise Disagreement(f"a copy in {dtype} has other values than on the CPU")
     host = copies[0].live
-    rates = []
-    for move in (lambda: link.fill(host, live), lambda: live[""].copy_(link.to_device(host)[""])):
+
+    def gigabytes_per_second(move: Callable[[], object]) -> float:
         synchronize(device)
         begun_seconds = time.perf_counter()
         move()
         synchronize(device)
-        rates.append(first.nbytes / 1e9 / (time.perf_counter() - begun_seconds))
-    ask = getattr(torch.get_device_module(device), "get_device_properties", None)
-    name = f"{ask(device).name}, {ask(device).total_memory / 1e9:.0f} GB; " if ask else ""
+        return first.nbytes / 1e9 / (time.perf_counter() - begun_seconds)
+
+    to_host = gigabytes_per_second(lambda: link.fill(host, live))
+    back = gigabytes_per_second(lambda: live[""].copy_(link.to_device(host)[""]))
+    name = ""
+    properties_of = getattr(torch.get_device_module(device), "get_device_properties", None)
+    if properties_of:
+        properties = properties_of(device)
+        name = f"{properties.name}, {properties.total_memory / 1e9:.0f} GB; "
     how = "in the background" if link.is_async else "on the training thread"
-    return f"{name}exact; {rates[0]:.1f} GB/s to the host and {rates[1]:.1f} GB/s back, {how}"
+    return f"{name}exact; {to_host:.1f} GB/s to the host and {back:.1f} GB/s back, {how}"
 
 
 def check_pinning(needs: dict[str, list[int]]) -> str:
-    """Holds tensors of all these sizes at once."""
+    """Pins host memory of all these sizes at once. Raises DeviceFailed if that is refused."""
     pool = PinnedPool()
     held = []
     texts = []
@@ -111,6 +122,8 @@ class _Regression(nn.Module):
 
 
 class _Training:
+    """A small model with its optimizer and schedule, as a user's script would build them."""
+
     def __init__(self, ranks: Ranks, parallel: str, steps: int) -> None:
         is_narrow = parallel == "ddp" and choose_precision("auto", ranks.device) == "bf16"
         self._ranks = ranks
@@ -121,7 +134,7 @@ class _Training:
         self.model = ddp(model) if parallel == "ddp" else ranks.distribute(model, "fsdp")
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.02)
         self.schedule = torch.optim.lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, steps)
-        self._held_out = torch.randn(BATCH, 1 + WIDTH).to(ranks.device, self.dtype)
+        self._validation_batch = torch.randn(BATCH, 1 + WIDTH).to(ranks.device, self.dtype)
 
     def step(self) -> torch.Tensor:
         batch = torch.randn(self._ranks.count * BATCH, 1 + WIDTH, dtype=self.dtype)
@@ -134,15 +147,21 @@ class _Training:
 
     @torch.no_grad()
     def validation_loss(self) -> float:
-        return float(self.model(self._held_out))
+        return float(self.model(self._validation_batch))
 
     def moments(self) -> list[torch.Tensor]:
-        """Copies on the device: a wait for it would hide a checkpoint that is copied too early."""
-        return [local_tensor(each["exp_avg"]).clone() for each in self.optimizer.state.values()]
+        """Copies of the optimizer's first moments.
+
+        They stay on the device: a wait for it would hide a checkpoint that is copied too early.
+        """
+        return [local_tensor(state["exp_avg"]).clone() for state in self.optimizer.state.values()]
 
 
 def check_training(device: torch.device, parallel: str, folder: Path) -> dict[str, str]:
-    """A user's script that is killed once, and in the end compares itself with plain training."""
+    """Trains as a user's script that is killed once, then compares the loss with plain training.
+
+    Raises Disagreement if the restart restores a wrong optimizer state, or the loss is too high.
+    """
     launch = Launch.read()
     ranks = Ranks(device)
     if parallel != "plain":
@@ -150,7 +169,8 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
         ranks = Ranks(device, dist.get_node_local_rank(), torch.accelerator.device_count())
         meeting = f"file://{folder}/ranks-{os.getppid()}"  # a port would be open to the network
         dist.init_process_group(backends, meeting, rank=ranks.rank, world_size=ranks.count)
-    own = _Training(ranks, parallel, steps := LEARNER_STEPS * int(launch.learners))
+    steps = LEARNER_STEPS * int(launch.learners)
+    own = _Training(ranks, parallel, steps)
     length: dict[str, Any] = {"steps": steps, "tokens_per_step": BATCH}
     session = join(model=own.model, optimizer=own.optimizer, scheduler=own.schedule, **length)
     killed = folder / f"{launch.learner}-{ranks.rank}.killed"
@@ -165,7 +185,8 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
         begun_seconds = time.perf_counter()
         session.step(loss=loss)
         pauses.append(time.perf_counter() - begun_seconds)
-        states += [] if is_restored else [own.moments()]
+        if not is_restored:
+            states.append(own.moments())
         if len(states) == KILLED_STEP:
             killed.write_text(" ".join(map(_digest, states)))
             time.sleep(DEVICE_KILL_PAUSE_SECONDS)
@@ -178,19 +199,19 @@ def check_training(device: torch.device, parallel: str, folder: Path) -> dict[st
     initial = plain.validation_loss()
     for _ in range(steps):
         plain.step()
-    text = f"the loss falls from {initial:.3g} to {final:.3g}"
-    text += f", in plain training to {(alone := plain.validation_loss()):.3g}"
+    alone = plain.validation_loss()
+    text = f"the loss falls from {initial:.3g} to {final:.3g}, in plain training to {alone:.3g}"
     if not final - alone < LOSS_SHARE_MAX * initial:
         raise Disagreement(text)
     return result | {"text": f"{own.dtype}; {text}; `session.step` {1e3 * median(pauses):.1f} ms"}
 
 
 def _digest(tensors: list[torch.Tensor]) -> str:
-    return "".join(fingerprint(each)[1].hex() for each in tensors)
+    return "".join(fingerprint(tensor)[1].hex() for tensor in tensors)
 
 
 def main(folder: Path, check: str, setting: str) -> None:
-    """`setting` is as `here.device`."""
+    """Runs one check and leaves its result or error in the folder. `setting` is `here.device`."""
     own = folder / str(os.getpid())
     device = torch.device("cpu")
     try:

@@ -1,7 +1,8 @@
 """Forecasts what becomes of a learner's work on a given connection. Pure.
 
 It assumes that a learner on a fast connection sets the pace, at the same step time. Durations are
-in steps, and a *cycle* is H of them. Factors without a name are fitted to synthetic runs.
+in steps; H steps are one cycle of all fragments. Factors without a name are fitted to synthetic
+runs.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class LearnerSpeeds:
         return requests + self.merge_seconds + self.coding_seconds
 
     def line(self, opened: RunConfig, layout: Layout) -> Line:
-        """As the run would see it."""
+        """These speeds as the run's syncer would see them."""
         rates = LineRates(
             up=math.ceil(self.up),
             down=math.ceil(self.down),
@@ -95,12 +96,14 @@ def settled_settings(
     steps: float | None,
 ) -> TrafficSettings:
     """The settings that a run goes to from `now`, if this connection is the one that it fits."""
-    load = now.load(layout, line := speeds.line(opened, layout))
+    line = speeds.line(opened, layout)
+    load = now.load(layout, line)
     if max(load.up, load.down) <= 1:
         return now
     run_steps = steps if opened.end.tokens else None  # a run knows no other length
     fitted = fit_connection(opened, layout, line, run_steps)
-    return max(now, fitted, key=lambda each: each.cost)  # `now` may fit a slower connection
+    # `now` may fit a slower connection.
+    return max(now, fitted, key=lambda settings: settings.cost)
 
 
 def forecast(
@@ -110,9 +113,11 @@ def forecast(
     speeds: LearnerSpeeds,
     steps: float | None,
 ) -> Forecast:
-    """For a learner that takes `steps` until the closing pass; None gives the steady state."""
+    """Forecasts a learner that takes `steps` until the closing pass; None for the steady state."""
     settled = settled_settings(opened, layout, now, speeds, steps)
-    first, load = (each.load(layout, speeds.line(opened, layout)) for each in (now, settled))
+    line = speeds.line(opened, layout)
+    first = now.load(layout, line)
+    load = settled.load(layout, line)
     if steps is None:
         kept = _kept_share(opened, layout, settled, speeds)
         overwritten = 1 - kept
@@ -139,18 +144,23 @@ def _whole_run(
     speeds: LearnerSpeeds,
     steps: float,
 ) -> tuple[float, float]:
-    """The overwritten and the merged share; `settings` are the first and the settled ones."""
-    first = settings[0]
+    """The fractions of a learner's steps that are overwritten, and that are merged.
+
+    `settings` are those that the run begins with, and those that it settles at.
+    """
+    first, settled = settings
     review_steps = math.ceil(REVIEW_ROUNDS_MIN / layout.fragments) * first.inner_steps
     early = min(steps, (SLOW_REVIEWS + 0.5) * review_steps)  # until the settings change
-    last = settings[1] if early < steps else first
-    load = last.load(layout, line := speeds.line(run, layout))
+    last = settled if early < steps else first
+    line = speeds.line(run, layout)
+    load = last.load(layout, line)
     # Downloads fall behind under the first settings, and catch up with what the last ones leave.
     backlog = max(0.0, first.load(layout, line).down - 1) * early
     behind = max(0.0, backlog + (load.down - 1) * (steps - early))
     if backlog:
         early = min(steps, early + backlog / max(1e-9, 1 - load.down))
-    kept_first, kept = (_kept_share(run, layout, each, speeds) for each in (first, last))
+    kept_first = _kept_share(run, layout, first, speeds)
+    kept = _kept_share(run, layout, last, speeds)
     counted = kept_first * early + kept * (steps - early)
     # The learner trains on while the closing pass uploads every fragment, one after the other.
     # On average, the last copy of a fragment is half of that time old.

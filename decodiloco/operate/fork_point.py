@@ -1,8 +1,7 @@
 """Finds in a tape what a fork takes over: the state at a merge, cursors, checkpoints and losses.
 
-A *fork* is a new run that continues from a merge of its *parent*. It is a *rollback* if it starts
-from a chosen merge rather than from the parent's end. A *cursor* is a learner's position in its
-data; a fork skips data by taking the cursors of a later merge. `step` counts the run's merges.
+A fork is a new run that continues from a merge of its parent. Here `step` counts merges, as it does
+in the events.
 """
 
 from __future__ import annotations
@@ -45,9 +44,9 @@ class FoundCheckpoint(NamedTuple):
 class ForkPoint:
     """The states of the parent run that a fork starts from.
 
-    The model comes from `state`. The data cursors come from `data_state`, which is later if the
-    fork skips data. With `is_rollback`, learners may have trained beyond the chosen merge, and
-    nothing of that training may reach the fork.
+    The model comes from `state`. The cursors, each learner's position in its data, come from
+    `data_state`, which is later if the fork skips data. `is_rollback` marks a fork from a chosen
+    merge: learners may have trained beyond it, and nothing of that training may reach the fork.
     """
 
     state: RunState
@@ -98,6 +97,7 @@ class ForkPoint:
         grandparent = state.opening.parent
         losses = [self.losses[step] for step in sorted(self.losses) if step <= state.step]
         stride = max(1, -(-len(losses) // LOSSES_MAX))
+        skipped_before = grandparent.skipped_tokens if grandparent else 0
         return Parent(
             run=state.run,
             source=source,
@@ -123,9 +123,7 @@ class ForkPoint:
             # A long curve is thinned out from its end, so that the newest loss is always kept.
             losses=tuple(losses[::-stride][::-1]),
             is_rollback=self.is_rollback or bool(grandparent and grandparent.is_rollback),
-            skipped_tokens=later.tokens
-            - state.tokens
-            + (grandparent.skipped_tokens if grandparent else 0),
+            skipped_tokens=later.tokens - state.tokens + skipped_before,
             buffers=self.buffers,
         )
 
@@ -145,7 +143,7 @@ def find_fork_point(
     for envelope in envelopes:
         state = fold(state, envelope)
         kept.add(envelope)
-        _note(point, envelope)
+        _collect(point, envelope)
         if state.step in (step, data_step) and state.step not in states:
             states[state.step] = state
     states[NEWEST] = states[state.step] = state
@@ -174,7 +172,7 @@ def _inherited_point(initial: RunState) -> ForkPoint:
     opening = initial.opening
     point = ForkPoint(initial, initial, buffers=opening.buffers)
     if opening.parent:
-        point.losses = {loss[0]: loss for loss in opening.parent.losses}
+        point.losses = {step: (step, tokens, loss) for step, tokens, loss in opening.parent.losses}
     for name, learner in opening.inherited.items():
         # A fork made by release 0.3 may name a checkpoint from after its starting point.
         if learner.stored and learner.stored.step <= opening.step:
@@ -201,7 +199,7 @@ def _trainer_cursor(cursor: bytes) -> dict[str, Any]:
     return {}
 
 
-def _note(point: ForkPoint, envelope: Envelope) -> None:
+def _collect(point: ForkPoint, envelope: Envelope) -> None:
     """Adds to `point` the validation loss or checkpoint of a record, and the first digest."""
     point.opened_digest = point.opened_digest or envelope.digest
     match event := envelope.event:

@@ -43,13 +43,13 @@ class KeyRequest:
 
     def identity(self, config: Config) -> Identity:
         """The key's identity. Learners and leaf servers have one region, other roles have all."""
-        id_, at, region = self.text.partition("@")
-        if at and self.role != "learner":
+        id_, at_sign, region = self.text.partition("@")
+        if at_sign and self.role != "learner":
             raise UsageError(f"{self.text!r}: only a learner has a region")
         regions = config.run.regions
         if self.role in ("learner", "leaf"):
             own = id_ if self.role == "leaf" else config.here.region
-            regions = (region,) if at else (own,)
+            regions = (region,) if at_sign else (own,)
             if regions[0] not in config.run.regions:
                 raise UsageError(
                     f"{self.text!r}: run {config.run.name} has no region {regions[0]!r}; it has "
@@ -65,7 +65,7 @@ def make_keys(config: Config, folder: Path, wanted: Sequence[KeyRequest]) -> lis
     """
     roster = read_roster(folder, config.run.name)
     defaults = [KeyRequest(role, id_) for role, id_ in DEFAULT_KEYS] if not roster else []
-    new = [each.identity(config) for each in (*defaults, *wanted)]
+    new = [request.identity(config) for request in (*defaults, *wanted)]
     _check_no_duplicates(folder, list(roster.values()), new)
     with os_errors_as(
         UsageError, f"cannot create folder {folder}", "choose another one with --out"
@@ -87,10 +87,10 @@ def read_roster(folder: Path, run: str) -> dict[str, Identity]:
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
         roster = {
-            str(each["public"]): Identity(
-                stored["run"], each["role"], each["id"], tuple(each["regions"])
+            str(entry["public"]): Identity(
+                stored["run"], entry["role"], entry["id"], tuple(entry["regions"])
             )
-            for each in stored["keys"]
+            for entry in stored["keys"]
         }
     except FileNotFoundError:
         return {}
@@ -120,12 +120,12 @@ async def apply_keys(config: Config, folder: Path) -> list[str]:
         await connection.tape(config.run.name).last()
         for identity in learners:
             await provision_consumers(connection, identity)
-    return sorted(each.id for each in learners)
+    return sorted(identity.id for identity in learners)
 
 
 def roster_learners(folder: Path, run: str) -> list[Identity]:
     """The learners that have a key in this folder. Raises UsageError if it has no keys."""
-    return [each for each in _roster_identities(folder, run) if each.role == "learner"]
+    return [identity for identity in _roster_identities(folder, run) if identity.role == "learner"]
 
 
 def operator_endpoint(config: Config, folder: Path) -> str:
@@ -162,6 +162,7 @@ def _roster_identities(folder: Path, run: str) -> list[Identity]:
 
 
 def _check_no_duplicates(folder: Path, old: Sequence[Identity], new: Sequence[Identity]) -> None:
+    """Raises UsageError if a new key exists already, or two senders would share an id."""
     check_roster([*old, *new])
     names = [identity.name for identity in old]
     for identity in new:
@@ -175,9 +176,16 @@ def _check_no_duplicates(folder: Path, old: Sequence[Identity], new: Sequence[Id
 
 
 def _roster_text(run: str, roster: dict[str, Identity]) -> str:
-    entries = sorted(roster.items(), key=lambda item: (ROLES.index(item[1].role), item[1].id))
-    keys = [
-        {"public": public, "role": each.role, "id": each.id, "regions": list(each.regions)}
-        for public, each in entries
-    ]
+    """The text of roster.json, sorted by role and id."""
+
+    def role_and_id(public: str) -> tuple[int, str]:
+        return ROLES.index(roster[public].role), roster[public].id
+
+    keys = []
+    for public in sorted(roster, key=role_and_id):
+        identity = roster[public]
+        regions = list(identity.regions)
+        keys.append(
+            {"public": public, "role": identity.role, "id": identity.id, "regions": regions}
+        )
     return json.dumps({"run": run, "keys": keys}, indent=1) + "\n"

@@ -37,7 +37,10 @@ WRITER = "shrink"
 
 
 class LastWriter:
-    """Takes over with its first event, so a command that is refused leaves the tape as it is."""
+    """Appends events to a closed run's tape.
+
+    It takes over only with its first event, so a command that is refused leaves the tape as it is.
+    """
 
     def __init__(self, backends: Backends, state: RunState) -> None:
         assert state.closed is not None, "a run with a summary is closed"
@@ -46,6 +49,7 @@ class LastWriter:
         self._writer = TapeWriter(WRITER, state.fence + 1)
 
     async def append(self, event: Event) -> None:
+        """Appends an event, after a takeover if it is the first."""
         if self.state.fence < self._writer.fence:
             takeover = SyncerTookOver(
                 syncer=WRITER,
@@ -65,7 +69,7 @@ class LastWriter:
 
 
 def finished_config(folder: Path) -> Config | None:
-    """None unless this is the folder of a run that `up` has finished."""
+    """The config of the run in this folder; None unless `up` has finished that run."""
     is_finished = isfile(folder / "summary.json")  # noqa: PTH113 - `is_file` raises for a long name
     return existing_config(folder) if is_finished else None
 
@@ -73,7 +77,7 @@ def finished_config(folder: Path) -> Config | None:
 def with_last_writer[T](
     folder: Path, config: Config, replay: ReplayTools, work: Callable[[LastWriter], Awaitable[T]]
 ) -> T:
-    """The result of work with the folder's tape. Any stop signal raises KeyboardInterrupt."""
+    """Runs `work` with a writer for the folder's tape. A stop signal raises KeyboardInterrupt."""
     results: list[T] = []
 
     async def run() -> None:
@@ -89,7 +93,7 @@ def with_last_writer[T](
 async def _last_writer(
     folder: Path, config: Config, replay: ReplayTools
 ) -> AsyncIterator[LastWriter]:
-    """Locks the folder, and afterwards copies the new events to run.tape and the archive."""
+    """Locks the folder and serves its tape; at exit, copies new events to run.tape and archive."""
     note = get_logger(WRITER).info
     async with AsyncExitStack() as stack:
         stack.enter_context(lock_folder(folder))

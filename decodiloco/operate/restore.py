@@ -1,4 +1,4 @@
-"""`decodiloco restore`: recreates a run's streams from its archive, or gives up lost events.
+"""`decodiloco restore`: recreates a run's streams from its archive.
 
 The whole archive is fetched and verified before any server is modified. Every record is restored
 byte for byte at its original position, so the tape has the same digest and followers can continue.
@@ -20,47 +20,35 @@ from typing import Literal
 from decodiloco.config import Config, RunConfig
 from decodiloco.config.resolving import resolve_config
 from decodiloco.connect.archive import (
-    SegmentName,
     encode_archive_segment,
     find_archive_end,
     list_segments,
     read_segment,
 )
-from decodiloco.connect.backends import Backends, opened_store
-from decodiloco.connect.tape_check import (
-    Evidence,
-    TapeEnd,
-    check_tape,
-    find_evidence,
-    last_position,
-    write_note,
-)
-from decodiloco.errors import BlobMissing, Disagreement, TapeBehind
+from decodiloco.connect.backends import opened_store
+from decodiloco.connect.tape_check import last_position
+from decodiloco.connect.tape_evidence import write_note
+from decodiloco.errors import Disagreement
 from decodiloco.gateway.access import AccessFolder
-from decodiloco.merge.self_test import self_test
-from decodiloco.merge.storing import repair_version
-from decodiloco.merge.versions import VersionReader
 from decodiloco.operate.fetched_archive import FetchedArchive
+from decodiloco.operate.give_up import (
+    HOW_TO_START,
+    give_up_run,
+    set_segment_aside,
+)
 from decodiloco.operate.keys import operator_endpoint, roster_learners
 from decodiloco.operate.resume_point import find_resume_point
 from decodiloco.process.progress import ReportProgress, progress
-from decodiloco.protocol.draft_events import EventDraft, TapeWriter, compose_batch
-from decodiloco.protocol.state import RunState
-from decodiloco.protocol.stored_versions import is_newest_stored
-from decodiloco.store.backends.open_store import open_store
 from decodiloco.store.blobs import BlobStore, read_small
 from decodiloco.store.keys import opening_key, prefixes_of
 from decodiloco.store.run.opening import decode_opening
 from decodiloco.store.run.stored_opening import read_opening
-from decodiloco.syncer.follower import catch_up
-from decodiloco.syncer.service import fingerprint
 from streams.access.permissions import Identity
 from streams.chain import Chain
 from streams.envelope import Envelope
-from streams.errors import Corrupt, SegmentCorrupt, StreamExists, TransientError, UsageError
+from streams.errors import Corrupt, SegmentCorrupt, StreamExists, TransientError
 from streams.events import (
     DeltaOffered,
-    EventsGivenUp,
     FragmentMerged,
     LearnerJoined,
     LearnerLeft,
@@ -68,14 +56,10 @@ from streams.events import (
     RoundOpened,
     RunClosed,
     RunOpened,
-    SyncerTookOver,
 )
 from streams.segment import RECORDS_MAX
 from streams.subjects import tape_stream
-from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed, read_existing
-
-WRITER = "restore"
-HOW_TO_START = "repeat your `decodiloco up` command, or start the syncers and then the learners"
+from streams.tape import BATCH_MAX, Appended, Tape, append_confirmed
 
 ShowProgress = Callable[[str], AbstractContextManager[ReportProgress]]
 
@@ -100,6 +84,7 @@ class ArchiveSummary:
     cause: str = ""
 
     def add(self, record: Envelope) -> None:
+        """Takes the next record of the archive."""
         self.chain = Chain(self.chain.run, record.position, record.digest)
         self.time_seconds = record.time_seconds
         if source := record.source:
@@ -244,7 +229,10 @@ async def restore(
 def check_archive(
     config: Config, archive: FetchedArchive, show_progress: ShowProgress = progress
 ) -> ArchiveSummary:
-    """Fetch and verify the whole archive, and check that it belongs to the configured run."""
+    """Fetches and verifies the whole archive, and checks that it belongs to the configured run.
+
+    The summary ends at the newest position from which the store lets the run continue.
+    """
     run = archive.run
     store = archive.store
     summary = ArchiveSummary(Chain(run))
@@ -274,17 +262,18 @@ def check_archive(
 
 
 def cut_archive(store: BlobStore, run: str, position: int) -> None:
-    """Sets the events after a position aside. At no moment does the archive have a gap."""
+    """Moves the events after a position out of the archive, which at no moment has a gap."""
     for name in reversed(list_segments(store, run)):
         if name.first_position + RECORDS_MAX <= position:
             return
         segment = read_segment(store, run, name)
         if segment.last <= position:
             continue
-        if kept := [record for record in segment.records if record.position <= position]:
+        kept = [record for record in segment.records if record.position <= position]
+        if kept:
             key, payload = encode_archive_segment(segment.before, kept)
             store.put(key, [payload])
-        _move_segment(store, run, name.key)
+        set_segment_aside(store, run, name.key)
 
 
 async def append_missing(
@@ -296,7 +285,8 @@ async def append_missing(
         existing = [record for record in batch if record.position <= restored]
         if existing:
             await _check_same_event(tape, existing[-1])
-        if missing := batch[len(existing) :]:
+        missing = batch[len(existing) :]
+        if missing:
             outcome = await append_confirmed(tape, missing)
             if not isinstance(outcome, Appended):
                 raise Disagreement(
@@ -312,6 +302,7 @@ async def append_missing(
 
 
 def _check_not_grown(store: BlobStore, checked: Chain) -> None:
+    """Raises SegmentCorrupt if an archiver has added events since the archive was checked."""
     end = find_archive_end(store, checked.run)
     if end.position > checked.position:
         raise SegmentCorrupt(
@@ -341,6 +332,7 @@ async def _check_same_history(tape: Tape, archive: FetchedArchive) -> None:
 
 
 async def _check_same_event(tape: Tape, record: Envelope) -> None:
+    """Raises Disagreement unless the tape has this very record at its position."""
     existing = await tape.read(record.position - 1, 1)
     if not existing or existing[0].digest != record.digest:
         raise Disagreement(
@@ -354,6 +346,7 @@ def _next_batch(records: Iterator[Envelope]) -> list[Envelope]:
 
 
 def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConfig:
+    """The run's settings, after checking that the archive's first record fits the config."""
     opened = first.event
     run = config.run
     if not isinstance(opened, RunOpened) or opened.run != run.name:
@@ -363,129 +356,3 @@ def _check_opening(config: Config, store: BlobStore, first: Envelope) -> RunConf
     key = opening_key(run.name, opened.opening)
     opening = decode_opening(read_small(store, key, opened.opening), opened.opening)
     return resolve_config(config, opening.run).run
-
-
-async def give_up_run(config: Config, endpoint: str, learners: Sequence[Identity]) -> list[str]:
-    """Gives up the lost events, resets what refers to them, and returns the lines of a report.
-
-    The loss is recorded on the tape before any evidence is set aside. No blob is destroyed, and an
-    interrupted command can be repeated.
-    """
-    from streams.nats.connection import connect  # the NATS client loads only where it is used
-    from streams.nats.provision import provision, provision_consumers
-    from streams.nats.restore import delete_mirrors, delete_old_inboxes
-
-    run = config.run
-    store = await asyncio.to_thread(open_store, config.here.store, config.here.store_endpoint)
-    connection = await connect(endpoint, WRITER)
-    tape = connection.tape(run.name)
-    heartbeats = connection.heartbeats(run.name)
-    async with Backends(tape, {}, heartbeats, store, connections=(connection,)) as backends:
-        state, event = await give_up_lost_events(config, backends)
-        await delete_old_inboxes(connection, run.name, state.inboxes)
-        await delete_mirrors(connection, run.name, run.regions)
-        await provision(connection, run.name, run.regions, state.config.tape_replicas)
-        for identity in learners:
-            await provision_consumers(connection, identity)
-    return [
-        f"run {run.name} continues from position {event.position}, after {state.step} merges",
-        "given up, and recorded on the tape: every later event, at least up to "
-        f"{Evidence(event.lost_position, event.lost_round, 0)}",
-        HOW_TO_START,
-    ]
-
-
-async def give_up_lost_events(config: Config, backends: Backends) -> tuple[RunState, EventsGivenUp]:
-    """Records the loss and sets its evidence aside. Returns the old copy's state and the event.
-
-    Raises UsageError if nothing is lost, TapeLost if there is no copy to continue from, and
-    BlobMissing if retention has deleted that copy's newest versions.
-    """
-    is_behind = False
-    try:
-        await check_tape(backends, may_read_archive=True)
-    except TapeBehind:
-        is_behind = True
-    state = await catch_up(backends)
-    resolve_config(config, state.opening.run)
-    position = state.position
-    if is_behind:
-        await asyncio.to_thread(_check_newest_versions, backends.store, state)
-        position = await _record_loss(backends, state)
-    event = (await read_existing(backends.tape, position - 1, 1))[0].event
-    if not isinstance(event, EventsGivenUp):
-        raise UsageError(
-            f"run {state.run}: nothing to give up; {backends.store.url} proves no event after the "
-            f"tape's end, position {position}"
-        )
-    await _set_segments_aside(backends, position)
-    await asyncio.to_thread(write_note, backends.store, state.run, position, state.next_round - 1)
-    return state, event
-
-
-async def _record_loss(backends: Backends, state: RunState) -> int:
-    """Takes over, since only a leader writes, and appends EventsGivenUp; returns its position."""
-    end = TapeEnd(state.position, state.next_round - 1)
-    fence = state.fence + 1
-    lost = await asyncio.to_thread(find_evidence, backends.store, state.run, end, True)
-    takeover = SyncerTookOver(
-        syncer=WRITER,
-        fence=fence,
-        rules=state.rules,
-        self_test=self_test(),
-        fingerprint=backends.host.fingerprint or fingerprint(),
-    )
-    event = EventsGivenUp(position=end.position, lost_position=lost.position, lost_round=lost.round)
-    drafts = [EventDraft(lambda _: takeover), EventDraft(lambda _: event)]
-    batch = compose_batch(state, drafts, TapeWriter(WRITER, fence), backends.host.wall_time())
-    outcome = await append_confirmed(backends.tape, batch)
-    if not isinstance(outcome, Appended):
-        raise Disagreement(
-            f"run {state.run}: another process writes to the tape ({outcome.why}); stop every "
-            "syncer and try again"
-        )
-    return outcome.last
-
-
-def _check_newest_versions(store: BlobStore, state: RunState) -> None:
-    versions = VersionReader(store)
-    for fragment in range(len(state.fragments)):
-        try:
-            version = state.version_name(fragment)
-            versions.whole(version)
-            if is_newest_stored(state, fragment):  # the lost part of the run may have replaced it
-                repair_version(version, versions)
-        except BlobMissing as error:
-            raise BlobMissing(
-                f"{error}. It was deleted by retention or lost, so the run cannot continue from "
-                f"position {state.position}. Nothing was given up; use newer NATS data, or "
-                "`decodiloco restore --replace`"
-            ) from None
-        versions.cache.drop(fragment)
-
-
-async def _set_segments_aside(backends: Backends, position: int) -> None:
-    """Moves segments with lost events out of the archive, which would fork. Leaves no gap."""
-    store = backends.store
-    names = await asyncio.to_thread(list_segments, store, backends.tape.run)
-    recent = [name for name in names if name.first_position + 2 * RECORDS_MAX > position]
-    for index, name in enumerate(recent):
-        if not await _is_on_tape(backends, name):
-            for lost in reversed(recent[index:]):
-                await asyncio.to_thread(_move_segment, store, backends.tape.run, lost.key)
-            return
-
-
-async def _is_on_tape(backends: Backends, name: SegmentName) -> bool:
-    try:
-        segment = await asyncio.to_thread(read_segment, backends.store, backends.tape.run, name)
-    except SegmentCorrupt:
-        return False
-    found = await backends.tape.read(segment.last - 1, 1)
-    return bool(found) and found[0].digest == segment.records[-1].digest
-
-
-def _move_segment(store: BlobStore, run: str, key: str) -> None:
-    payload = store.read(key, 0, store.size(key) or 0)
-    store.put(prefixes_of(run)["given-up"] + key.rpartition("/")[2], [payload])
-    store.delete(key)

@@ -24,7 +24,7 @@ from streams.events import FragmentMerged, RunClosed, VersionStored
 
 
 class ResumePoint(NamedTuple):
-    """`cause` says why it is not the end of the tape, if it is not."""
+    """A position to continue from. If it is not the tape's end, `cause` says why."""
 
     position: int
     cause: str = ""
@@ -42,14 +42,18 @@ def find_resume_point(
     read_tape: Callable[[], Iterable[Envelope]],
     report_progress: ReportProgress = ignore_progress,
 ) -> ResumePoint:
-    """Rebuilds the last state, or else earlier ones. Raises if even the initial one is lost."""
+    """The newest position at which every fragment's version can be rebuilt from the store.
+
+    It tries the end of the tape, and goes back past each lost version. Raises VersionLost or
+    BlobCorrupt if even the initial state is lost.
+    """
     by_fragment, last, closed_at = _read_versions(opening, read_tape())
     point = ResumePoint(last)
     plain = VersionReader(store)
     with_tape = VersionReader(store, plain.cache, recipes=TapeRecipes(opening, read_tape))
 
     def check(versions: list[_Version]) -> ResumePoint:
-        """The point, or one before the merge that cannot be repeated."""
+        """`point` if this fragment can be rebuilt there; else the point before its lost version."""
         index = bisect_right(versions, point.position, key=attrgetter("position")) - 1
         name = versions[index].name
         try:
@@ -62,7 +66,7 @@ def find_resume_point(
         except (VersionLost, BlobCorrupt) as error:
             if isinstance(error, VersionLost):
                 index -= name.version - error.version
-            if not index:
+            if index == 0:  # the initial version is lost
                 raise
             return ResumePoint(versions[index].position - 1, point.cause or str(error))
         finally:
@@ -72,8 +76,8 @@ def find_resume_point(
     with ThreadPoolExecutor(rebuilding_threads()) as pool, closing(plain), closing(with_tape):
         while True:
             found = []
-            for each in pool.map(check, by_fragment):
-                found.append(each)
+            for fragment_point in pool.map(check, by_fragment):
+                found.append(fragment_point)
                 report_progress(len(found), len(by_fragment))
             if min(found) == point:
                 return point
@@ -81,7 +85,7 @@ def find_resume_point(
 
 
 def _make_resumable(version: VersionName, plain: VersionReader, with_tape: VersionReader) -> None:
-    """A syncer takes recipes only from reports, so a version that needs the tape's is stored."""
+    """Rebuilds a version as a syncer would, from reports. If it needs the tape, it is stored."""
     try:
         plain.whole(version)
     except VersionLost:
@@ -95,7 +99,8 @@ def _read_versions(
     """All versions by fragment, the last position, and that of RunClosed or 0."""
     records = iter(envelopes)
     first = fold(initial_state(opening), next(records))
-    by_fragment = [[_Version(1, first.version_name(x))] for x in range(len(first.fragments))]
+    fragments = range(len(first.fragments))
+    by_fragment = [[_Version(1, first.version_name(fragment))] for fragment in fragments]
     last = 1
     closed_at = 0
     for envelope in records:
@@ -106,7 +111,7 @@ def _read_versions(
         elif isinstance(event, VersionStored):
             versions = by_fragment[event.fragment]
             index = event.version - versions[0].name.version
-            versions[index] = _Version(*versions[index][:2], is_stored=True)
+            versions[index] = versions[index]._replace(is_stored=True)
         elif isinstance(event, RunClosed):
             closed_at = last
     return by_fragment, last, closed_at

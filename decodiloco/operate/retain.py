@@ -1,7 +1,8 @@
 """`decodiloco retain`: shows what a run keeps, pins states, and changes how many merges are kept.
 
 This command deletes nothing itself. It sends a message to an inbox; the leading syncer then raises
-the horizon and deletes the blobs. A finished run has no syncer, so its pins go right to the tape.
+the horizon, the tape position before which data may go, and deletes the blobs. A finished run has
+no syncer, so its pins go right to the tape.
 """
 
 from __future__ import annotations
@@ -104,9 +105,9 @@ class RetentionPlan:
         yield "that list is from the tape; `decodiloco verify` checks the stored files"
         yield f"pins: {_format_pins(self.pins)}"
         if best := self.best:
-            fate = "kept" if best["kept"] else "deleted"
+            outcome = "kept" if best["kept"] else "deleted"
             result = validation_text(best["loss"], is_score="score" in best)
-            yield f"best: merge {best['step']}, {result}, {fate}"
+            yield f"best: merge {best['step']}, {result}, {outcome}"
         yield (
             f"a state takes up to {_format_size(self.state_bytes)}; older ones without a pin "
             f"take at most {_format_size(self.states_bytes_max)} (run.retention.states_mb)"
@@ -158,6 +159,7 @@ class StoredRun:
 
     @staticmethod
     def of(opening: Opening, envelopes: Iterable[Envelope] = ()) -> StoredRun:
+        """The run after these records of its tape."""
         checkpoints_kept = opening.run.retention.checkpoints_kept
         inventory = Inventory(opening.run.name, checkpoints_kept, opening.step)
         run = StoredRun(initial_state(opening), inventory)
@@ -196,18 +198,19 @@ async def retain(
             return plan
         if budget_mb is not None:
             assignments = [f"{key}={value}" for key, value in stated.items()]
-            at = (await change_settings(address, assignments, "decodiloco retain")).position
+            report = await change_settings(address, assignments, "decodiloco retain")
+            recorded_at = report.position
         else:
             message = RetentionAsked(
                 speaker=SENDER, life=random_incarnation(), said=1, keep_merges=plan.keep_merges
             )
-            at = await send_and_wait(
+            recorded_at = await send_and_wait(
                 connection,
                 message,
-                lambda event, at: at if event == message else None,
+                lambda event, position: position if event == message else None,
                 state.position,
             )
-        return replace(plan, asked=f"applied: recorded on the tape at position {at}")
+        return replace(plan, asked=f"applied: recorded on the tape at position {recorded_at}")
 
 
 def retain_stopped(
@@ -221,7 +224,8 @@ def retain_stopped(
     """Like `retain`, for the recorded tape of a run without a server. It changes nothing."""
     _refuse_pins_while_ending(run, pins_after(run, pin, unpin))
     plan, _ = propose(run, keep_merges, budget_mb, apply)
-    if run.state.closing is None and (apply or pin or unpin):
+    asks_for_change = apply or pin or unpin
+    if run.state.closing is None and asks_for_change:
         raise TransientError(
             f"run {run.state.run} is stopped, and only its syncer can record a change; continue "
             "it with `decodiloco up`, then repeat this command"
@@ -240,7 +244,7 @@ def pin_finished_folder(
 
 
 async def pin_finished(writer: LastWriter, pin: Collection[int], unpin: Collection[int]) -> str:
-    """Like `pin_finished_folder`, for a run whose tape is open."""
+    """Records a change of pins on the open tape of a finished run, and confirms it."""
     state = writer.state
     inventory = await RetentionJobs(writer.backends).inventory_at(state)
     pins = pins_after(StoredRun(state, inventory), pin, unpin)
@@ -302,9 +306,9 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
         position=state.position,
         step=state.step,
         blobs=len(retained),
-        bytes=sum(each.bytes for each in retained),
+        bytes=sum(blob.bytes for blob in retained),
         going_blobs=len(deletable),
-        going_bytes=sum(each.bytes for each in deletable),
+        going_bytes=sum(blob.bytes for blob in deletable),
         states=run.inventory.states.ranges(),
         pins=sorted(state.config.retention.pins),
         best=_best_merge(run.inventory, state.config.evaluates_reward),
@@ -318,6 +322,7 @@ def plan_retention(run: StoredRun, keep_merges: int | None) -> RetentionPlan:
 
 
 def _best_merge(inventory: Inventory, is_score: bool) -> BestMerge | None:
+    """The merge with the lowest validation loss; None before the first evaluation."""
     best = inventory.best()
     if best.overall is None:
         return None
@@ -340,7 +345,7 @@ def _deletable(run: StoredRun, keep_merges: int) -> list[StoredBlob]:
     if not state.config.retention.history_mb:
         return blobs
     excess_bytes = state.retention.history_bytes - MB * state.config.retention.history_mb
-    freed_bytes = list(accumulate((FILE_BYTES + each.bytes for each in blobs), initial=0))
+    freed_bytes = list(accumulate((FILE_BYTES + blob.bytes for blob in blobs), initial=0))
     return blobs[: bisect_left(freed_bytes, excess_bytes)]
 
 
@@ -353,7 +358,8 @@ def pins_after(run: StoredRun, pin: Collection[int], unpin: Collection[int]) -> 
     if unknown := set(unpin) - before:
         raise UsageError(f"merge {min(unknown)} is not pinned; pins: {_format_pins(before)}")
     for step in pin:
-        if not run.inventory.states.has(step) and (step <= state.step or state.closed is not None):
+        is_still_to_come = step > state.step and state.closed is None
+        if not run.inventory.states.has(step) and not is_still_to_come:
             raise _not_kept(run, step)
     after = sorted(before.union(pin).difference(unpin))
     if pin and not rules_of(state.rules).can_be_steered:
@@ -371,7 +377,7 @@ async def _change_pins(
     pin: Collection[int],
     unpin: Collection[int],
 ) -> tuple[StoredRun, str]:
-    """The run after the change, and a confirmation."""
+    """Has the syncer record new pins. Returns the run after the change, and a confirmation."""
     pins = pins_after(run, pin, unpin)
     _refuse_pins_while_ending(run, pins)
     if set(pins) == set(run.state.config.retention.pins):
@@ -388,7 +394,7 @@ async def _change_pins(
 
 
 def _refuse_pins_while_ending(run: StoredRun, pins: Collection[int]) -> None:
-    """No syncer records a change once the run closes; only the folder of a finished one can."""
+    """Raises UsageError for new pins once the run closes, since no syncer would record them."""
     state = run.state
     if state.closing is not None and set(pins) != set(state.config.retention.pins):
         raise UsageError(

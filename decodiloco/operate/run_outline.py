@@ -35,13 +35,15 @@ from streams.tape import Tape
 # For the events from which `doctor` takes the step time; then: it uses those that it has read.
 DOCTOR_READ_SECONDS_MAX = 3.0
 READ_RECORDS = 128
+COUNT_SUFFIXES = {"": 1, "k": 10**3, "m": 10**6, "b": 10**9}
 
 
 @dataclass(frozen=True, slots=True)
 class RunOutline:
-    """`run` has the opening's settings, but the present end and retention.
+    """A run's settings and layout, with the times that its tape shows.
 
-    `source` names the layout's. The last six fields are what the tape tells, if anything.
+    `run` has the opening's settings, but the present end and retention. `source` says where the
+    layout comes from. The last six fields are what the tape tells, if anything.
     """
 
     run: RunConfig
@@ -57,13 +59,14 @@ class RunOutline:
 
 
 def match_count(model: str) -> re.Match[str] | None:
+    """Matches a number of parameters such as `7e9` or `125m`: the digits, then the suffix."""
     return re.fullmatch(r"(\d+\.?\d*(?:e\d+)?) ?([kmb]?)", model.lower().replace("_", ""))
 
 
 def estimate_outline(
     run: RunConfig, model: str | None = None, dtype: Dtype = "float32"
 ) -> RunOutline:
-    """For a run that is not open, or whose tape cannot be read; retention is not fitted yet.
+    """Estimates the outline of a run whose tape cannot be read. Retention is not fitted yet.
 
     `model` replaces the config's: a name or folder as in `model.from`, or a count such as `7e9`.
     """
@@ -72,7 +75,8 @@ def estimate_outline(
         run = run.model_copy(update={"model": run.model.model_copy(update={"from": model})})
     run = with_chosen_outer(with_preset(run) if count else with_recipe(run))
     if count:
-        parameters = float(count[1]) * 1000 ** " kmb".index(count[2] or " ")
+        digits, suffix = count.groups()
+        parameters = float(digits) * COUNT_SUFFIXES[suffix]
         specs = _square_matrices(parameters, dtype)
         source = "matrices like a decoder's"
     else:
@@ -85,7 +89,7 @@ def estimate_outline(
 
 
 async def read_outline(config: Config) -> RunOutline | None:
-    """None unless the run is open and our key may read its tape.
+    """Reads the outline from the tape; None unless the run is open and our key may read it.
 
     Raises if the store lacks the run, as an empty mount point does, or is ahead of the tape.
     """
@@ -98,7 +102,8 @@ async def read_outline(config: Config) -> RunOutline | None:
         first = []
         with suppress(StreamMissing):
             first = await backends.tape.read(0, 1)
-        if not first or not isinstance(opened := first[0].event, events.RunOpened):
+        opened = first[0].event if first else None
+        if not isinstance(opened, events.RunOpened):
             return None
         try:
             opening = await asyncio.to_thread(read_opening, backends.store, opened)
@@ -112,43 +117,60 @@ async def read_outline(config: Config) -> RunOutline | None:
 
 
 def outline_of(opening: Opening, records: Sequence[Envelope], is_whole: bool) -> RunOutline:
-    """Does not fold the records: they may be only the newest, or those that a learner may read."""
+    """The outline that these records show. `is_whole` says that they are the whole tape.
+
+    It does not fold them: they may be only the newest, or those that a learner may read.
+    """
     run = opening.run
     values: dict[str, str] = {}
-    tokens = merge = cycle_seconds = None
+    tokens = merge_seconds = cycle_seconds = None
     closed_at: dict[int, float] = {}
-    steps: dict[str, float] = {}
+    step_seconds_of: dict[str, float] = {}
     for record in records:
         match event := record.event:
             case events.SettingsChanged():
-                values |= {each.key: each.value for each in event.values}
+                values |= {setting.key: setting.value for setting in event.values}
             case events.RetentionAsked():
                 values["retention.keep_merges"] = str(event.keep_merges)
                 values["retention.history_mb"] = "0"
             case events.DeltaOffered() if min(event.tokens, event.inner_steps) > 0:
-                tokens, steps[event.learner] = event.tokens / event.inner_steps, event.step_seconds
+                tokens = event.tokens / event.inner_steps
+                step_seconds_of[event.learner] = event.step_seconds
                 if event.manifest.codec in allowed_codecs(run, run.codecs.delta) and not is_whole:
                     values["codecs.delta"] = event.manifest.codec
             case events.WindowClosed():
                 closed_at[event.round] = record.time_seconds
             case events.FragmentMerged() if event.round in closed_at:
-                merge = moving_average(merge, abs(record.time_seconds - closed_at[event.round]))
+                merge_seconds = moving_average(
+                    merge_seconds, abs(record.time_seconds - closed_at[event.round])
+                )
                 if event.patch is not None and not is_whole:
                     values["codecs.fragment"] = event.patch.codec
             case events.RoundOpened() if closed_at:  # earlier paces rest on `window.step_seconds`
                 cycle_seconds = event.pace_seconds * run.fragments
                 cycle_steps = int(values.get("inner_steps", run.inner_steps))
-    step = cycle_seconds / cycle_steps if cycle_seconds else None
-    if cycle_seconds and not is_whole and "inner_steps" not in values and any(steps.values()):
+    step_seconds = cycle_seconds / cycle_steps if cycle_seconds else None
+    may_have_changed = not is_whole and "inner_steps" not in values
+    if cycle_seconds and may_have_changed and any(step_seconds_of.values()):
         # An earlier change of H shows in the pace.
-        step = median_low(each for each in steps.values() if each)
+        step_seconds = median_low(seconds for seconds in step_seconds_of.values() if seconds)
         most = run.adapt.inner_steps_max or run.inner_steps
-        values["inner_steps"] = str(round(min(most, max(run.inner_steps, cycle_seconds / step))))
+        values["inner_steps"] = str(
+            round(min(most, max(run.inner_steps, cycle_seconds / step_seconds)))
+        )
     now = with_texts(run, values)
     run = run.model_copy(update={"end": now.end, "retention": now.retention})
     source = "the open run" + ("" if is_whole else f", from its last {len(records):,} events")
     return RunOutline(
-        run, opening.layout, TrafficSettings.of(now), source, step, tokens, merge, len(steps), True
+        run,
+        opening.layout,
+        TrafficSettings.of(now),
+        source,
+        step_seconds=step_seconds,
+        step_tokens=tokens,
+        merge_seconds=merge_seconds,
+        learners=len(step_seconds_of),
+        is_open=True,
     )
 
 
@@ -159,15 +181,14 @@ async def _read_newest(tape: Tape) -> tuple[list[Envelope], bool]:
     end_seconds = time.monotonic() + DOCTOR_READ_SECONDS_MAX
     while stop and time.monotonic() < end_seconds:
         start = max(0, stop - READ_RECORDS)
-        records[:0] = [
-            each for each in await tape.read(start, stop - start) if each.position <= stop
-        ]
+        batch = await tape.read(start, stop - start)
+        records[:0] = [record for record in batch if record.position <= stop]
         stop = start
     return records, not stop
 
 
 def _square_matrices(parameters: float, dtype: Dtype) -> list[TensorSpec]:
-    """A decoder's width is about twice the cube root of its parameters."""
+    """Matrices with so many parameters in all, of a decoder's width: twice their cube root."""
     if not 1e3 <= parameters <= 1e13:
         raise UsageError(f"--model {parameters:g}: expected 1e3 to 1e13 parameters, such as 7e9")
     width = 2 ** round(math.log2(2 * parameters ** (1 / 3)))
@@ -190,15 +211,17 @@ def _model_specs(run: RunConfig, dtype: Dtype) -> list[TensorSpec]:
     if run.model.source:
         folder = fetch_folder("run.model.from", run.model.source, with_weights=False)
         if (folder / lora.ADAPTER_CONFIG).exists():
-            adapter = lora.read_adapter(run, folder)[1]
+            _, adapter = lora.read_adapter(run, folder)
             folder = fetch_folder("the adapter's base", adapter["base_model_name_or_path"], False)
         config = read_files(folder, [CONFIG_FILE]).get(CONFIG_FILE, b"")
     with torch.device("meta"):
         model = Gpt(run.model) if config is None else fresh_model(config, 0)
         model = lora.wrapped(model, adapter) if adapter else model
-    tables = {id(each.weight) for each in model.modules() if isinstance(each, torch.nn.Embedding)}
+    tables = {
+        id(module.weight) for module in model.modules() if isinstance(module, torch.nn.Embedding)
+    }
     return [
-        TensorSpec(name, tuple(each.shape), dtype, id(each) in tables, is_head="head." in name)
-        for name, each in model.named_parameters()
-        if each.requires_grad
+        TensorSpec(name, tuple(weight.shape), dtype, id(weight) in tables, is_head="head." in name)
+        for name, weight in model.named_parameters()
+        if weight.requires_grad
     ]

@@ -107,7 +107,10 @@ async def change_settings(
 def checked_message(
     state: RunState, values: dict[str, Any], speaker: str, reason: str
 ) -> SettingsChanged:
-    """Admission checks the same, but the tape has room only for the beginning of its answer."""
+    """The message that asks for these values. Raises UsageError if the run would refuse it.
+
+    The syncer checks the same, but the tape has room only for the beginning of its answer.
+    """
     try:
         values = with_budget_values(state, asked_values(state.config, values))
         if not rules_of(state.rules).records_a_budget:
@@ -129,6 +132,7 @@ def checked_message(
 def _own_record(
     message: SettingsChanged, event: object, position: int
 ) -> tuple[int, SettingsChanged] | None:
+    """The position and event that record `message`, or None. Raises UsageError if it is refused."""
     match event:
         case SettingsChanged(life=message.life):
             return position, event
@@ -141,8 +145,10 @@ def _own_record(
 
 
 def _report(before: RunState, after: RunState, event: SettingsChanged) -> SettingsReport:
-    old, new = (with_values(x.settings, {KEEP_MERGES: x.keep_merges}) for x in (before, after))
-    values = changed_values(old, new, (each.key for each in event.values))
+    """The report of a recorded change, with warnings if it has no effect yet."""
+    old = with_values(before.settings, {KEEP_MERGES: before.keep_merges})
+    new = with_values(after.settings, {KEEP_MERGES: after.keep_merges})
+    values = changed_values(old, new, (setting.key for setting in event.values))
     live = len(after.live_learners)
     warnings = []
     if "quorum" in values and after.quorum > live:
@@ -175,21 +181,23 @@ def _login_name() -> str:
 
 
 def asked_values(run: RunConfig, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Those that a live run can take become the texts of a `SettingsChanged`, `auto` a number.
+    """A user's values, with those that a live run can take as texts, and `auto` as its number.
 
     Raises UsageError for an unknown key, and for one that no run can change.
     """
     known = flatten(run.model_dump())
     with_checked_values(run, {key: values[key] for key in values if key not in known})
     check_forkable(values)
-    asked = {key: as_text(each) if key in CHANGEABLE_KEYS else each for key, each in values.items()}
+    asked = {
+        key: as_text(value) if key in CHANGEABLE_KEYS else value for key, value in values.items()
+    }
     outer = {key: asked[key] for key in OUTER_KEYS if key in asked}
     chosen = flatten(with_chosen_outer(with_checked_values(run, outer)).model_dump())
     return asked | {key: as_text(chosen[key]) for key in outer if outer[key] == "auto"}
 
 
 def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, Any]:
-    """With the settings that a budget chooses, unless `values` have them."""
+    """Adds the retention settings that a budget in `values` implies, unless they are given."""
     if BUDGET not in values:
         return dict(values)
     run = with_checked_values(state.config, values)
@@ -201,7 +209,7 @@ def with_budget_values(state: RunState, values: Mapping[str, Any]) -> dict[str, 
     chosen = {KEEP_MERGES: fitted.keep_merges, STATES_MB: fitted.states_mb}
     if budget.rebuilds:
         chosen[HISTORY_MB] = fitted.history_mb
-    return {key: as_text(each) for key, each in chosen.items()} | dict(values)
+    return {key: as_text(value) for key, value in chosen.items()} | dict(values)
 
 
 def changed_values(before: RunConfig, after: RunConfig, keys: Iterable[str]) -> ChangedValues:
@@ -209,7 +217,10 @@ def changed_values(before: RunConfig, after: RunConfig, keys: Iterable[str]) -> 
     old = flatten(before.model_dump())
     new = flatten(after.model_dump())
     shown = (key for key in sorted(keys) if not key.startswith(RAMP_PREFIX))
-    return {setting_name(f"run.{key}")[4:]: (old.get(key), new.get(key)) for key in shown}
+    return {
+        setting_name(f"run.{key}").removeprefix("run."): (old.get(key), new.get(key))
+        for key in shown
+    }
 
 
 def change_lines(values: ChangedValues) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """`decodiloco retain --shrink`: keeps only the final, best and pinned states of a finished run.
 
 It does what a leader does, by the same jobs: it stores a snapshot, raises the horizon to it, and
-sweeps. If it is interrupted, the same command continues.
+deletes the blobs before it. If it is interrupted, the same command continues.
 """
 
 from __future__ import annotations
@@ -55,9 +55,10 @@ class Shrunk(NamedTuple):
 
 
 def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
-    """Raises UsageError unless it is the folder of a finished run that may delete.
+    """Deletes all but the final, best and pinned states of the finished run in this folder.
 
-    Raises BlobMissing, and deletes nothing, if a state that would stay cannot be rebuilt.
+    Raises UsageError unless it is the folder of a finished run that may delete. Raises BlobMissing,
+    and deletes nothing, if a state that would stay cannot be rebuilt.
     """
     config = finished_config(folder)
     if config is None:
@@ -75,13 +76,14 @@ def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
 
     async def shrink(writer: LastWriter) -> tuple[States, list[str]]:
         async def announce(states: States) -> None:
-            """Other commands offer the states in run.tape, and `up` those in the summary."""
+            """Updates run.tape and the summary, from which other commands offer the states."""
             await replay.record(writer.backends.tape, folder / "run.tape", get_logger(WRITER).info)
             write_summary(folder, summary | {"states": states})
 
         shrinking = Shrinking(writer, announce)
         await shrinking.run()
-        return (await shrinking.inventory()).states.ranges(), shrinking.repaired
+        inventory = await shrinking.inventory()
+        return inventory.states.ranges(), shrinking.repaired
 
     states, repaired = with_last_writer(folder, config, replay, shrink)
     return Shrunk(str(folder), bytes_before, folder_bytes(folder), states, repaired)
@@ -101,13 +103,14 @@ class Shrinking:
         self.repaired = self._jobs.deleter.read_back.repaired
 
     async def run(self) -> None:
+        """Checks that the states to keep are intact, and only then deletes the others."""
         if not self._writer.state.keep_merges:
             raise UsageError(f"run {self._writer.state.run} keeps everything, by keep_merges = 0")
-        promised = await self._promised_steps()
+        merges_to_keep = await self._merges_to_keep()
         retention = self._writer.state.config.retention
-        retention = retention.model_copy(update={"states_mb": 0, "pins": tuple(promised)})
+        retention = retention.model_copy(update={"states_mb": 0, "pins": tuple(merges_to_keep)})
         kept = await self._kept_at_end(retention)
-        await self._read_back(promised, kept)
+        await self._read_back(merges_to_keep, kept)
         await self._store_kept_versions(kept)
         await self._pass_snapshots(retention)  # the state has room for only so many
         await self._store_snapshot()
@@ -116,15 +119,19 @@ class Shrinking:
     async def inventory(self) -> Inventory:
         return await self._jobs.inventory_at(self._writer.state)
 
-    async def _promised_steps(self) -> list[int]:
+    async def _merges_to_keep(self) -> list[int]:
         """The final, the best and the pinned merges, as far as their states are still kept."""
         state = self._writer.state
         inventory = await self.inventory()
         best = inventory.best().kept
-        steps = [state.step, *([best.step] if best else []), *state.config.retention.pins]
+        steps = [state.step]
+        if best:
+            steps.append(best.step)
+        steps += state.config.retention.pins
         return [step for step in dict.fromkeys(steps) if inventory.states.has(step)]
 
     async def _kept_at_end(self, retention: RetentionConfig) -> tuple[int, ...]:
+        """The positions of the events whose blobs stay when the horizon is at the tape's end."""
         state = self._writer.state
         inventory = await self.inventory()
         fragments = len(state.fragments)
@@ -185,7 +192,8 @@ class Shrinking:
             horizon = state.retention.horizon
             if horizon is not None and not horizon.swept:
                 # First, so that no command offers a deleted state if this one is killed.
-                await self._announce((await self.inventory()).states.ranges())
+                inventory = await self.inventory()
+                await self._announce(inventory.states.ranges())
                 blobs, size_bytes = await self._jobs.sweep(state)
                 swept = StoreSwept(position=horizon.position, blobs=blobs, bytes=size_bytes)
                 await self._writer.append(swept)

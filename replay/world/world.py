@@ -30,8 +30,9 @@ from decodiloco.config.changes import parse_assignments
 from decodiloco.learner.disk import disk_name, inherited_keys
 from decodiloco.merge import kernel_loading
 from decodiloco.open_run import store_opening
-from decodiloco.operate.fork import ForkStores, fork_settings, store_fork
+from decodiloco.operate.fork import fork_settings
 from decodiloco.operate.fork_point import NEWEST, ForkPoint, find_fork_point
+from decodiloco.operate.fork_store import ForkStores, store_fork
 from decodiloco.process.progress import ignore_progress
 from decodiloco.protocol.state import RULES_VERSION
 from decodiloco.retention.states import KeptStates

@@ -28,7 +28,7 @@ REPLY_LIMITS = {"max": 1, "expires": "1m"}
 
 def accounts_text(run: str, roster: Roster) -> str:
     """The run's own account, and one for each learner, evaluator and viewer."""
-    users = sorted(roster.items(), key=lambda item: item[1].name)
+    users = [(key, roster[key]) for key in sorted(roster, key=lambda key: roster[key].name)]
     domains = domains_of(roster.values())
     separate = [(key, identity) for key, identity in users if identity.has_own_account]
     shared = [(key, identity) for key, identity in users if not identity.has_own_account]
@@ -47,11 +47,11 @@ def accounts_text(run: str, roster: Roster) -> str:
     ]
     # A server does not export a message that it has imported, so viewers get the heartbeats of
     # learners and evaluators from their own accounts.
-    viewers = [each.account for _, each in separate if each.role == "viewer"]
+    viewers = [identity.account for _, identity in separate if identity.role == "viewer"]
     heartbeats = {
-        each.account: heartbeat_subject(run, each.role, each.id)
-        for _, each in separate
-        if viewers and each.role in MESSAGES_OF
+        identity.account: heartbeat_subject(run, identity.role, identity.id)
+        for _, identity in separate
+        if viewers and identity.role in MESSAGES_OF
     }
     for key, identity in separate:
         subject = heartbeats.get(identity.account)
@@ -87,7 +87,7 @@ def _exports(identities: Sequence[Identity], domains: Collection[str]) -> list[s
 
 
 def _imports(identity: Identity, domains: Collection[str], heard: Mapping[str, str]) -> list[str]:
-    """`heard` has the heartbeat subjects of accounts other than the run's."""
+    """One line per subject that an account imports. `heard` has other accounts' heartbeats."""
     lines = []
     for service in services_of(identity, domains):
         entry: dict[str, Any] = {
@@ -103,6 +103,7 @@ def _imports(identity: Identity, domains: Collection[str], heard: Mapping[str, s
 
 
 def _user(key: str, identity: Identity, domains: Collection[str]) -> str:
+    """One user's entry: its public key and its permissions."""
     rights = rights_of(identity, domains)
     permissions: dict[str, Any] = {
         "publish": _allow_deny(rights.publish, rights.publish_denied),

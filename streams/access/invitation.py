@@ -128,7 +128,7 @@ def read_invitation(path: Path | str) -> Invitation | None:
 
 
 def parse_invitation(payload: bytes, name: str) -> Invitation:
-    """Raises UsageError, whose text has nothing of the payload."""
+    """Decodes an invitation's text. Raises UsageError, whose text has nothing of the payload."""
     found = _TEXT.search(payload.translate(None, _IGNORED))
     if found is not None and found[1] != VERSION:
         raise UsageError(f"invitation {name} is from a newer decodiloco: upgrade it here")
@@ -141,7 +141,8 @@ def parse_invitation(payload: bytes, name: str) -> Invitation:
         if blake3(body).digest(CHECKSUM_BYTES) != checksum:
             raise ValueError("wrong checksum")
         invitation = Invitation.model_validate_json(body)
-        _ = invitation.identity, invitation.tls_context()
+        _ = invitation.identity  # raises for an invalid role or name
+        invitation.tls_context()  # raises for an invalid certificate
     except ValueError, TypeError, ssl.SSLError, UsageError:
         why = "it is incomplete" if found is None else "its text was changed"
         raise UsageError(

@@ -117,6 +117,7 @@ def _key(identity: Identity, path: str, seed: str, invitation: Invitation | None
 
 
 def _public(seed: str) -> str:
+    """The public key of a seed. Raises NkeysError if the seed is invalid."""
     raw = base64.b32decode(f"{seed}======")
     if nkeys.crc16_checksum(bytearray(raw[:-2])) != raw[-2:]:  # the library does not check it
         raise nkeys.ErrInvalidSeed

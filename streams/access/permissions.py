@@ -144,7 +144,7 @@ def domain_api_prefix(domain: str) -> str:
 
 def domains_of(identities: Iterable[Identity]) -> frozenset[str]:
     """The regions with a JetStream domain of their own: those that have a leaf server."""
-    return frozenset(each.id for each in identities if each.role == "leaf")
+    return frozenset(identity.id for identity in identities if identity.role == "leaf")
 
 
 def rights_of(identity: Identity, domains: Collection[str] = ()) -> Rights:
@@ -262,7 +262,7 @@ def mirror_subject(run: str, region: str) -> str:
 
 
 def _syncer_publishes(identity: Identity, domains: Collection[str]) -> tuple[str, ...]:
-    """Writes the tape, reads it and the inboxes through its own consumers, and calls mergers."""
+    """A syncer's subjects: to write the tape, read it and the inboxes, and call mergers."""
     run = identity.run
     tape = tape_stream(identity.run)
     inboxes = [

@@ -1,6 +1,7 @@
 """Connects to a NATS server and gives access to a run's tape, inboxes, heartbeats and calls.
 
-Heartbeats and remote calls are plain NATS messages, neither stored nor acknowledged."""
+Heartbeats and remote calls are plain NATS messages, neither stored nor acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +82,7 @@ class NatsCalls:
         self._link = link
 
     async def call(self, name: str, request: bytes) -> bytes | None:
+        """The reply of the process with this name; None without a link or a reply in time."""
         assert len(request) <= CALL_BYTES_MAX
         link = self._link.live_link_now()
         if link is None:
@@ -92,6 +94,7 @@ class NatsCalls:
             return None
 
     async def serve(self, name: str, handler: CallHandler) -> None:
+        """Replies to the requests for this name until cancelled, on one link after another."""
         subject = merge_subject(self.run, name)
         while True:
             try:
@@ -99,7 +102,7 @@ class NatsCalls:
             except NoAnswer:
                 await asyncio.sleep(0.02)
 
-    async def _serve_on(self, link: Link, subject: str, answerer: CallHandler) -> None:
+    async def _serve_on(self, link: Link, subject: str, handler: CallHandler) -> None:
         """Replies to requests on one link until it closes, which raises NoAnswer."""
         queue = await link.subscribe(subject, PENDING_CALLS_MAX)
         try:
@@ -107,7 +110,7 @@ class NatsCalls:
                 message = await queue.take(None)
                 assert message is not None
                 if message.reply and len(message.data) <= CALL_BYTES_MAX:
-                    await link.publish(Message(message.reply, answerer(message.data)))
+                    await link.publish(Message(message.reply, handler(message.data)))
         finally:
             await link.unsubscribe(queue)
 
@@ -129,6 +132,7 @@ class NatsHeartbeats:
             await link.publish(Message(subject, encode_heartbeat(heartbeat)))
 
     async def listen(self) -> AsyncGenerator[Heartbeat]:
+        """Yields the heartbeats that our key may hear, and subscribes again on each new link."""
         key = self._link.endpoint.key
         subject = heartbeat_filter(self.run, key.identity if key else None)
         while True:

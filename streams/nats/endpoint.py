@@ -42,7 +42,7 @@ class Endpoint:
 
     @property
     def invitation(self) -> Invitation | None:
-        """That of a guest, whose messages speak of its host: it cannot fix the servers there."""
+        """A guest's invitation. Errors then speak of its host, whose servers it cannot fix."""
         return self.key.invitation if self.key else None
 
     @property

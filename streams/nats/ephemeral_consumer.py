@@ -10,7 +10,7 @@ import asyncio
 import json
 import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from nats.aio.msg import Msg
 
@@ -101,9 +101,8 @@ class EphemeralConsumer:
             message = await self._queue.take(CONSUMER_SILENCE_SECONDS_MAX)
             if message is None:
                 return None
-            if not message.subject.startswith(
-                self._inbox
-            ):  # status messages arrive on our own subject
+            is_status = message.subject.startswith(self._inbox)  # records keep their own subjects
+            if not is_status:
                 return self._accept_next(message)
             if not self._is_alive_after(message):
                 return None
@@ -118,6 +117,7 @@ class EphemeralConsumer:
             return
 
     async def _request_batch(self) -> None:
+        """Asks the server for another batch of messages, with heartbeats while there are none."""
         body = {
             "batch": BATCH_MESSAGES,
             "expires": nanoseconds(PULL_EXPIRES_SECONDS),
@@ -144,16 +144,24 @@ class EphemeralConsumer:
 
     def _accept_next(self, message: Msg) -> StreamMessage | None:
         """The message if it is next in the consumer's own numbering, else None."""
-        sequence, number, _ = parse_ack_subject(message.reply)
+        delivery = parse_ack_subject(message.reply)
         self._pending_messages -= 1
         self._received_messages += 1
-        if number != self._received_messages:
+        if delivery.consumer_sequence != self._received_messages:
             return None
-        return StreamMessage(sequence, message.subject, message.data)
+        return StreamMessage(delivery.stream_sequence, message.subject, message.data)
 
 
-def parse_ack_subject(reply: str) -> tuple[int, int, int]:
-    """Stream sequence, consumer sequence and pending messages, from an acknowledgement subject.
+class Delivery(NamedTuple):
+    """A message's number in its stream and in its consumer, and how many more the consumer has."""
+
+    stream_sequence: int
+    consumer_sequence: int
+    pending: int
+
+
+def parse_ack_subject(reply: str) -> Delivery:
+    """Reads a message's numbers from its acknowledgement subject.
 
         $JS.ACK.<stream>.<consumer>.<delivered>.<stream seq>.<consumer seq>.<time>.<pending>
 
@@ -161,7 +169,8 @@ def parse_ack_subject(reply: str) -> tuple[int, int, int]:
     """
     tokens = reply.split(".")
     first = 5 if len(tokens) == 9 else 7
-    return int(tokens[first]), int(tokens[first + 1]), int(tokens[first + 3])
+    stream_sequence, consumer_sequence, _, pending = tokens[first : first + 4]
+    return Delivery(int(stream_sequence), int(consumer_sequence), int(pending))
 
 
 async def _create_consumer(
@@ -188,6 +197,7 @@ async def _create_consumer(
 
 
 def _settings(cursor: int, filters: Sequence[str]) -> dict[str, Any]:
+    """The config of a consumer in memory that delivers the messages after `cursor`."""
     config: dict[str, Any] = {
         "name": secrets.token_hex(8),
         "ack_policy": "none",

@@ -57,7 +57,7 @@ class JetStreamInbox:
         return await self._publish(f"in.{self.run}.{self.region}.{sender}.{kind}", payload)
 
     async def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
-        """See `Inbox.follow`; skips messages that have expired.
+        """Yields the messages after a sequence, as `Inbox.follow`; skips those that have expired.
 
         Raises StreamMissing, and StreamUnfit if the inbox was recreated or ends before the cursor:
         its sequences then belong to other messages.
@@ -66,6 +66,7 @@ class JetStreamInbox:
         sequence = after
 
         async def check_same_stream() -> None:
+            """Raises StreamUnfit if the stream was truncated or recreated since it was read."""
             nonlocal inbox_id
             info = await self._info()
             found = inbox_id_of(info)

@@ -2,10 +2,6 @@
 
 The client's own reconnecting is off: it would keep publishes that have timed out and send them
 later, and a client whose read loop has died claims to be connected forever.
-
-`TolerantClient` is nats-py's client, made robust against malformed messages. Anyone may publish
-under any subject that the server accepts, and a stream stores the message. A client that fails on
-it would fail again and again.
 """
 
 from __future__ import annotations
@@ -19,19 +15,17 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import nats.errors
-from nats.aio.client import Client
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
-from nats.errors import UnexpectedEOF
-from nats.protocol import parser
 
 from streams.access.permissions import API, domain_api_prefix
 from streams.errors import KeyRefused, PermissionDenied, ServerUnreachable, TransientError
 from streams.nats.endpoint import Endpoint, describe_error
 from streams.nats.server import VERSION_NEEDED as VERSION_NEEDED
+from streams.nats.tolerant_client import TolerantClient
 from streams.tape import INSUFFICIENT_RESOURCES, explain_full
 from streams.times import API_RETRY_SECONDS, API_SECONDS, CONNECT_SECONDS, REFUSED_PAUSE_SECONDS
 from streams.value import Value
@@ -55,16 +49,6 @@ UNAVAILABLE_CODES = (10008, 10118, 10119)  # no leader; stream offline; consumer
 
 _AUTH_ERROR = re.compile(r"authorization|nkeys? not supported|nonce")
 _PERMISSION_ERROR = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]*)\"")
-
-# nats-py splits a control line at any white space, the server only at blanks and tabs, so a
-# subject may contain a form feed.
-_SUBJECT = rb"([^ \t\r\n]+)"
-_NUMBER = rb"([0-9]+)"
-_GAP = rb"[ \t]+"
-_HEAD = _SUBJECT + _GAP + _SUBJECT + _GAP + rb"(" + _SUBJECT + _GAP + rb")?"
-_STATUS = b"NATS/1.0 "
-parser.MSG_RE = re.compile(rb"\AMSG" + _GAP + _HEAD + _NUMBER + rb"\r\n")
-parser.HMSG_RE = re.compile(rb"\AHMSG" + _GAP + _HEAD + _NUMBER + _GAP + _NUMBER + rb"\r\n")
 
 
 def is_older(version: str, than: tuple[int, int]) -> bool:
@@ -123,9 +107,7 @@ class SubscriptionQueue:
         self._changed = asyncio.Event()
         self._end_error: TransientError | None = None
         self.subscription: Subscription | None = None
-        self.required_subjects = {
-            subject.lower()
-        }  # if one of these is denied, no message will come
+        self.required_subjects = {subject.lower()}  # if one is denied, no message will come
 
     async def put(self, message: Msg) -> None:
         self._messages.append(message)
@@ -153,8 +135,13 @@ class SubscriptionQueue:
         return self._messages.popleft()
 
 
+class _PendingRequest(NamedTuple):
+    subjects: frozenset[str]  # in lower case; if the server denies one, no reply will come
+    reply: asyncio.Future[Msg]
+
+
 class Link:
-    """See the module's docstring."""
+    """One connection to a NATS server, for publishing, requests and subscriptions."""
 
     def __init__(self, name: str, endpoint: Endpoint, on_end: Callable[[], None]) -> None:
         self.client = TolerantClient()
@@ -164,7 +151,7 @@ class Link:
         self._name = name
         self._on_end = on_end
         self._inbox = ""
-        self._pending_requests: dict[str, tuple[frozenset[str], asyncio.Future[Msg]]] = {}
+        self._pending_requests: dict[str, _PendingRequest] = {}  # by the reply subject's token
         self._queues: list[SubscriptionQueue] = []
         self._denied_messages: dict[str, str] = {}
         self._websocket: WebSocket | None = None
@@ -264,10 +251,8 @@ class Link:
         """
         token = secrets.token_hex(16)  # random, so that others cannot forge a reply
         future: asyncio.Future[Msg] = asyncio.get_running_loop().create_future()
-        self._pending_requests[token] = (
-            frozenset(item.subject.lower() for item in messages),
-            future,
-        )
+        subjects = frozenset(message.subject.lower() for message in messages)
+        self._pending_requests[token] = _PendingRequest(subjects, future)
         last = messages[-1]
         try:
             async with asyncio.timeout(seconds):
@@ -342,24 +327,25 @@ class Link:
         return await self.api_request(call, body, again_seconds=API_RETRY_SECONDS, region=region)
 
     async def subscribe(self, subject: str, limit: int) -> SubscriptionQueue:
+        """A queue of a subject's newest `limit` messages. Raises NoAnswer or PermissionDenied."""
         self.check_allowed(subject)
-        mailbox = SubscriptionQueue(subject, limit)
-        self._queues.append(mailbox)
+        queue = SubscriptionQueue(subject, limit)
+        self._queues.append(queue)
         try:
-            mailbox.subscription = await self.client.subscribe(subject, cb=mailbox.put)
+            queue.subscription = await self.client.subscribe(subject, cb=queue.put)
         except (OSError, nats.errors.Error) as error:
-            self._queues.remove(mailbox)
+            self._queues.remove(queue)
             raise NoAnswer(self.reason or str(error)) from None
         if self.ended.is_set():
             raise NoAnswer(self.reason)
-        return mailbox
+        return queue
 
-    async def unsubscribe(self, mailbox: SubscriptionQueue) -> None:
-        if mailbox in self._queues:
-            self._queues.remove(mailbox)
-        if mailbox.subscription is not None:
+    async def unsubscribe(self, queue: SubscriptionQueue) -> None:
+        if queue in self._queues:
+            self._queues.remove(queue)
+        if queue.subscription is not None:
             with suppress(OSError, nats.errors.Error):
-                await mailbox.subscription.unsubscribe()
+                await queue.subscription.unsubscribe()
 
     def check_allowed(self, subject: str) -> None:
         """Raises PermissionDenied if the server has denied us this subject."""
@@ -367,16 +353,17 @@ class Link:
             raise PermissionDenied(self._denied_messages[subject.lower()])
 
     def end(self, reason: str) -> None:
+        """Marks the link as ended, and fails its requests and subscriptions with NoAnswer."""
         if self.ended.is_set():
             return
         self.reason = reason
         self.ended.set()
         self._on_end()
-        for _, answer in self._pending_requests.values():
-            if not answer.done():
-                answer.set_exception(NoAnswer(reason))
-        for mailbox in self._queues:
-            mailbox.end(NoAnswer(reason))
+        for request in self._pending_requests.values():
+            if not request.reply.done():
+                request.reply.set_exception(NoAnswer(reason))
+        for queue in self._queues:
+            queue.end(NoAnswer(reason))
 
     async def close(self) -> None:
         """Closes the link and its socket, whatever their state."""
@@ -388,26 +375,29 @@ class Link:
             await self._websocket.release()
 
     async def _on_reply(self, message: Msg) -> None:
-        asked = self._pending_requests.get(message.subject.rpartition(".")[2])
-        if asked is not None and not asked[1].done():
-            asked[1].set_result(message)
+        _, _, token = message.subject.rpartition(".")
+        request = self._pending_requests.get(token)
+        if request is not None and not request.reply.done():
+            request.reply.set_result(message)
 
     async def _on_error(self, error: Exception) -> None:
+        """Fails whatever waits on a subject that the server denies. Other errors are only noted."""
         match = _PERMISSION_ERROR.search(str(error).lower())
         if match is None:
             self.reason = self.reason or describe_error(error)
             return
-        verb = "publish to" if match[1] == "publish" else "subscribe to"
-        subject = match[2]
+        action, subject = match.groups()
+        verb = "publish to" if action == "publish" else "subscribe to"
         text = self.endpoint.denied_message(self._name, f"{verb} {subject}")
         self._denied_messages[subject] = text
-        for mailbox in self._queues:
-            if subject in mailbox.required_subjects:
-                mailbox.end(PermissionDenied(text))
-        for subjects, answer in self._pending_requests.values():
-            mine = subject in subjects or subject == f"{self._inbox}.*".lower()
-            if mine and not answer.done():
-                answer.set_exception(PermissionDenied(text))
+        for queue in self._queues:
+            if subject in queue.required_subjects:
+                queue.end(PermissionDenied(text))
+        are_replies_denied = subject == f"{self._inbox}.*".lower()
+        for request in self._pending_requests.values():
+            is_affected = are_replies_denied or subject in request.subjects
+            if is_affected and not request.reply.done():
+                request.reply.set_exception(PermissionDenied(text))
 
     async def _on_closed(self) -> None:
         self.end(self.reason or "the server closed the connection")
@@ -425,17 +415,15 @@ def parse_api_reply(subject: str, reply: Msg) -> dict[str, Any]:
         error = answer["error"]
         code = int(error.get("err_code", 0))
         description = str(error.get("description", ""))
-        if code in UNAVAILABLE_CODES or (
-            code == INSUFFICIENT_RESOURCES
-            and ".CONSUMER.CREATE." in subject  # its stream is offline
-        ):
+        is_stream_offline = code == INSUFFICIENT_RESOURCES and ".CONSUMER.CREATE." in subject
+        if code in UNAVAILABLE_CODES or is_stream_offline:
             raise NoAnswer(f"a server of the cluster is down for {subject}: {description}")
         raise ApiError(subject, code, description)
     return cast(dict[str, Any], answer)
 
 
 def _is_cut(error: Exception) -> bool:
-    """nats-py has no type for a greeting that is missing or incomplete."""
+    """Whether the server cut the handshake. nats-py has no type for an incomplete greeting."""
     is_reset = isinstance(error, ConnectionResetError | BrokenPipeError | nats.errors.UnexpectedEOF)
     return is_reset or "info message" in str(error).lower()
 
@@ -451,47 +439,3 @@ def _tls_hint(error: Exception, why: str) -> str:
     if isinstance(error, ssl.SSLError) or "ssl" in why.lower() or "tls" in why.lower():
         return "; its certificate must be signed by what here.nats_ca names, for this host name"
     return ""
-
-
-class TolerantClient(Client):
-    """A client that survives subjects and headers that are not UTF-8."""
-
-    @property
-    def domain(self) -> str:
-        """The server's JetStream domain; empty if it has none."""
-        return str(self._server_info.get("domain") or "")
-
-    @property
-    def server_version(self) -> str:
-        """The version that the server announces."""
-        return str(self._server_info.get("version") or "")
-
-    async def _process_connect_init(self) -> None:
-        try:
-            await super()._process_connect_init()
-        except ValueError:
-            if self._server_info:
-                raise
-            raise UnexpectedEOF from None  # the greeting ends after its first word
-
-    def _connect_command(self) -> bytes:
-        """nats-py does not tell asyncio's protocol of the upgrade to TLS, so it warns at EOF."""
-        writer = getattr(self._transport, "_io_writer", None)
-        if writer is not None and writer.get_extra_info("sslcontext") is not None:
-            writer.transport.get_protocol()._over_ssl = True
-        return super()._connect_command()
-
-    async def _process_msg(
-        self, sid: int, subject: bytes, reply: bytes, data: bytes, headers: bytes
-    ) -> None:
-        readable = subject.decode(errors="replace").encode()
-        await super()._process_msg(sid, readable, reply, data, headers)
-
-    async def _process_headers(self, headers: bytes) -> dict[str, str] | None:
-        """Parses the headers of status messages only; records need none, and parsing is slow."""
-        if not headers or not headers.startswith(_STATUS):
-            return None
-        try:
-            return await super()._process_headers(headers)
-        except ValueError, LookupError:
-            return None

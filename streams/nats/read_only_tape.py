@@ -2,12 +2,6 @@
 
 A learner reads its part through two consumers that the operator made for it; it cannot create or
 change any. Evaluators and viewers may read all records, but only with one request each.
-
-A `DurableConsumer` is one that the operator has made for one learner. Two incarnations of a learner
-may read at the same time, and each resets the consumer under the other. So the consumer allows one
-waiting request, and each request directly follows a reset to the last known record and must return
-that record first. If the other incarnation interferes, the consumer's numbering or the first record
-shows it, and no record is skipped silently.
 """
 
 from __future__ import annotations
@@ -39,9 +33,7 @@ SHARED_CONSUMER_PAUSE_SECONDS_MAX = 0.3
 POLL_SECONDS = 0.2  # for a record on a polled tape; then: the next poll
 CONSUMER_NOT_FOUND = 10014
 
-WAITING_REQUESTS_MAX = (
-    1  # requests that the consumer accepts at once; more would break the scheme above
-)
+WAITING_REQUESTS_MAX = 1  # that a consumer accepts at once; `DurableConsumer` says why
 READ_ATTEMPTS = 5
 
 _SECOND = 1_000_000_000
@@ -93,9 +85,7 @@ class LearnerTape(_ReadOnlyTape):
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
         """See `Tape.follow`. Yields this learner's part, whatever `learner` is."""
-        last_known = LastKnownRecord(
-            self.run, self._stream, 0
-        )  # the consumer starts at the first record
+        last_known = LastKnownRecord(self.run, self._stream, 0)  # the consumer starts there
         try:
             async with aclosing(follow(self._follow_consumer, self.check_not_shorter)) as messages:
                 async for message in messages:
@@ -129,7 +119,13 @@ class LearnerTape(_ReadOnlyTape):
 
 @dataclass(frozen=True, slots=True)
 class DurableConsumer:
-    """Reads a stream through a named consumer that persists on the server."""
+    """A named consumer that the operator has made for one learner, and that persists on the server.
+
+    Two incarnations of a learner may read at the same time, and each resets the consumer under the
+    other. So the consumer allows one waiting request, and each request directly follows a reset to
+    the last known record and must return that record first. If the other incarnation interferes,
+    the consumer's numbering or the first record shows it, and no record is skipped silently.
+    """
 
     link: ReconnectingLink
     stream: str
@@ -159,7 +155,8 @@ async def follow(
                         payload = message.payload
                         yield message
                     elif message.sequence == cursor and message.payload != payload:
-                        expected, found = digest_of(payload), digest_of(message.payload)
+                        expected = digest_of(payload)
+                        found = digest_of(message.payload)
                         raise altered_error(consumer.stream, cursor, expected, found)
             finally:
                 await link.unsubscribe(queue)
@@ -185,6 +182,7 @@ async def read(consumer: DurableConsumer, after: int, limit: int) -> list[Stream
 async def _read(
     link: Link, consumer: DurableConsumer, after: int, limit: int
 ) -> list[StreamMessage]:
+    """One attempt of `read`. Raises NoAnswer if another incarnation interferes."""
     available = await _reset(link, consumer, after + 1)
     count = min(available, limit)
     found: list[StreamMessage] = []
@@ -197,9 +195,8 @@ async def _read(
             if message is None or _is_status(message.subject, queue):
                 raise NoAnswer(f"{consumer.name} did not deliver the records that it has")
             sequence, delivered, pending = parse_ack_subject(message.reply)
-            if (
-                delivered != number or pending < available - number
-            ):  # new records can only increase it
+            # New records can only increase `pending`.
+            if delivered != number or pending < available - number:
                 raise NoAnswer(f"another incarnation reads through {consumer.name}")
             if sequence > after + limit:
                 break
@@ -228,15 +225,12 @@ async def _reset(link: Link, consumer: DurableConsumer, first: int) -> int:
 async def _request(
     link: Link, consumer: DurableConsumer, batch: int, seconds: float
 ) -> SubscriptionQueue:
+    """Asks the consumer for `batch` messages within `seconds`; returns the queue that gets them."""
     subject = f"{link.endpoint.api_prefix}.CONSUMER.MSG.NEXT.{consumer.stream}.{consumer.name}"
     queue = await link.subscribe(f"{link.client.new_inbox()}.*", batch + 1)
     queue.required_subjects.add(subject.lower())
-    body = {
-        "batch": batch,
-        "expires": int(
-            seconds * _SECOND
-        ),  # no heartbeats: with them the server does not report a refusal
-    }
+    # No heartbeats: with them the server does not report a refusal.
+    body = {"batch": batch, "expires": int(seconds * _SECOND)}
     reply = queue.subject.replace("*", "1")
     await link.publish(Message(subject, json.dumps(body).encode()), reply)
     return queue

@@ -98,7 +98,9 @@ class ReconnectingLink:
     def live_link_now(self) -> Link | None:
         """The live link, or None if there is none at the moment."""
         link = self._link
-        return None if self._closed or link is None or link.ended.is_set() else link
+        if self._closed or link is None or link.ended.is_set():
+            return None
+        return link
 
     async def live_link(self, seconds: float | None = API_SECONDS) -> Link:
         """Waits for a live link, at most `seconds`, then raises ServerUnreachable.
@@ -138,13 +140,14 @@ class ReconnectingLink:
         seconds: float = API_SECONDS,
         region: str = "",
     ) -> dict[str, Any]:
-        """See `Link.api_request`."""
-        return await (await self.live_link(seconds)).api_request(call, body, seconds, region=region)
+        """A JetStream API request on the live link; see `Link.api_request`."""
+        link = await self.live_link(seconds)
+        return await link.api_request(call, body, seconds, region=region)
 
     async def idempotent_request(
         self, call: str, body: Mapping[str, Any] | None = None, region: str = ""
     ) -> dict[str, Any]:
-        """See `Link.idempotent_request`. If the link ends first, the next one repeats it."""
+        """An API request that may be carried out twice. If the link ends, the next repeats it."""
         deadline = time.monotonic() + API_SECONDS
         seconds = float(API_SECONDS)
         while True:
@@ -170,6 +173,7 @@ class ReconnectingLink:
             self._ready.set()
 
     async def _keep_connected(self) -> None:
+        """Replaces the link whenever it fails, until `close`, a revoked invitation or a fork."""
         while True:
             link = self._link
             assert link is not None
@@ -191,7 +195,7 @@ class ReconnectingLink:
                 return
 
     def _note_refusal(self, error: TransientError) -> None:
-        """A guest whose host has other keys would only seem to have an outage."""
+        """Keeps the error, and tells a guest whose host has other keys: that is no outage."""
         is_foreign = isinstance(error, PermissionDenied) and not isinstance(error, KeyRefused)
         if is_foreign and self.endpoint.invitation and str(error) != self._last_error:
             sys.stderr.write(f"{error}. Stop this learner before you use a new invitation\n")

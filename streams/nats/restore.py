@@ -91,8 +91,10 @@ async def delete_old_inboxes(
     for region, (inbox_id, sequence) in sorted(cursors.items()):
         name = inbox_stream(run, region)
         info = await find_stream(connection, name, region)
-        if info and inbox_id_of(info) == inbox_id and int(info["state"]["last_seq"]) < sequence:
-            await _delete(connection, name, region)
+        if info and inbox_id_of(info) == inbox_id:
+            is_old_copy = int(info["state"]["last_seq"]) < sequence
+            if is_old_copy:
+                await _delete(connection, name, region)
 
 
 async def delete_mirrors(connection: Connection, run: str, regions: Sequence[str]) -> None:

@@ -65,6 +65,7 @@ async def _account_bytes_max(link: ReconnectingLink) -> int | None:
 
 
 def _size(info: dict[str, Any], region: str | None, account_max: int | None) -> StreamSize:
+    """A stream's size, from the server's info on it."""
     state = info["state"]
     config = info["config"]
     bytes_max = int(config.get("max_bytes", -1))

@@ -66,7 +66,7 @@ class JetStreamTape:
             assert later.position == earlier.position + 1
             assert later.previous == earlier.digest
         messages = self._messages(batch)
-        self._sent = {(x.position, x.digest): x for x in batch}
+        self._sent = {(record.position, record.digest): record for record in batch}
         try:
             await self._check_not_mirror()
             await self._check_predecessor(batch[0])
@@ -188,6 +188,7 @@ class JetStreamTape:
         return messages
 
     def _outcome_of(self, error: ApiError) -> AppendOutcome:
+        """The outcome of an append that the server refused. Raises an error that tells none."""
         if error.code == WRONG_LAST_SEQUENCE:
             return AppendRefused(error.description)
         if error.is_full or error.code == STORE_FAILED:
@@ -234,6 +235,7 @@ class JetStreamTape:
             self._raise_missing(error)
 
     async def _get_record(self, position: int) -> Envelope | None:
+        """The record at a position, or None if the stream has none."""
         try:
             answer = await self._link.idempotent_request(
                 f"STREAM.MSG.GET.{self._stream}", {"seq": position}

@@ -21,7 +21,10 @@ from streams.errors import (
 )
 from streams.nats.endpoint import Endpoint, describe_error
 
-UNKNOWN_STATUS, REVOKED_STATUS, FORKED_STATUS = 401, 403, 410  # of a run's gateway
+# HTTP statuses of a run's gateway.
+UNKNOWN_STATUS = 401
+REVOKED_STATUS = 403
+FORKED_STATUS = 410
 STARTING_STATUS = 502
 
 
@@ -58,6 +61,7 @@ class WebSocket(WebSocketTransport):
         buffer_size: int,
         connect_timeout: int,
     ) -> None:
+        """Opens the WebSocket, with a guest's secret for the gateway. Raises ConnectionError."""
         assert isinstance(uri, ParseResult)
         proxy = None if proxy_bypass(uri.netloc) else getproxies().get("https")
         proxy = f"http://{proxy}" if proxy and "://" not in proxy else proxy
@@ -83,6 +87,7 @@ class WebSocket(WebSocketTransport):
         await self._session.close()
 
     def _refusal_of(self, error: Exception, proxy: str) -> TransientError | None:
+        """The error to show if the proxy or the gateway has refused us; None for any other."""
         key = self._endpoint.key
         server = self._endpoint.address.redacted
         status = error.status if isinstance(error, aiohttp.ClientResponseError) else None

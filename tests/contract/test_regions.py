@@ -21,7 +21,8 @@ from streams.errors import PermissionDenied, StreamUnfit
 from streams.events import HardshipInjected
 from streams.nats.connection import Connection, connect
 from streams.nats.link import Message, NoAnswer
-from streams.nats.provision import find_mirror, provision
+from streams.nats.mirrors import find_mirror
+from streams.nats.provision import provision
 from streams.tape import Appended
 from tests.contract.ports import flush
 from tests.contract.secured_run import make_certificates

@@ -12,7 +12,8 @@ from decodiloco.connect.run_connection import RunAddress
 from decodiloco.connect.tape_check import check_tape
 from decodiloco.connect.wait_for_open import wait_until_open
 from decodiloco.errors import ConfigDiffers, TapeBehind, TapeLost
-from decodiloco.operate.restore import give_up_run, restore
+from decodiloco.operate.give_up import give_up_run
+from decodiloco.operate.restore import restore
 from decodiloco.store.backends.open_store import open_store
 from decodiloco.training.gpt import build_gpt
 from streams.errors import ChainBroken, StreamExists, StreamMissing

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from decodiloco.connect.tape_check import (
+from decodiloco.connect.tape_evidence import (
     Evidence,
     TapeEnd,
     find_evidence,

@@ -8,9 +8,10 @@ import pytest
 from decodiloco.connect import archiver
 from decodiloco.connect.archive import find_archive_end, read_archive
 from decodiloco.connect.archiver import Archiver, archive
-from decodiloco.connect.tape_check import TapeEnd, check_tape, find_evidence
+from decodiloco.connect.tape_check import check_tape
+from decodiloco.connect.tape_evidence import TapeEnd, find_evidence
 from decodiloco.errors import BlobMissing, TapeBehind, TapeLost
-from decodiloco.operate.restore import give_up_lost_events
+from decodiloco.operate.give_up import give_up_lost_events
 from decodiloco.store.backends.memory import MemoryStore
 from decodiloco.syncer.service import run_syncer
 from streams.codec import make_envelope

@@ -7,7 +7,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from decodiloco.connect.numbered_keys import SEARCH_STEPS_MAX, highest_keys, number_of
-from decodiloco.connect.tape_check import newest_note
+from decodiloco.connect.tape_evidence import newest_note
 from streams.segment import RECORDS_MAX
 
 PREFIX = "run/recovery/"

@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import replace
 
-from decodiloco.connect import tape_check
+from decodiloco.connect import tape_check, tape_evidence
 from decodiloco.health.waits import DenialLimit
 from decodiloco.merge import limits
 from decodiloco.merge.limits import WindowNorms
@@ -36,7 +36,7 @@ def empty_log_is_new():
 @bug(EXITS)
 def opening_is_evidence():
     """Restart: the blobs of an unfinished opening count as a lost run."""
-    yield tape_check, "KINDS_AFTER_OPENING", ("opening",)
+    yield tape_evidence, "KINDS_AFTER_OPENING", ("opening",)
 
 
 @bug(EXITS)

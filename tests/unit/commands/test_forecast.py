@@ -11,8 +11,8 @@ from decodiloco.operate.bandwidth_probe import (
     MeasuredBandwidth,
     steady_rate,
 )
-from decodiloco.operate.doctor import outlook_of
 from decodiloco.operate.forecast import LearnerSpeeds, forecast
+from decodiloco.operate.outlook import outlook_of
 from decodiloco.operate.run_outline import RunOutline, estimate_outline, outline_of
 from decodiloco.protocol.bandwidth import VERSIONS_MIN, TrafficSettings, model_bytes
 from decodiloco.training.gpt import build_gpt

@@ -13,7 +13,7 @@ from decodiloco import open_run
 from decodiloco.config import load_config
 from decodiloco.config.changes import parse_assignments, with_chosen_limits, with_texts
 from decodiloco.config.resolving import first_difference, with_values
-from decodiloco.connect.tape_check import key_after_opening
+from decodiloco.connect.tape_evidence import key_after_opening
 from decodiloco.errors import BlobCorrupt
 from decodiloco.learner.joining import checkpoint_candidates
 from decodiloco.learner.machine.fold import begin

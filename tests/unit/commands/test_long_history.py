@@ -10,7 +10,8 @@ import pytest
 
 from decodiloco.connect.archive import FETCH_THREADS, ArchiveReader, list_segments, read_segment
 from decodiloco.connect.archiver import ArchiveGuard, Archiver
-from decodiloco.connect.tape_check import ComparisonSchedule, TapeEnd, find_evidence
+from decodiloco.connect.tape_check import ComparisonSchedule
+from decodiloco.connect.tape_evidence import TapeEnd, find_evidence
 from decodiloco.launch.relayed_progress import ProgressRelay, printed_progress
 from decodiloco.operate.fetched_archive import FetchedArchive
 from decodiloco.store.backends.memory import MemoryStore

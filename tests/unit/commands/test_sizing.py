@@ -8,9 +8,10 @@ import pytest
 from decodiloco.cli.program import app
 from decodiloco.config import RunConfig
 from decodiloco.operate.bandwidth_probe import MeasuredBandwidth
-from decodiloco.operate.doctor import outlook_of
+from decodiloco.operate.fragment_costs import FragmentCosts, sample_tensors
+from decodiloco.operate.outlook import outlook_of
 from decodiloco.operate.run_outline import estimate_outline
-from decodiloco.operate.sizing import FragmentCosts, Hosts, sample_tensors, sizing_of
+from decodiloco.operate.sizing import Hosts, sizing_of
 from streams.errors import UsageError
 from tests.support.invoke import invoke, invoke_json
 

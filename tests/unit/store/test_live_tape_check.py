@@ -1,6 +1,6 @@
 """The first look for evidence does not chase a run that merges faster than the store lists."""
 
-from decodiloco.connect.tape_check import TapeEnd, find_evidence
+from decodiloco.connect.tape_evidence import TapeEnd, find_evidence
 from decodiloco.store.backends.memory import MemoryStore
 
 

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from streams.nats.link import TolerantClient
+from streams.nats.tolerant_client import TolerantClient
 
 
 async def headers_of(raw):

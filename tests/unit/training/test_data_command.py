@@ -18,7 +18,7 @@ from decodiloco.errors import ConfigInvalid
 from decodiloco.launch.config import local_config
 from decodiloco.launch.logs import warnings_in
 from decodiloco.operate.checks import MeasuredBandwidth
-from decodiloco.operate.doctor import outlook_of
+from decodiloco.operate.outlook import outlook_of
 from decodiloco.operate.run_outline import RunOutline
 from decodiloco.protocol.bandwidth import TrafficSettings
 from decodiloco.store.backends.open_store import open_store
