@@ -36,6 +36,7 @@ class MemoryTape:
         self._notifier = _Notifier()
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
+        """Stores the batch if it begins right after the last record."""
         assert 1 <= len(batch) <= BATCH_MAX
         payloads = [encode_envelope(envelope) for envelope in batch]
         with self._notifier.lock:
@@ -49,6 +50,7 @@ class MemoryTape:
         return [decode_envelope(payload) for payload in self._records[after : after + limit]]
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
+        """Yields the records after a position without end; with `learner`, only its part."""
         position = after
         while True:
             await self._notifier.wait_for_more(self._records, position)
@@ -86,6 +88,7 @@ class MemoryInbox:
             return len(self._messages)
 
     async def follow(self, after: int) -> AsyncGenerator[InboxMessage]:
+        """Yields the messages after a sequence as they arrive, without end."""
         sequence = after
         while True:
             await self._notifier.wait_for_more(self._messages, sequence)
@@ -106,6 +109,7 @@ class MemoryHeartbeats:
         self._notifier = _Notifier()
 
     async def send(self, heartbeat: Heartbeat) -> None:
+        """Gives a heartbeat to every listener, encoded and decoded as on a network."""
         decoded = decode_heartbeat(
             heartbeat.role, check_name(heartbeat.sender, "sender"), encode_heartbeat(heartbeat)
         )
@@ -116,6 +120,7 @@ class MemoryHeartbeats:
             self._notifier.notify()
 
     async def listen(self) -> AsyncGenerator[Heartbeat]:
+        """Yields the heartbeats that are sent from now on, without end."""
         queue: deque[Heartbeat] = deque(maxlen=QUEUED_HEARTBEATS_MAX)
         with self._notifier.lock:
             self._listeners.append(queue)

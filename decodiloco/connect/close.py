@@ -71,6 +71,7 @@ async def send_and_wait[Found](
 
 
 def _closing_status(event: object, position: int) -> str | None:
+    """The status line for an event that closes the run; None for any other."""
     match event:
         case RunClosing(reason=reason):
             return f"closing ({reason}) since position {position}"

@@ -137,6 +137,7 @@ class _Training:
         self._validation_batch = torch.randn(BATCH, 1 + WIDTH).to(ranks.device, self.dtype)
 
     def step(self) -> torch.Tensor:
+        """One optimizer step on a random batch; returns the loss."""
         batch = torch.randn(self._ranks.count * BATCH, 1 + WIDTH, dtype=self.dtype)
         loss: torch.Tensor = self.model(self._ranks.share_of(batch))
         self.optimizer.zero_grad()

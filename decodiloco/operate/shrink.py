@@ -75,6 +75,8 @@ def shrink_folder(folder: Path, replay: ReplayTools) -> Shrunk:
     bytes_before = folder_bytes(folder)
 
     async def shrink(writer: LastWriter) -> tuple[States, list[str]]:
+        """Returns the states that stay, and the keys of the blobs that were repaired."""
+
         async def announce(states: States) -> None:
             """Updates run.tape and the summary, from which other commands offer the states."""
             await replay.record(writer.backends.tape, folder / "run.tape", get_logger(WRITER).info)

@@ -182,6 +182,7 @@ class FileBuffer:
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
+        """Turns an OSError into StoreUnreachable, with the setting that names another folder."""
         try:
             yield
         except OSError as error:

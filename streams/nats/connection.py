@@ -123,6 +123,7 @@ class NatsHeartbeats:
         self._link = link
 
     async def send(self, heartbeat: Heartbeat) -> None:
+        """Publishes a heartbeat if there is a link. Raises PermissionDenied."""
         link = self._link.live_link_now()
         if link is None:
             return

@@ -57,7 +57,7 @@ class PolledTape(_ReadOnlyTape):
     """The whole tape, requested record by record: for evaluators and viewers."""
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
-        """See `Tape.follow`; records arrive slightly later. Cannot filter by learner."""
+        """Yields the records after a position without end, by polling. It cannot filter."""
         assert learner is None, "a learner follows with a LearnerTape"
         last_known = LastKnownRecord(self.run, self._stream, after)
         while True:
@@ -84,7 +84,7 @@ class LearnerTape(_ReadOnlyTape):
         self._read_lock = asyncio.Lock()
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
-        """See `Tape.follow`. Yields this learner's part, whatever `learner` is."""
+        """Yields this learner's records after a position without end, whatever `learner` is."""
         last_known = LastKnownRecord(self.run, self._stream, 0)  # the consumer starts there
         try:
             async with aclosing(follow(self._follow_consumer, self.check_not_shorter)) as messages:
@@ -108,6 +108,7 @@ class LearnerTape(_ReadOnlyTape):
         return [decode_envelope_at(message.payload, message.sequence) for message in messages]
 
     def _raise_no_consumer(self, error: ApiError) -> NoReturn:
+        """Raises StreamMissing if the consumer or the stream is missing, else `error` itself."""
         if error.code != CONSUMER_NOT_FOUND:
             self._raise_missing(error)
         raise self._link.missing(

@@ -56,7 +56,7 @@ class JetStreamTape:
         self._sent: dict[tuple[int, bytes], Envelope] = {}  # the last batch needs no decoding
 
     async def append(self, batch: Sequence[Envelope]) -> AppendOutcome:
-        """See `Tape.append`. The caller must have only one batch in flight at a time.
+        """Stores all of the batch or nothing. Only one batch may be in flight at a time.
 
         Raises StreamMissing, StreamUnfit and PermissionDenied; and ChainBroken, before anything is
         sent, if the last record is not the one that the batch follows.
@@ -88,7 +88,7 @@ class JetStreamTape:
         return Appended(batch[-1].position)
 
     async def read(self, after: int, limit: int = BATCH_MAX) -> list[Envelope]:
-        """See `Tape.read`.
+        """At most `limit` records after a position.
 
         Requests each record with STREAM.MSG.GET, which the stream's leader answers; a direct get
         could be answered by a replica that lags behind our own last append. Use `follow` for many
@@ -113,7 +113,10 @@ class JetStreamTape:
         return records
 
     async def follow(self, after: int, learner: str | None = None) -> AsyncGenerator[Envelope]:
-        """See `Tape.follow`. Raises StreamMissing, PermissionDenied and Corrupt."""
+        """Yields the records after a position without end; with `learner`, only its part.
+
+        Raises StreamMissing, PermissionDenied and Corrupt.
+        """
         last_known = LastKnownRecord(self.run, self._stream, after)
         filters = tape_filters(self.run, learner) if learner is not None else []
         check_last_known = partial(self.check_end, last_known)
@@ -153,7 +156,7 @@ class JetStreamTape:
         raise truncated_error(self._stream, position, found)
 
     async def last(self) -> int:
-        """See `Tape.last`; answered by the stream's leader.
+        """The position of the newest record, as the stream's leader knows it.
 
         Raises StreamUnfit while the stream is being restored. Writers and joining learners ask for
         the end first, so none takes a partly restored tape for the whole.

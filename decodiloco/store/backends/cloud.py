@@ -189,6 +189,7 @@ class GoogleStore(CloudStore):
         return int(self._call(folder, self._delete_idle_pieces, idle_seconds) or 0)
 
     def _list_page(self, folder: str, start: str, count: int, token: str) -> tuple[list[str], str]:
+        """One page of a listing from `start` on, and the next page's token."""
         bucket, name, _ = self._files.split_path(folder)
         query = {"prefix": f"{name}/", "startOffset": f"{name}/{start}", "maxResults": count}
         if token:

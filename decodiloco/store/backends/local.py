@@ -235,6 +235,7 @@ class LocalStore:
 
     @contextmanager
     def _translate_errors(self, what: str) -> Iterator[None]:
+        """Turns an OSError into StoreDenied or StoreUnreachable, whose text says `what` failed."""
         try:
             yield
         except OSError as error:
@@ -332,6 +333,7 @@ def _link(temporary: Path, path: Path, size_bytes: int) -> int:
 
 
 def _read_range(descriptor: int, start: int, stop: int) -> bytes:
+    """Reads exactly this range of an open file. Raises OSError if it ends before."""
     pieces = []
     while start < stop:
         piece = os.pread(descriptor, stop - start, start)

@@ -125,6 +125,7 @@ class S3Store:
         return data.toreadonly()
 
     def size(self, key: str) -> int | None:
+        """The blob's size in bytes, or None if it does not exist."""
         path = self._object_key(key)
         try:
             response = self._call(key, "head_object", Key=path)
@@ -319,6 +320,7 @@ class S3Store:
     def _read_range(
         self, key: str, path: str, start: int, stop: int, uncached: bool = False
     ) -> bytes:
+        """Reads a range with one request, and checks that all of it came."""
         data = self._client.get(self._describe(key), path, start, stop, uncached)
         if len(data) > stop - start:
             raise StoreUnreachable(f"{self._describe(key)}: this server does not read ranges")

@@ -278,8 +278,12 @@ def _in_place(emit):
     return on_blocks
 
 
-_add_flipped = _in_place(lambda build, x, held, signs: build.fadd(x, build.fmul(held, signs)))
-_flip_error = _in_place(lambda build, x, sent, signs: build.fmul(build.fsub(x, sent), signs))
+_add_flipped = _in_place(
+    lambda build, values, held, signs: build.fadd(values, build.fmul(held, signs))
+)
+_flip_error = _in_place(
+    lambda build, values, sent, signs: build.fmul(build.fsub(values, sent), signs)
+)
 
 
 def _table(item, is_input=False):
@@ -329,7 +333,7 @@ def encode_blocks(rows, bits, table):
 
 @compile_cached([types.boolean(_table(types.uint8, True), types.intp, _table(types.float32))])
 def decode_blocks(table, bits, rows):
-    """See `RotatedQuantizer.decode_blocks`. Returns False at the first invalid scale."""
+    """Decodes as `RotatedQuantizer.decode_blocks` does. Returns False at an invalid scale."""
     is_valid = True
     block = 0
     while is_valid and block < len(rows):

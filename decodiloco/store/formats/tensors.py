@@ -347,6 +347,7 @@ class TensorBlob:
         raise BlobCorrupt(f"blob {self.key}: chunk {index} does not match its digest")
 
     def _read_cached_chunk(self, index: int) -> memoryview:
+        """A verified chunk. It is read only if it is not the one that was read last."""
         with self._lock:
             if self._cached_chunk is None or self._cached_index != index:
                 self._cached_chunk = None  # free the old chunk before loading the next
