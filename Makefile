@@ -1,8 +1,7 @@
-# Needs Python 3.15 or newer. Everything else is installed into .venv.
+# Needs Python 3.15 or newer, which it looks for unless PYTHON names it. Everything else is
+# installed into .venv.
 
-PYTHON ?= python3
 DIR ?= runs/demo
-TORCH ?= torch==2.16.0
 TORCH_INDEX ?=
 MINUTES ?= 30
 SEED ?=
@@ -16,6 +15,25 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 INSTALLED := $(VENV)/.installed
+
+# constraints.txt was resolved for this version of Python, which is also the oldest that works.
+PINNED := $(shell cat .python-version)
+VERSION_OF = $(1) -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null
+IS_RECENT = $(1) -c 'import sys; sys.exit(sys.version_info < ($(subst .,$(COMMA) ,$(PINNED))))' 2>/dev/null
+COMMA := ,
+ifndef PYTHON
+PYTHON := $(shell \
+  for python in $(BIN)/python python3 python$(PINNED) python; do \
+    [ "$$($(call VERSION_OF,$$python))" = $(PINNED) ] && echo $$python && exit; \
+  done; \
+  $(call IS_RECENT,$(BIN)/python) && echo $(BIN)/python || echo python3)
+endif
+VERSION := $(shell $(call VERSION_OF,$(PYTHON)))
+VENV_MADE := $(VENV)/.python-$(VERSION)
+# A later Python has no wheels of the pinned releases, so it gets the newest ones.
+PINS := $(if $(filter $(PINNED),$(VERSION)),-c constraints.txt)
+TORCH ?= $(if $(PINS),torch==2.16.0,torch)
+
 SITE := $(VENV)/site
 LOWEST := $(VENV)/lowest
 LOWEST_PIP := $(LOWEST)/bin/python -m pip --disable-pip-version-check
@@ -37,15 +55,34 @@ unexport PYTHONDONTWRITEBYTECODE
 
 setup: $(INSTALLED)
 
-$(VENV)/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
-	  { echo "Python 3.15 or newer is needed; choose one with: make PYTHON=python3.15"; exit 2; }
-	$(PYTHON) -m venv $(VENV)
+# A .venv of this Python is used as it is. One of another Python, or without pip, is replaced if an
+# earlier `make` has left it.
+$(VENV_MADE):
+	@$(call IS_RECENT,$(PYTHON)) || { \
+	  echo "Python $(PINNED) or newer is needed, but $(PYTHON) is $(or $(VERSION),not installed)."; \
+	  echo "Install it, for example with 'uv python install $(PINNED)' or from python.org. If it is"; \
+	  echo "not on the PATH, add PYTHON=/path/to/python$(PINNED) to this command."; exit 2; }
+	@if [ "$$($(call VERSION_OF,$(BIN)/python))" = $(VERSION) ]; then \
+	  $(PIP) --version >/dev/null 2>&1 || $(BIN)/python -m ensurepip >/dev/null; \
+	elif [ -d $(VENV) ] && ! ls -A $(VENV) | grep -qE '^\.(by-make|torch)$$'; then \
+	  echo "$(VENV) is not of Python $(VERSION), and make did not create it. Move it away."; exit 2; \
+	else \
+	  rm -rf $(VENV) && mkdir $(VENV) && touch $(VENV)/.by-make && $(PYTHON) -m venv $(VENV); \
+	fi
+	@$(if $(PINS),:,echo "The pinned releases are for Python $(PINNED), so this installs the newest.")
+	@touch $@
 
 # torch is installed separately, so that TORCH_INDEX can select its build.
-$(VENV)/.torch: constraints.txt | $(VENV)/bin/python
+$(VENV)/.torch: constraints.txt $(VENV_MADE)
 	@echo "Installing PyTorch, the largest download. This can take several minutes."
-	$(PIP) install $(if $(TORCH_INDEX),--index-url $(TORCH_INDEX)) '$(TORCH)'
+	@if [ -z "$(TORCH_INDEX)" ] && [ "$$(uname)" = Linux ] && [ ! -e /proc/driver/nvidia ]; then \
+	  echo "This machine has no NVIDIA driver, but the default build brings gigabytes of CUDA libraries."; \
+	  echo "To avoid them, press Ctrl-C and add TORCH_INDEX=URL, with the --index-url that"; \
+	  echo "https://pytorch.org/get-started/locally/ shows for the CPU."; \
+	fi
+	@$(PIP) install $(if $(TORCH_INDEX),--index-url $(TORCH_INDEX)) '$(TORCH)' || { \
+	  echo "If pip has found no version: torch needs Python $(PINNED), on Linux with glibc 2.28 or"; \
+	  echo "newer, or on macOS 14 or newer with Apple silicon."; exit 2; }
 	@touch $@
 
 $(VENV)/.servers: servers.txt $(VENV)/.torch
@@ -53,11 +90,11 @@ $(VENV)/.servers: servers.txt $(VENV)/.torch
 	@touch $@
 
 $(VENV)/.local: pyproject.toml constraints.txt $(VENV)/.servers
-	$(PIP) install -c constraints.txt -e '.[local]'
+	$(PIP) install $(PINS) -e '.[local]'
 	@touch $@
 
 $(INSTALLED): pyproject.toml constraints.txt $(VENV)/.servers
-	$(PIP) install -c constraints.txt -e '.[local,hf,dev]'
+	$(PIP) install $(PINS) -e '.[local,hf,dev]'
 	@touch $(VENV)/.local $@
 
 demo: $(VENV)/.local
@@ -102,7 +139,7 @@ test-full: setup
 
 # Short runs with the lowest versions that pyproject.toml allows, in a separate venv. Without a
 # TORCH_INDEX of CPU builds, that takes 6 GB on Linux.
-test-lowest: | $(VENV)/bin/python
+test-lowest: $(VENV_MADE)
 	$(BIN)/python -m venv $(LOWEST)
 	$(BIN)/python -m tests.lowest.pins local hf >$(LOWEST)/pins.txt
 	$(LOWEST_PIP) install $(if $(TORCH_INDEX),--index-url $(TORCH_INDEX)) -c $(LOWEST)/pins.txt torch
@@ -182,10 +219,9 @@ site: $(SITE)/.installed
 	$(SITE)/bin/sphinx-build -q --fail-on-warning --fresh-env -c docs/site -d $(SITE)/cache . site
 	@echo "Open site/index.html in a browser."
 
-$(SITE)/.installed: constraints.txt | $(VENV)/bin/python
+$(SITE)/.installed: constraints.txt $(VENV_MADE)
 	$(BIN)/python -m venv $(SITE)
-	$(SITE)/bin/python -m pip --disable-pip-version-check install --quiet -c constraints.txt \
-	  sphinx myst-parser furo
+	$(SITE)/bin/python -m pip --disable-pip-version-check install --quiet $(PINS) sphinx myst-parser furo
 	@touch $@
 
 # Skips the runs that are in docs/explanation/study/results.jsonl. For one part:

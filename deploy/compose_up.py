@@ -71,6 +71,14 @@ def check_settings(settings: dict[str, str], project: Path) -> None:
         fail(f"LEARNERS must be 1 to 8, not {settings['LEARNERS']!r}")
     if not shutil.which(COMPOSE[0]) or ask("version").returncode:
         fail(f"`{shlex.join(COMPOSE)}` is not installed; for podman, add COMPOSE=podman-compose")
+    # Without the plugin, Compose takes Docker's old builder, which rejects `RUN --mount`.
+    if COMPOSE == ["docker", "compose"] and not has_buildx():
+        fail("the image needs Docker's buildx plugin; install the package docker-buildx(-plugin)")
+
+
+def has_buildx() -> bool:
+    command = ["docker", "buildx", "version"]
+    return subprocess.run(command, stdin=DEVNULL, capture_output=True, check=False).returncode == 0
 
 
 def read_env() -> dict[str, str]:
