@@ -1,9 +1,10 @@
-# Gives each learner one NVIDIA GPU, in turn. It needs the NVIDIA Container Toolkit.
+# Gives each learner one NVIDIA GPU, in turn. It needs the NVIDIA Container Toolkit, and driver 580
+# or newer for the CUDA 13 of the default torch.
 #
 #   make compose COMPOSE_FILE=compose.yaml:compose.gpu.yaml ROLE_MEMORY=16g
 
 x-gpus: &gpus
-  # Without this variable, every learner sees all GPUs.
+  # Without this variable, every container sees all GPUs.
   environment: {GPU_PER_LEARNER: "1"}
   deploy:
     resources:

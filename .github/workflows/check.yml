@@ -28,5 +28,5 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      - run: make check test
+      - run: make -k check test
       - run: make site

@@ -20,6 +20,7 @@ def shell(engine, images, tmp_path):
     """Runs a line in our image, with two pretended GPUs and a `decodiloco` that only prints."""
     stubs = tmp_path / "stubs"
     write_script(stubs / "nvidia-smi", "echo GPU 0; echo GPU 1")
+    write_script(stubs / "python", "exit ${TORCH_FINDS_NO_GPU:-0}")
     write_script(stubs / "decodiloco", 'echo "GPU=$CUDA_VISIBLE_DEVICES"; printf "<%s>" "$@"')
     options = ["--rm", "--read-only", "--network=none", f"--volume={stubs}:/stubs"]
     options += [
@@ -38,6 +39,7 @@ def test_a_role_can_write_to_its_home(shell):
     [
         ("LEARNERS=4 GPU_PER_LEARNER=1", "GPU=1\n", 0),
         ("LEARNERS=4 COMMAND=\"python 'a b.py'\"", "<--><python><a b.py>", 0),
+        ("LEARNERS=4 GPU_PER_LEARNER=1 TORCH_FINDS_NO_GPU=1", "torch cannot use the GPU", 2),
         ("LEARNERS=3", "learner d is not needed", 0),
         ("LEARNERS=9", "LEARNERS must be 1 to 8", 2),
         ("LEARNERS=4 COMMAND='true && true'", "COMMAND must be one command", 2),
@@ -48,6 +50,12 @@ def test_a_learner_follows_its_variables(shell, variables, expected, code):
 
     assert expected in output
     assert output.endswith(f"={code}\n")
+
+
+def test_the_run_is_created_with_as_many_gpus_as_a_learner_has(shell):
+    variables = "LEARNERS=4 GPU_PER_LEARNER=1 COMMAND=script XDG_CACHE_HOME=/var/tmp"
+
+    assert "GPU=0\n" in shell(f"{variables} compose-role decodiloco open run.toml")
 
 
 def test_a_script_does_not_run_on_what_another_has_finished(shell):

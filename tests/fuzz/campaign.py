@@ -7,6 +7,7 @@ limit. Each failure is reported with the command that reproduces it.
 from __future__ import annotations
 
 import resource
+import sys
 import time
 import tracemalloc
 from collections import Counter
@@ -110,6 +111,9 @@ def _describe(target: FuzzTarget, seed: int, number: int, what: str) -> str:
 @contextmanager
 def bounded_memory() -> Iterator[None]:
     """Limit the address space, so that a runaway allocation raises MemoryError."""
+    if sys.platform != "linux":  # macOS does not enforce this limit
+        yield
+        return
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + EXTRA_BYTES, hard))

@@ -28,7 +28,8 @@ from tests.tidy.repository import ROOT, text_of
 FOLDER = ROOT / "deploy" / "kubernetes"
 VERSIONS = ("1.31.0", kubernetes_validate.latest_version())
 COMPONENT = FOLDER / "script/command"
-PROJECT = FOLDER / "script/project.yaml"  # applied by itself
+# Each is applied by itself.
+PROJECTS = FOLDER / "script/project.yaml", FOLDER / "script/one-node/project.yaml"
 KUSTOMIZATIONS = sorted({path.parent for path in FOLDER.rglob("kustomization.yaml")} - {COMPONENT})
 RUN_TOML = "/etc/decodiloco/run.toml"
 START_ROLE = ROOT / "deploy" / "start-role"
@@ -39,7 +40,8 @@ with_kubectl = pytest.mark.skipif(shutil.which("kubectl") is None, reason="no ku
 
 def manifests() -> Iterator[tuple[Path, dict[str, Any]]]:
     """Every object of every file that a kustomization names as a resource."""
-    yield from ((PROJECT, document) for document in yaml.safe_load_all(PROJECT.read_text("utf-8")))
+    for path in PROJECTS:
+        yield from ((path, document) for document in yaml.safe_load_all(path.read_text("utf-8")))
     for folder in KUSTOMIZATIONS:
         for resource in kustomization(folder)["resources"]:
             path = folder / resource
@@ -116,7 +118,7 @@ def test_kustomize_output_follows_the_schema_and_has_its_config_maps(folder):
 
 def test_every_file_is_named_by_a_kustomization():
     for path in FOLDER.rglob("*"):
-        if path.is_file() and path.name != "kustomization.yaml" and path != PROJECT:
+        if path.is_file() and path.name != "kustomization.yaml" and path not in PROJECTS:
             assert path.name in (path.parent / "kustomization.yaml").read_text("utf-8"), path
 
 
@@ -373,3 +375,21 @@ def test_a_script_under_torchrun_gets_its_run_and_one_main_learner(tmp_path, ind
     _, lines = run_wrapper(container["command"] + container["args"], tmp_path, None, **variables)
 
     assert lines[:3] + lines[-2:] == [f"{RUN_TOML} {learner}", "--nnodes", "2", "t.py", "a b"]
+
+
+def test_one_node_has_the_same_project_in_a_claim_that_any_storage_class_provides():
+    shared, own = ([*yaml.safe_load_all(path.read_text("utf-8"))] for path in PROJECTS)
+
+    shared[0]["spec"]["accessModes"] = ["ReadWriteOnce"]
+
+    assert own == shared
+
+
+@pytest.mark.parametrize("job", ["open", "learners"])
+def test_a_pod_that_runs_a_scripts_loader_has_shared_memory(job):
+    pod = yaml.safe_load(text_of(f"deploy/kubernetes/cluster/{job}.yaml"))["spec"]["template"]
+
+    mounts = pod["spec"]["containers"][0]["volumeMounts"]
+
+    assert {"name": "shared-memory", "mountPath": "/dev/shm"} in mounts
+    assert {"name": "shared-memory", "emptyDir": {"medium": "Memory"}} in pod["spec"]["volumes"]

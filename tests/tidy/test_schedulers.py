@@ -6,6 +6,7 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 from typing import Any
 
 import pytest
@@ -24,6 +25,8 @@ from tests.tidy.repository import ROOT, text_of
 SBATCH = "deploy/slurm/learners.sbatch"
 UNITS = sorted(path.name for path in (ROOT / "deploy" / "systemd").rglob("*.service"))
 SKYPILOT = "deploy/skypilot/learner.yaml"
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="they run Linux's bash and cp")
 
 
 def parsed(line: str) -> Any:
@@ -156,6 +159,17 @@ def test_a_unit_runs_a_valid_command(unit):
     assert str(context.params["run"]) == "/etc/decodiloco/run.toml"
     assert service["RestartPreventExitStatus"] == "1 2"
     assert int(service["TimeoutStopSec"]) >= 30
+
+
+def test_the_learners_unit_prepares_what_a_gpu_needs_after_a_reboot():
+    lines = text_of("deploy/systemd/decodiloco-learner@.service").splitlines()
+
+    assert {
+        "ExecStartPre=-+/usr/bin/nvidia-modprobe -u -c0",  # optional, and privileged
+        "CacheDirectory=decodiloco",
+        "Environment=HOME=/var/cache/decodiloco",
+        "Environment=TORCH_DISABLE_NATIVE_JIT=1",
+    } <= {*lines}
 
 
 def test_there_is_a_unit_for_learners_for_mergers_and_for_syncers():

@@ -49,6 +49,9 @@ spec:
             - {name: run, mountPath: /etc/decodiloco}
             - {name: scratch, mountPath: /tmp}
             - {name: scratch, mountPath: /var/lib/decodiloco}
+            # A script's loader reads its first batches here, through its workers.
+            - {name: shared-memory, mountPath: /dev/shm}
       volumes:
+        - {name: shared-memory, emptyDir: {medium: Memory}}
         - {name: run, configMap: {name: run}}
         - {name: scratch, emptyDir: {}} # on the node's disk: a model from the hub is kept here

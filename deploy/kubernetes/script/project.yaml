@@ -5,7 +5,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: project
 spec:
-  accessModes: [ReadWriteMany] # on one node, as with kind, ReadWriteOnce will do
+  accessModes: [ReadWriteMany]
+  # storageClassName: a class of shared file systems, if the default one is not
   resources:
     requests: {storage: 20Gi}
 ---

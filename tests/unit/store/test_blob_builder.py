@@ -1,6 +1,7 @@
 """BlobBuilder and its buffers produce the same bytes in memory and in files."""
 
 import resource
+import sys
 import tempfile
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -48,6 +49,8 @@ def in_files(monkeypatch, tmp_path):
 
 def open_files(folder):
     """The files of a folder that this process holds open, named or not."""
+    if sys.platform != "linux":
+        pytest.skip("it reads /proc")
     links = [str(each.readlink()) for each in Path("/proc/self/fd").iterdir() if each.is_symlink()]
     return [link for link in links if link.startswith(str(folder))]
 
